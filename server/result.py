@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedkd._utils.files import slugify
+from fedkd.cache.stages import read_stamps
 from fedkd.report.results import SeedResult
 from fedkd.run_directory import RunDirectory
 
@@ -21,6 +22,7 @@ def write_result(result: SeedResult, context: RunContext) -> None:
     # A deployed server only learns from the clients that their teachers are pretrained.
     events = (e for e in folder.records("events") if e.get("event") == "unknown_sizes")
     pretrained = {name: {"pretrained": True} for event in events for name in event["clients"]}
+    used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
     replace(
         result,
         scenario=context.scenario.name,
@@ -33,7 +35,7 @@ def write_result(result: SeedResult, context: RunContext) -> None:
         rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
         bytes=traffic_totals(folder),
         seconds=stage_seconds(folder),
-        devices={e["student"]: e["device"] for e in folder.records("events") if "device" in e},
+        devices={stage: ", ".join(d for s, d in used if s == stage) for stage, _ in used},
         epoch_seconds=epoch_seconds(folder),
         warnings=[*manifest.warnings, *result.warnings, *folder.warnings()],
     ).write()

@@ -35,12 +35,12 @@ def check_output_dir(output_dir: str) -> None:
 
 
 def upload_results(folder: Path, output_dir: str, *, fresh: bool = False) -> None:
-    """Copy results, without the clients' private directories, to ``output_dir`` if it is a URL."""
+    """Copy results, without caches and private directories, to ``output_dir`` if it is a URL."""
     if "://" not in output_dir:
         return
     files: list[Path] = []
     for parent, folders, names in os.walk(folder, followlinks=True):
-        folders[:] = [name for name in folders if name not in ("clients", "checkpoints")]
+        folders[:] = [name for name in folders if name not in ("clients", "checkpoints", "cache")]
         files += filter(Path.is_file, (Path(parent, name) for name in names))
     with _open(output_dir) as (storage, root):
         target = Path(root, folder.relative_to(local_output_dir(output_dir)))

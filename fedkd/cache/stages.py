@@ -30,6 +30,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 CACHE_VARIABLE, STAMPS_DIR = "FEDKD_CACHE", ".stages"
 DRY_RUN: ContextVar[bool] = ContextVar("dry_run", default=False)
+USED_DEVICES: ContextVar[set[str]] = ContextVar("used_devices")  # by the running stage
 _METADATA = ".stage.json"
 
 
@@ -76,8 +77,9 @@ class StageCache:
             if found is None:
                 refuse_in_dry_run()
                 start = time.perf_counter()
+                USED_DEVICES.set(devices := set[str]())
                 found = {"stage": stage, "key": key, "code": code_hash(), "value": compute()}
-                found["seconds"] = time.perf_counter() - start
+                found |= {"seconds": time.perf_counter() - start, "devices": sorted(devices)}
                 found["files"] = [str(f.relative_to(folder)) for f in list_files(paths).values()]
                 if entry:
                     _store(entry, folder, found)
@@ -102,7 +104,7 @@ def refuse_in_dry_run() -> None:
 
 
 def read_stamps(folder: Path, within: str = "**") -> list[dict[str, Any]]:
-    """Return the ``stage``, ``seconds`` and optional ``reused`` flag of the stages of a run."""
+    """Return the ``stage``, ``seconds``, ``devices`` and optional ``reused`` of a run's stages."""
     return list(filter(None, map(read_json_or_none, folder.glob(f"{within}/{STAMPS_DIR}/*.json"))))
 
 

@@ -155,6 +155,7 @@ def distill(
     from fedkd.task import get_task
 
     sources = completed_seeds(run_folder)
+    typer.echo(f"releases {sources[0].root.parent}")  # the newest, if there are several
     scenario = load_scenario(sources[0].scenario, overrides or [])
     with report_corruption(run_folder):
         results = redistill_run(sources, scenario, exclude or [])

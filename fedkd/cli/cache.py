@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 from typing import Annotated
@@ -10,11 +11,12 @@ import typer
 
 from fedkd.errors import FedkdError, closest
 
+_FOLDER_HELP = "Results or cache directory. Defaults to $FEDKD_CACHE, or else runs."
 _STAGES = ("teachers", "predictions", "students", "baselines", "embeddings", "responses")
 
 
 def cache(
-    folder: Annotated[Path, typer.Argument(help="Results or cache directory.")] = Path("runs"),
+    folder: Annotated[Path | None, typer.Argument(exists=True, help=_FOLDER_HELP)] = None,
     *,
     stage: Annotated[str | None, typer.Option(help=f"Select {', '.join(_STAGES)}.")] = None,
     older_than: Annotated[
@@ -24,7 +26,7 @@ def cache(
 ) -> None:
     """List or prune cached teachers, predictions and students. Finished runs are not affected."""
     from fedkd._utils.files import file_lock
-    from fedkd.cache.stages import shared_cache_dir
+    from fedkd.cache.stages import CACHE_VARIABLE, shared_cache_dir
     from fedkd.report.formatting import format_bytes
     from fedkd.report.terminal.table import print_table
 
@@ -32,10 +34,11 @@ def cache(
         message = f"$key must be one of {', '.join(_STAGES)}, but it is $value."
         raise FedkdError(message, key="--stage", value=stage, suggestion=closest(stage, _STAGES))
     pattern = "[0-9a-f]" * 32 + ".[sz]*[ep]"  # .zip or .sqlite, and never a user's own file
-    root = folder if any(folder.glob(f"*/{pattern}")) else shared_cache_dir(folder)
-    root, rows, cutoff = root or folder / ".cache", [], time.time() - older_than * 86400
+    root = folder or (os.environ.get(CACHE_VARIABLE) and shared_cache_dir("")) or Path("runs")
+    caches = root, root / ".cache", *root.glob("*/.cache")  # each output URL has its own
+    rows, cutoff = [], time.time() - older_than * 86400
     for name in [stage] if stage else _STAGES:
-        found = ((file, file.stat()) for file in root.glob(f"{name}/{pattern}"))
+        found = ((file, file.stat()) for path in caches for file in path.glob(f"{name}/{pattern}"))
         if entries := {file: stat for file, stat in found if stat.st_mtime <= cutoff}:
             used = time.localtime(max(stat.st_mtime for stat in entries.values()))
             size = format_bytes(sum(stat.st_size for stat in entries.values()))

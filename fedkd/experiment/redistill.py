@@ -46,7 +46,8 @@ def redistill_run(
     original, excluded = load_scenario(sources[0].scenario), sorted(set(exclude))
     _check_request(original, scenario, excluded, list(sources[0].read_manifest().clients))
     origin, output_dir = sources[0].root.resolve().parent, scenario.run.output_dir
-    if output_dir == original.run.output_dir:  # which was relative to another working directory
+    is_elsewhere = original.folder().parents[1].resolve() != origin.parents[1]
+    if output_dir == original.run.output_dir and is_elsewhere:  # moved, or a relative path
         output_dir = str(origin.parents[1])
     if scenario.seeds != original.seeds:
         sources = [completed_seeds(origin / str(seed))[0] for seed in scenario.seeds]
@@ -94,7 +95,7 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
     for key in before | after:
         values = before.get(key), after.get(key)
         if values[0] != values[1] and not (_SERVER_SIDE.match(key) or isinstance(values[0], dict)):
-            message = "$key cannot be changed, because the stored releases were made with $value."
+            message = "$key cannot be changed, because the stored releases depend on it."
             raise ScenarioError(message, key=key, value=values[0], hint=hint)
     for name in excluded:
         if name not in names:

@@ -15,7 +15,8 @@ from contextlib import ExitStack, contextmanager
 import joblib  # type: ignore[import-untyped]
 import torch
 
-from fedkd.errors import ModelError, ScenarioError
+from fedkd.cache.stages import USED_DEVICES
+from fedkd.errors import FedkdError, ModelError, ScenarioError
 from fedkd.scenario.runtime import RUNTIME, RuntimeConfig
 
 MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for synchronization
@@ -92,6 +93,7 @@ def use_hardware(module: torch.nn.Module, memory_key: str) -> Iterator[None]:
             undo.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
             torch.set_deterministic_debug_mode("error")
         yield
+    USED_DEVICES.get(set()).update(map(describe_device, {p.device for p in module.parameters()}))
 
 
 @contextmanager
@@ -99,9 +101,9 @@ def explain_out_of_memory(key: str) -> Iterator[None]:
     """Convert a failed CPU, CUDA or MPS allocation to a :class:`ModelError` that names ``key``."""
     try:
         yield
-    except (MemoryError, RuntimeError) as error:
-        # Only CUDA has a dedicated exception type.
-        if isinstance(error, RuntimeError) and not re.search("(of|allocate) memory", str(error)):
+    except Exception as error:  # PyTorch and ONNX Runtime have no common type for it
+        found = re.search("(of|allocate) memory|bad_alloc|ALLOC_FAILED", repr(error))
+        if not (found or isinstance(error, MemoryError)) or isinstance(error, FedkdError):
             raise
         hint = (
             "A transformer also needs less with `dtype = 'bfloat16'`, a lower `max_length` and, in "

@@ -38,7 +38,7 @@ class SeedResult:
         per_class: Per-class precision, recall, F1 and support of each classifier.
         client_evaluation: The student that clients evaluated, and those that reported nothing.
         vocab_size: Vocabulary size of a topic model.
-        devices: The device that trained each student.
+        devices: The devices that computed the teachers, their predictions and the students.
         num_held_out: Number of transfer samples used for evaluation, if there is no test set.
     """
 

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 from pydantic import Field
@@ -15,6 +15,7 @@ from fedkd._utils.arrays import Float64Array, softmax
 from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch, fetch_input
+from fedkd.cache.stages import USED_DEVICES
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
 from fedkd.models.base import (
@@ -34,9 +35,8 @@ from fedkd.models.hf.loading import (
     resolve_model_dir,
     token_limit,
 )
-from fedkd.models.inputs import eval_batches
 from fedkd.models.mlp import network
-from fedkd.models.runtime import default_device, num_threads
+from fedkd.models.runtime import default_device, explain_out_of_memory, num_threads
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.teachers.base import LabelMappedTeacher, parse_predictions
 from fedkd.training import trainer
@@ -157,6 +157,15 @@ def _open_onnx(file: Path, max_tokens: int, batch_size: int) -> PredictFunction:
         message = f"Cannot load the ONNX model $value given by $key (…{reason}). Export it again."
         raise ModelError(message, key="teacher.name", value=file.name) from error
     inputs = session.get_inputs()
+    size = 1 if inputs[0].shape[:1] == [1] else batch_size
+
+    @explain_out_of_memory("teacher.batch_size")
+    def run(feed: dict[str, Any], output: int = 0) -> list[Any]:
+        USED_DEVICES.get(set()).add(session.get_providers()[0])
+        starts = range(0, len(feed[inputs[0].name]), size)
+        batches = ({name: rows[i : i + size] for name, rows in feed.items()} for i in starts)
+        return [row for batch in batches for row in session.run(None, batch)[output]]
+
     metadata = session.get_modelmeta().custom_metadata_map  # written by fedkd's exporter
     names = tuple(json.loads(metadata[CLASS_NAMES_KEY])) if CLASS_NAMES_KEY in metadata else None
     if [node.type for node in inputs] == ["tensor(string)"]:
@@ -166,17 +175,13 @@ def _open_onnx(file: Path, max_tokens: int, batch_size: int) -> PredictFunction:
         def predict_texts(texts: Sequence[str]) -> NamedProbs:
             texts = [text.lower() for text in texts] if LOWERCASE_KEY in metadata else texts
             column = np.array(texts, object).reshape(shape)
-            output_names, probs = parse_predictions(session.run(None, {inputs[0].name: column})[-1])
+            output_names, probs = parse_predictions(run({inputs[0].name: column}, -1))
             return output_names or names, probs
 
         return predict_texts
     if [node.name for node in inputs] == ["vectors"]:
-
-        def predict_vectors(texts: Sequence[str]) -> NamedProbs:
-            vectors = network.parse_vectors(texts, inputs[0].shape[1])
-            return names, np.asarray(session.run(None, {"vectors": vectors})[0], np.float64)
-
-        return predict_vectors
+        parse, width = network.parse_vectors, inputs[0].shape[1]
+        return lambda texts: (names, np.array(run({"vectors": parse(texts, width)}), np.float64))
     if "input_ids" not in {node.name for node in inputs}:
         raise ModelError(
             f"The ONNX model $value must take text or input_ids, not {[i.name for i in inputs]}.",
@@ -192,16 +197,15 @@ def _open_onnx(file: Path, max_tokens: int, batch_size: int) -> PredictFunction:
 
     def predict_tokens(texts: Sequence[str]) -> NamedProbs:
         tokens, rows = tokenization.tokenize(tokenizer, texts, limit), dict[int, object]()
-        size, lengths = 1 if inputs[0].shape[:1] == [1] else batch_size, tokens.lengths
+        lengths = tokens.lengths
         # Equally long texts need no padding, which an arbitrary graph may not ignore.
-        groups = (np.flatnonzero(lengths == length) for length in np.unique(lengths))
-        for indices in (part for group in groups for part in eval_batches(group, None, size)):
+        for indices in (np.flatnonzero(lengths == length) for length in np.unique(lengths)):
             batch = {k: v.numpy() for k, v in tokens.batch(indices).items()}
             if EMPTY_INPUT_KEY in metadata and not lengths[indices[0]]:
                 batch["attention_mask"] = np.zeros_like(batch["input_ids"])
             batch["token_type_ids"] = np.zeros_like(batch["input_ids"])
             feed = {node.name: batch[node.name] for node in inputs}
-            rows.update(zip(indices, session.run(None, feed)[0], strict=True))
+            rows.update(zip(indices, run(feed), strict=True))
         outputs = np.array([rows[i] for i in sorted(rows)], np.float64).reshape(len(texts), -1)
         gives_probabilities = session.get_outputs()[0].name == OUTPUT_NAME
         return names, outputs if gives_probabilities else softmax(outputs)

@@ -23,7 +23,7 @@ from fedkd.errors import ModelError, Notice
 from fedkd.models.base import Classifier, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Inputs, eval_batches, training_batches
-from fedkd.models.runtime import current_runtime, describe_device, use_hardware
+from fedkd.models.runtime import current_runtime, use_hardware
 from fedkd.training.checkpoints import Checkpoint, copy_weights
 from fedkd.training.optimizer import Optimizer
 
@@ -44,7 +44,6 @@ class History:
         best_epoch: Index into ``val_loss`` of the checkpoint that was kept.
         seconds: Mean time per epoch spent in ``forward``, ``loss``, ``backward`` and the optimizer
             ``step``. GPU work is not synchronized before timing.
-        device: Name of the device that the model was trained on.
     """
 
     val_loss: tuple[float, ...]
@@ -53,7 +52,6 @@ class History:
     num_val: int
     warnings: tuple[str, ...] = ()
     seconds: Mapping[str, float] = field(default_factory=dict, compare=False)
-    device: str = "cpu"
 
 
 class StepTimer:
@@ -114,11 +112,8 @@ def fit(
     if val_loss_fn is None or settings.max_steps:
         scored = indices if settings.max_steps else val_indices
         val_loss_fn = partial(mean_loss, classifier, inputs, loss, scored)
-    device = _device(classifier.module)
-    with (
-        use_hardware(classifier.module, "model.batch_size"),
-        fork_rng(derive_seed(seed, "", 0, "dropout"), device),
-    ):
+    device, dropout_seed = _device(classifier.module), derive_seed(seed, "", 0, "dropout")
+    with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
         loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
         losses, best = loop.run(val_loss_fn, seed, progress)
     classifier.module.eval()
@@ -127,7 +122,7 @@ def fit(
         message = f"With only {len(indices)} samples, early stopping uses the training set."
         warnings = (Notice(message, code="no_validation_set"),)
     sizes, seconds = (len(indices), len(val_indices)), loop.timer.mean_per_epoch(loop.epoch_steps)
-    return History(tuple(losses), best, *sizes, warnings, seconds, describe_device(device))
+    return History(tuple(losses), best, *sizes, warnings, seconds)
 
 
 @dataclass

@@ -19,7 +19,6 @@ from fedkd.cache.keys import digest
 from fedkd.engines.tasks import TOPIC_MODEL, Task, run_tasks
 from fedkd.errors import rescope_error_key
 from fedkd.models.determinism import single_thread
-from fedkd.models.runtime import default_device, describe_device
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.topics import TopicsConfig
 from fedkd.topics.aggregation import TopicAggregator, document_weights
@@ -112,20 +111,19 @@ class TopicStudentTrainer:
         reads, students = [self.predictions.folder, self.documents.folder], {}
         task = partial(Task, self._distill, model=TOPIC_MODEL, reads=reads)
         results = run_tasks(task((m,), f"seed {self.seed}, {m.key}") for m in methods)
-        for method, (device, seconds) in zip(methods, results, strict=True):
-            self.folder.log("events", {"event": "trained", "student": method.key, "device": device})
+        for method, seconds in zip(methods, results, strict=True):
             self.folder.end_stage(f"distill {method.key}", seconds)
             folder = self.folder.student(method.key)
             students[method.key] = TopicStudent(folder, load_topic_model(folder)[0])
         return students
 
-    def _distill(self, method: TopicMethod) -> tuple[str, float]:
-        """Train and save a student unless it is cached; return its device and the seconds taken."""
+    def _distill(self, method: TopicMethod) -> float:
+        """Train and save a student unless it is cached, and return the seconds taken."""
         start = time.perf_counter()
         settings = self.settings(method)
         folder = self.folder.student(method.key)
 
-        def train() -> str:
+        def train() -> None:
             with (
                 single_thread(),
                 checkpointing(self.folder.root, lambda: digest(key)),
@@ -145,14 +143,13 @@ class TopicStudentTrainer:
                 encoder = settings.encoder if settings.inputs == "bow" else self._text_encoder
             write_json(folder / "history.json", history)
             save_topic_model(network, folder, self.predictions.vocabulary.words, encoder)
-            return describe_device(default_device())
 
         store = self.predictions
         key = [method, settings, self.seed, store.round_index, self._sizes, store.vocabulary.id]
         key += [self.documents.transfer, self.documents.texts, store.files(method)]
         output = str(folder.relative_to(self.folder.root))
-        device = self.folder.cache.run("students", key, self.folder.root, [output], train)
-        return device, time.perf_counter() - start
+        self.folder.cache.run("students", key, self.folder.root, [output], train)
+        return time.perf_counter() - start
 
     def settings(self, method: TopicMethod) -> TopicModelSettings:
         """Return the student settings with the method's overrides applied."""

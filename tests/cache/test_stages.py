@@ -175,3 +175,13 @@ def test_editing_a_module_imported_by_a_plugin_retrains_only_its_student(tmp_pat
     assert computed(folders[1].root) == {"students": 1}
     with raises(DataError, code="inputs_changed"):
         check_resumable(tiny(tmp_path, changes, {"name": "1"}))
+
+
+def test_pruning_covers_exactly_the_caches_under_the_given_directory(tmp_path, monkeypatch):
+    monkeypatch.setenv("FEDKD_CACHE", str(tmp_path / ".cache"))
+    run_stage(tmp_path / "a", [])
+    run_stage(tmp_path / "runs" / "s3-bucket" / "a", [])
+    run_cli("cache", tmp_path / "runs", "--prune")
+    assert [file.parents[2] for file in tmp_path.rglob("*.zip")] == [tmp_path]
+    run_cli("cache", "--prune")
+    assert not list(tmp_path.rglob("*.zip"))

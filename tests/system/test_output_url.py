@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 
 import fedkd
+from fedkd._utils.files import write_json
+from fedkd._utils.uploads import upload_results
 from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.task import make_plan
@@ -19,6 +21,12 @@ def test_results_are_uploaded_without_client_data(tmp_path, monkeypatch):
     results = run_scenario(small(tmp_path, run={"output_dir": "memory://out", "baselines": False}))
     copy, storage = tmp_path / "copy", fsspec.filesystem("memory")
     storage.get(f"/out/small/{results.folder.name}", str(copy), recursive=True)
+    again = fedkd.redistill(results.folder).folder
+    assert storage.exists(f"/out/{again.parent.name}/{again.name}/report.html")
+    monkeypatch.setenv("FEDKD_CACHE", "off")  # which keeps private embeddings inside the run
+    write_json(results.seeds[0].cache.root / "embeddings" / "private", [])
+    upload_results(results.folder, "memory://out")
+    assert not storage.glob("/out/**/private")
     storage.rm("/out", recursive=True)
     assert (copy / "report.html").read_bytes() == results.report.read_bytes()
     assert list(results.folder.rglob("private.jsonl")) and not list(copy.rglob("private.jsonl"))

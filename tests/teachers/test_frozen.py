@@ -96,3 +96,16 @@ def test_onnx_and_skops_teachers_match_sklearn_pipeline(tmp_path: Path) -> None:
     (tmp_path / "broken.onnx").write_bytes(b"no model")
     with raises(ModelError, key="teacher.name", value="broken.onnx"):
         FrozenTeacher(name=str(tmp_path / "broken.onnx")).check(TEXTS, CONTEXT)
+
+
+def test_onnx_out_of_memory_names_the_setting(tmp_path: Path) -> None:
+    pytest.importorskip("onnxruntime")
+    model = pytest.importorskip("onnx.parser").parse_model(
+        """<ir_version: 8, opset_import: ["" : 17]>
+        huge (float[N, 1] vectors) => (float[N, M] out) <int64[2] shape = {1, 1000000000000000}> {
+            out = Expand(vectors, shape)
+        }"""
+    )
+    (file := tmp_path / "huge.onnx").write_bytes(model.SerializeToString())
+    with raises(ModelError, code="out_of_memory", key="teacher.batch_size"):
+        FrozenTeacher(name=str(file)).predict_raw(["1"])
