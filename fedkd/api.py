@@ -101,10 +101,8 @@ def redistill(
             excluded or reweighted after secure aggregation.
         FedkdError: If there is no finished run, or its releases are corrupt.
     """
-    sources, names = (
-        completed_seeds(Path(folder)),
-        [exclude] if isinstance(exclude, str) else exclude,
-    )
+    sources = completed_seeds(Path(folder))
+    names = [exclude] if isinstance(exclude, str) else exclude
     with open_scenario(sources[0].scenario, overrides) as scenario:
         return redistill_run(sources, scenario, list(names))
 

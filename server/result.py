@@ -6,7 +6,7 @@ import hashlib
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd._utils.files import slugify
+from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.cache.stages import read_stamps
 from fedkd.report.results import SeedResult
 from fedkd.run_directory import RunDirectory
@@ -22,6 +22,7 @@ def write_result(result: SeedResult, context: RunContext) -> None:
     # A deployed server only learns from the clients that their teachers are pretrained.
     events = (e for e in folder.records("events") if e.get("event") == "unknown_sizes")
     pretrained = {name: {"pretrained": True} for event in events for name in event["clients"]}
+    excluded = (read_json_or_none(folder.origin) or {}).get("excluded", ())
     used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
     replace(
         result,
@@ -31,6 +32,7 @@ def write_result(result: SeedResult, context: RunContext) -> None:
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}
             for name, info in manifest.clients.items()
+            if name not in excluded
         },
         rounds=[{**r, "bytes": size} for r, size in zip(result.rounds, traffic, strict=True)],
         bytes=traffic_totals(folder),
@@ -76,11 +78,8 @@ def stage_seconds(folder: RunDirectory) -> dict[str, float]:
 
 def epoch_seconds(folder: RunDirectory) -> dict[str, dict[str, float]]:
     """Return each student's per-epoch seconds for the forward, loss, backward and step phases."""
-    return {
-        record["student"]: record["seconds"]
-        for record in folder.records("events")
-        if record.get("event") == "epoch"
-    }
+    events = folder.records("events")
+    return {e["student"]: e["seconds"] for e in events if e.get("event") == "epoch"}
 
 
 def student_hash(folder: RunDirectory, key: str) -> str:

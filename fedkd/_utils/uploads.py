@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,8 +25,9 @@ def local_output_dir(output_dir: str) -> Path:
 
 def check_output_dir(output_dir: str) -> None:
     """Raise :class:`ScenarioError` unless the directory or URL ``run.output_dir`` is writable."""
-    if not can_write(folder := local_output_dir(output_dir), is_dir=True):
-        message = "$key needs a writable directory, but $value is not one."
+    folder = local_output_dir(output_dir)  # pathlib turns s3://bucket into s3:/bucket
+    if re.match(r"\w\w+:/", str(folder)) or not can_write(folder, is_dir=True):
+        message = "$key needs a writable directory or a URL with '://', but $value is neither."
         raise ScenarioError(message, key="run.output_dir", value=str(folder))
     if "://" in output_dir:
         with _open(output_dir) as (storage, root):

@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from itertools import takewhile
 from pathlib import Path
 
-from fedkd._utils.files import truncate_name, write_json
+from fedkd._utils.files import read_json_or_none, truncate_name, write_json
 from fedkd._utils.uploads import upload_results
 from fedkd.cache.keys import digest
 from fedkd.engines.apps import import_app_module
@@ -79,7 +79,7 @@ def redistill_run(
                 shutil.rmtree(folder.root)
                 raise
         report = task.write_report(base)
-        upload_results(base, output_dir, fresh=False)
+        upload_results(base, output_dir)
         return RunResults(base, tuple(folders), report)
 
 
@@ -117,7 +117,8 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
 
 
 def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[str]) -> None:
-    write_json(folder.origin, {"run": str(source.root), "excluded": excluded})
+    earlier = (read_json_or_none(source.origin) or {}).get("excluded", [])
+    write_json(folder.origin, {"run": str(source.root), "excluded": earlier + excluded})
     for file in (file for pattern in _COPIED.split() for file in source.root.glob(pattern)):
         copy = folder.root / file.relative_to(source.root)
         copy.parent.mkdir(parents=True, exist_ok=True)

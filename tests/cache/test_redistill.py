@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 import fedkd
-from fedkd._utils.files import hash_directory
+from fedkd._utils.files import hash_directory, read_json
 from fedkd.errors import DataError, ScenarioError
 from fedkd.run_directory import RunDirectory, completed_seeds
 from tests.cache.tiny import GAUSSIAN, TOPICS, complete, outcome, tiny
@@ -80,6 +80,7 @@ def test_command_line_exclusions_accumulate(source, tmp_path):
         run_cli("distill", source.root, "--exclude", name, "--set", f"run.output_dir={output}")
         (source,) = completed_seeds(next(output.iterdir()))
     assert [folder.name for folder in source.transfer_predictions.iterdir()] == [kept]
+    assert list(read_json(source.result)["clients"]) == [kept]
 
 
 @pytest.mark.parametrize(

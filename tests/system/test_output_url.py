@@ -37,7 +37,7 @@ def test_results_are_uploaded_without_client_data(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("start", [make_plan, run_scenario])
-@pytest.mark.parametrize("url", ["typo://bucket", "http://localhost:1/x", "file:///dev/null/x"])
+@pytest.mark.parametrize("url", ["typo://b", "s3:/b", "http://localhost:1/x", "file:///dev/null/x"])
 def test_unusable_url_is_refused_before_any_work(url, start, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with raises(ScenarioError, key="run.output_dir", value=url):
