@@ -27,6 +27,7 @@ from fedkd.scenario.privacy import PrivacyOverride, PrivacyPolicy
 from fedkd.training.trainer import MIN_VALIDATION_SAMPLES
 
 AUGMENTATION_RATIO, MAX_AUGMENTED = 4, 8000
+MAX_AUGMENTED_CLIENTS = 100  # every client predicts and uploads the extra samples
 MAX_VALIDATION_SAMPLES = 500
 OFF_DOMAIN_AUC = 0.9
 
@@ -115,6 +116,8 @@ def _teacher_models(scenario: Scenario) -> set[str]:
 
 def _has_cheap_queries(scenario: Scenario) -> bool:
     """Whether more queries cost little time and no money, privacy budget or quota."""
+    if scenario.clients.count > MAX_AUGMENTED_CLIENTS:
+        return False
     if privacy := scenario.privacy:
         policies: list[PrivacyPolicy | PrivacyOverride] = [privacy, *privacy.override]
         for policy in policies:
