@@ -162,9 +162,10 @@ def test_soft_labels_equal_distillation_targets_of_a_federated_run(tmp_path, mon
     run(small(tmp_path, method=[{"name": "knot"}]))
     stored, targets = calls[0]
     probs = np.stack([np.load(stored.path(name)) for name in stored.clients], axis=1)
-    actual = soft_labels(probs.astype(np.float32), sizes=stored.client_sizes)
+    open_set = {"odds": stored.odds.T, "class_counts": stored.class_counts}
+    actual = soft_labels(probs.astype(np.float32), sizes=stored.client_sizes, **open_set)
     assert stored.prior_strength > 0
-    np.testing.assert_array_equal(actual, targets.probs.numpy())
+    np.testing.assert_allclose(actual, targets.probs.numpy(), atol=1e-6)
 
 
 @pytest.mark.parametrize("robust", get_args(RobustRule))

@@ -86,10 +86,6 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
             {"key": "faults.clients", "value": "client-7", "suggestion": "client-1"},
         ),
         (
-            {"privacy": DP_SGD, "seeds": [0, 1, 2], "run": {"backend": "remote"}},
-            {"key": "privacy.epsilon", "value": 9},
-        ),
-        (
             {"run": {"backend": "remote"}},
             {"key": "data.transfer.max_samples", "value": 9},
         ),

@@ -205,6 +205,7 @@ def test_plan_warns_about_knot_sum_objective_under_strong_label_skew(
     tables = {
         "data": {"domain_column": "site", "transfer": {"max_samples": 20}},
         "clients": clients,
+        "aggregation": {"instance_weights": "none"},
     }
     warnings = codes(
         plan(tmp_path, files, tables | {"method": [{"name": "knot", "objective": "sum"}]}).warnings
