@@ -17,12 +17,12 @@ from fedkd.deploy.layout import check_deployable
 from fedkd.deploy.settings import CLIENT_FILE, read_client_settings
 from fedkd.deploy.submit import JobClient
 from fedkd.experiment.prepare import prepare_run
-from fedkd.models import filter_settings
+from fedkd.models import filter_settings, is_pretrained
 from fedkd.privacy.policy import POLICY_FILE
 from fedkd.protocol.job import JOB_FILE
 from fedkd.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
+from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.scenario.load import read_scenario
 from fedkd.scenario.privacy import PrivacyConfig
 from fedkd.task import get_task
@@ -51,6 +51,8 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
     if not scenario.topics:
         data["class_names"] = read_json(run.manifest)["class_names"]
     model = (scenario.topics or scenario).teacher.for_client(index, settings.name)
+    if isinstance(model, ModelSpec) and is_pretrained(model.model):
+        data.pop("num_samples", None)  # The teacher was not trained on these samples.
     values = {"name": settings.name, "server": settings.server, "data": data}
     table = model.model_dump(exclude_none=True)
     values |= {"topics": table} if scenario.topics else {"teacher": filter_settings(table)}

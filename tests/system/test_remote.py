@@ -124,7 +124,14 @@ def test_mixed_teachers_match_inline_and_private_data_stays_in_place(deployment,
     server = {"source": str(write_server_csv(tmp_path / "own.csv"))}
     teacher = MIXED_TEACHERS | {"override": overrides}
     _, inline = run_both(
-        deployment, small(tmp_path, clients=CLIENTS, teacher=teacher, server=server)
+        deployment,
+        small(
+            tmp_path,
+            clients=CLIENTS,
+            teacher=teacher,
+            server=server,
+            run={"output_dir": str(tmp_path)},
+        ),
     )
     on_server, *on_clients = (
         b"".join(file.read_bytes() for file in folder.glob("*/**/*") if file.is_file())
