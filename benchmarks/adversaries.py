@@ -36,7 +36,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.aggregation import AggregationConfig, RobustRule
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.scenario.load import parse_scenario
 from fedkd.training.trainer import predict_proba

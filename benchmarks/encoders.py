@@ -27,7 +27,7 @@ from fedkd.metrics.intervals import confidence_interval
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.report.formatting import format_interval
-from fedkd.scenario.config import DataConfig, LabelsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 
 SOURCES = ("sst2", "banking77")
 ENCODERS = {

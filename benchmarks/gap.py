@@ -46,7 +46,8 @@ from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.inputs import Inputs, VectorInputs
 from fedkd.report.formatting import format_interval
 from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
+from fedkd.scenario.config import ClientsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.training import trainer
 from fedkd.training.trainer import LossFunction

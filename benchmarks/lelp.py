@@ -161,7 +161,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     from fedkd.methods.kd import KD
     from fedkd.methods.lelp import LELP
     from fedkd.protocol.predictions import TeacherPredictions
-    from fedkd.scenario.config import LabelsConfig
+    from fedkd.scenario.data import LabelsConfig
     from fedkd.scenario.labels import build_label_space
     from fedkd.training import trainer
     from fedkd.training.optimizer import Optimizer

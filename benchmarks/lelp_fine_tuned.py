@@ -25,7 +25,8 @@ from fedkd.models import parse_model
 from fedkd.models.hf.transformer import Transformer
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import LabelsConfig, MethodSpec, ModelSpec
+from fedkd.scenario.config import MethodSpec, ModelSpec
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.subclass.assignment import subclass_conditionals
 from fedkd.training.embeddings import embed, head_weights

@@ -32,7 +32,7 @@ from fedkd.metrics.intervals import confidence_interval
 from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.report.formatting import format_interval
 from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 
 NUM_TRANSFER = 2000

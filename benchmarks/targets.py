@@ -48,7 +48,8 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Inputs, Subset
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig, ModelSpec
+from fedkd.scenario.config import ClientsConfig, ModelSpec
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.training import trainer
 

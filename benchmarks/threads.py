@@ -18,7 +18,7 @@ from fedkd.data.samples import TextDataset
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.runtime import use_runtime
-from fedkd.scenario.config import DataConfig, LabelsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.scenario.runtime import RuntimeConfig
 from fedkd.training import trainer
 

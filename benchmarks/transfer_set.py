@@ -17,7 +17,7 @@ from benchmarks.evidence import command_line, read_results, write_results
 from fedkd.data.corpus import load_unlabeled
 from fedkd.experiment.runner import open_engine, run_seed
 from fedkd.report.results import read_result
-from fedkd.scenario.config import DataConfig
+from fedkd.scenario.data import DataConfig
 from fedkd.scenario.load import parse_scenario
 
 BOW = {"model": "bow"}

@@ -24,7 +24,8 @@ from fedkd.report.terminal.plan import Plan
 from fedkd.requests import RequestKind
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
-from fedkd.scenario.config import ExecutionConfig, Scenario
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.execution import ExecutionConfig
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.student import Student
 

@@ -24,7 +24,7 @@ from fedkd.models.serialization import (
 )
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, describe_layout
-from fedkd.scenario.config import DataConfig, LabelsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.training import trainer
 from fedkd.training.calibration import calibrate, estimate_temperature, temper
 

@@ -12,7 +12,8 @@ from fedkd.data.federation import Federation, PublicSets
 from fedkd.errors import DataError, Notice, ScenarioError
 from fedkd.methods import Method, needs_bias
 from fedkd.run_directory import Manifest
-from fedkd.scenario.config import LabelsConfig, Scenario
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.label_sets import LabelSet
 
 

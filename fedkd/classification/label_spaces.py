@@ -12,7 +12,7 @@ from fedkd.errors import rescope_error_key
 from fedkd.methods.base import Method
 from fedkd.models.hf.sentence_encoder import embed_texts
 from fedkd.run_directory import Manifest
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.transport.ground_cost import LabelSpace
 

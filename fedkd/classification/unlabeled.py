@@ -11,7 +11,8 @@ from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.data.transfer import unique_indices
 from fedkd.errors import ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, TrainableModel, parse_teachers
-from fedkd.scenario.config import DataConfig, Scenario
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.data import DataConfig
 from fedkd.teachers.base import LabelMappedTeacher, model_errors
 
 NUM_PROBE_TEXTS = 16

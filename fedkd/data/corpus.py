@@ -31,7 +31,7 @@ from fedkd.data.samples import (
     unknown_name_error,
 )
 from fedkd.errors import DataError, Notice, ScenarioError
-from fedkd.scenario.config import DataConfig, LabelsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,8 @@ from fedkd.data.samples import TextDataset, format_truncated, normalize_text
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
 from fedkd.data.transfer import normalized_texts, split_transfer_set
 from fedkd.errors import DataError, Notice, rescope_error_key
-from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
+from fedkd.scenario.config import ClientsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.scenario.server import ServerConfig
 
 

@@ -14,7 +14,7 @@ from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import TextDataset, format_truncated, normalize_text
 from fedkd.errors import Notice
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 
 _RARE_CLASS_SIZE = 3
 _MAX_WARNINGS = 5

@@ -13,7 +13,7 @@ from fedkd.data.corpus import Corpus, load_labeled
 from fedkd.data.samples import TextDataset, format_truncated, normalize_text, unknown_name_error
 from fedkd.data.transfer import TransferSplit, exclude_texts, normalized_texts, unique_indices
 from fedkd.errors import DataError, Notice
-from fedkd.scenario.config import DataConfig, LabelsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.scenario.server import ServerConfig
 
 

@@ -11,7 +11,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd.data.corpus import Corpus, load_unlabeled
 from fedkd.data.samples import TextDataset, hash_order, normalize_text
 from fedkd.errors import DataError, Notice
-from fedkd.scenario.config import DataConfig
+from fedkd.scenario.data import DataConfig
 
 MAX_HELD_OUT = 2000
 

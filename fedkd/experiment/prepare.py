@@ -22,7 +22,8 @@ from fedkd.models.runtime import default_device, describe_device, num_threads
 from fedkd.protocol.client_config import ClientConfig
 from fedkd.run_directory import Manifest, RunDirectory
 from fedkd.scenario.adversaries import AttackConfig, attacks_by_client
-from fedkd.scenario.config import LabelsConfig, ModelSpec, Scenario
+from fedkd.scenario.config import ModelSpec, Scenario
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.load import dump_scenario
 from fedkd.scenario.runtime import RuntimeConfig
 from fedkd.task import get_task

@@ -24,7 +24,9 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.experiment.settings import flatten_keys
 from fedkd.methods import METHODS, Method
 from fedkd.registry import plugin_hash
-from fedkd.scenario.config import DataConfig, ExecutionConfig, Scenario
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.data import DataConfig
+from fedkd.scenario.execution import ExecutionConfig
 from fedkd.scenario.load import (
     is_overridden,
     parse_scenario,

@@ -25,138 +25,17 @@ from fedkd.scenario.base import (
 )
 from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config_hash import config_hash, with_defaults
+from fedkd.scenario.data import DataConfig, LabelsConfig
+from fedkd.scenario.execution import ExecutionConfig
 from fedkd.scenario.faults import FaultsConfig
-from fedkd.scenario.label_sets import LabelName, LabelSetConfig
 from fedkd.scenario.paths import unresolve_paths
 from fedkd.scenario.privacy import MECHANISMS_PACKAGE, PrivacyConfig
 from fedkd.scenario.rounds import RoundsConfig
-from fedkd.scenario.runtime import RuntimeConfig
 from fedkd.scenario.server import ServerConfig
 from fedkd.scenario.sweep import SweepConfig
 from fedkd.scenario.topics import TopicsConfig
-from fedkd.transport.ground_cost import Geometry
 
 Encoding = Literal["float16", "float32", "uint8", "top-k"]
-Backend = Literal["inline", "ray", "remote"]
-
-
-class TransferConfig(BaseConfig):
-    """The public, unlabeled transfer set on which teachers are queried."""
-
-    from_: str = Field("train", alias="from", description="Dataset split to distill on.")
-    source: str | None = Field(
-        None, description="Separate dataset whose training split supplies the transfer set."
-    )
-    max_samples: PositiveInt | None = Field(
-        None, description="Maximum number of public samples to distill on. Unlimited by default."
-    )
-    num_augmented: Annotated[int, Field(ge=0, strict=True)] | None = Field(
-        None,
-        description="Maximum number of augmented texts to add, or 0 for none. Defaults to four per "
-        "sample, up to 8,000, in one-shot runs with at most 100 bag-of-words teachers and no DP "
-        "or quotas.",
-    )
-    num_selected: PositiveInt | None = Field(
-        None,
-        description="Treat the transfer set as a pool: teachers predict all of it, and students "
-        "train on this many samples, those with the highest summed odds for each class.",
-    )
-
-
-class DataConfig(BaseConfig):
-    """The dataset that supplies the private, transfer and test samples."""
-
-    source: str | tuple[str, ...] | dict[str, str] = Field(
-        description="Dataset to load: a built-in name such as 'generated:moods', a file or "
-        "directory, 'hub:owner/name@revision', a list of these, or a table of files by split."
-    )
-    text_column: str = Field("text", description="Name of the text column.")
-    label_column: str = Field("label", description="Name of the label column.")
-    domain_column: str | None = Field(
-        None,
-        description="Column that assigns each sample to a domain, such as a site, for partitioning "
-        "by domain. 'source' uses the name of the sample's dataset.",
-    )
-    transfer: TransferConfig = TransferConfig()
-    labeled: bool = Field(
-        True,
-        description="Set to false to distill pretrained teachers on unlabeled texts. `source` is "
-        "then the transfer set, and the classes come from `labels.keep` or the teachers.",
-    )
-    test_size: Annotated[float, Field(ge=0, lt=1)] = Field(
-        0.2,
-        description="Fraction of the training data held out if there is no test split. With 0, no "
-        "test set is used and the run reports agreement with the teachers instead of accuracy.",
-    )
-    max_samples: PositiveInt | None = Field(
-        None, description="Randomly subsample the training set to this size. Unlimited by default."
-    )
-    delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
-        None, description="CSV delimiter. Detected from the header by default."
-    )
-    on_bad_rows: Literal["error", "drop"] = Field(
-        "error",
-        description="Whether malformed, empty or unlabeled rows raise an error or are dropped.",
-    )
-    context_turns: Annotated[int, Field(ge=0)] = Field(
-        0, description="Number of previous dialogue turns appended to each text, most recent first."
-    )
-    dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
-    turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
-
-    @property
-    def has_test_set(self) -> bool:
-        """Whether students are evaluated on true labels rather than against the teachers."""
-        return self.labeled and self.test_size > 0
-
-    @model_validator(mode="after")
-    def _check_context(self) -> Self:
-        from_train = self.transfer.source is None and self.transfer.from_ == "train"
-        if self.context_turns and self.labeled and from_train:
-            message = (
-                "$key would leak private dialogue turns into a transfer set drawn from 'train'."
-            )
-            hint = "Set `data.transfer.from = 'validation'`, or use `data.transfer.source`."
-            raise ScenarioError(message, key="context_turns", value=self.context_turns, hint=hint)
-        return self
-
-
-class LabelsConfig(BaseConfig):
-    """The classes, and the ground cost of confusing one class with another."""
-
-    geometry: Geometry = Field(
-        "onehot",
-        description="Ground cost between classes: equal for all errors (onehot), a custom matrix, "
-        "or the distance between `values` (ordinal), `coordinates`, `values` combined with class "
-        "identity (hybrid) or class name embeddings (embedding).",
-    )
-    values: dict[str, float] | tuple[float, ...] | None = Field(
-        None,
-        description="Numeric value of each class by name, for the ordinal and hybrid geometries. A "
-        "list is allowed if the labels are numeric or `keep` defines their order.",
-    )
-    coordinates: dict[str, tuple[float, ...]] | tuple[tuple[float, ...], ...] | None = Field(
-        None,
-        description="Coordinates of each class for the ground cost, by name or in class order.",
-    )
-    matrix: str | None = Field(
-        None,
-        description="CSV or npy file with the class-by-class ground cost for the matrix geometry, "
-        "either in class order or with class names as row and column headers.",
-    )
-    encoder: str | None = Field(
-        None, description="Sentence encoder that embeds class names to compute class distances."
-    )
-    power: PositiveFloat = Field(1.0, description="Ground cost is class distance to this power.")
-    normalize: bool = Field(True, description="Divide the ground cost by its largest entry.")
-    keep: tuple[LabelName, ...] | None = Field(
-        None, description="Classes to use, in order. Samples of other classes are dropped."
-    )
-    rename: dict[str, LabelName] = Field(
-        {},
-        description="Mapping from old to new class names. Classes given the same name are merged.",
-    )
-    override: tuple[LabelSetConfig, ...] = ()
 
 
 class PartitionConfig(BaseConfig):
@@ -289,97 +168,6 @@ class ReleaseConfig(BaseConfig):
         description="Estimate a teacher's class bias from its mean probabilities on random text "
         "(mean) or from its predicted class frequencies, as in KNOT's code (argmax).",
     )
-
-
-class ModelResources(BaseConfig):
-    """Resources that Ray reserves to train or query one model."""
-
-    num_cpus: PositiveFloat | None = Field(
-        None, description="CPU cores per model; may be below 1. Defaults to `run.threads` or 1."
-    )
-    num_gpus: Annotated[float, Field(ge=0)] | None = Field(
-        None,
-        description="GPUs per model: 0.25 puts four on one GPU. If the cluster has GPUs, the "
-        "default is 1, except for bow, mlp, static, endpoint and predictions models.",
-    )
-    memory_gb: PositiveFloat | None = Field(None, description="Memory per model, in GB.")
-
-    @model_validator(mode="after")
-    def _check_fractions(self) -> Self:
-        for key, value in (("num_cpus", self.num_cpus), ("num_gpus", self.num_gpus)):
-            if value and (value < 1e-4 or (value > 1 and value % 1)):
-                message = "$key is $value, but Ray requires a whole number or 0.0001 to 1."
-                raise ScenarioError(message, key=key, value=value)
-        return self
-
-
-class ResourcesConfig(ModelResources):
-    """The Ray cluster, and the resources that it reserves for each model."""
-
-    address: str | None = Field(
-        None,
-        description="Ray cluster: HOST:PORT, 'auto' for the one that this machine has joined, or "
-        "'local' to start Ray for this run. Defaults to $RAY_ADDRESS, or else 'local'.",
-    )
-    teacher: ModelResources = Field(ModelResources(), description="Overrides for teachers.")
-    student: ModelResources = Field(
-        ModelResources(), description="Overrides for students and baselines."
-    )
-    models: dict[str, ModelResources] = Field(
-        {}, description="Overrides by model type, such as 'transformer'. These take precedence."
-    )
-
-
-class ExecutionConfig(RuntimeConfig):
-    """Execution settings: hardware, backend, output directory, retries and parallelism."""
-
-    backend: Backend = Field(
-        "inline",
-        description="Run the clients in this process (inline), as Ray tasks (ray) or "
-        "in a deployment (remote).",
-    )
-    input_dir: str | None = Field(
-        None, description="Base of relative input paths. Defaults to the scenario file's directory."
-    )
-    output_dir: str = Field(
-        "runs", description="Results path, relative to the working directory, or an fsspec URL."
-    )
-    chunk_size: PositiveInt = Field(4096, description="Number of samples per prediction request.")
-    max_retries: Annotated[int, Field(ge=0)] = Field(
-        1, description="Maximum number of retries for a failed request to a client."
-    )
-    backoff: Annotated[float, Field(ge=0)] = Field(
-        0.2, description="Delay before the first retry, in seconds. It doubles with each retry."
-    )
-    timeout: PositiveFloat = Field(
-        600.0,
-        description="Seconds that a client may stay silent or idle before its request fails. It "
-        "does not limit the duration of training.",
-    )
-    baselines: bool = Field(
-        True,
-        description="Evaluate baselines: each teacher on the test set, and students trained on "
-        "true labels. With thousands of clients, these take most of the run time.",
-    )
-    num_workers: PositiveInt = Field(
-        1,
-        description="Number of processes that train teachers and students in parallel with the "
-        "inline backend. It does not affect the results.",
-    )
-    code_version: str | None = Field(
-        None,
-        description="Version of your teacher functions, method classes and partitioner. Results "
-        "are only reused for the same version. By default, `fedkd.run` assumes they have changed.",
-    )
-    resources: ResourcesConfig = ResourcesConfig()
-
-    @model_validator(mode="after")
-    def _check_workers(self) -> Self:
-        if self.num_workers > 1 and self.backend != "inline":
-            message = f"$key must be 1 for the {self.backend!r} backend, got $value."
-            hint = "On Ray, control parallelism with `run.resources`."
-            raise ScenarioError(message, key="num_workers", value=self.num_workers, hint=hint)
-        return self
 
 
 def _given_keys(table: object) -> dict[str, Any] | None:

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import Notice, ScenarioError, closest
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.ground_cost import Geometry, LabelSpace, cost_matrix
 
 EmbedFunction = Callable[[Sequence[str]], FloatArray]

@@ -17,7 +17,7 @@ from fedkd.methods import Requirements
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.transport.ground_cost import LabelSpace
 

@@ -18,7 +18,8 @@ from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.losses import cost_matrix, knot_loss
 from fedkd.report.results import read_result
-from fedkd.scenario.config import LabelsConfig, Scenario
+from fedkd.scenario.config import Scenario
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.label_sets import LabelSetConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.task import get_task

@@ -9,7 +9,7 @@ import pytest
 from fedkd.data.corpus import Corpus, load_corpus
 from fedkd.data.samples import normalize_text
 from fedkd.errors import DataError, ScenarioError
-from fedkd.scenario.config import DataConfig, LabelsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from tests.errors import codes, raises
 
 

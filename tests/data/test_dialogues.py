@@ -5,7 +5,8 @@ from __future__ import annotations
 from fedkd.data.federation import split_federation
 from fedkd.data.readers.dialogues import join_context
 from fedkd.errors import DataError, ScenarioError
-from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
+from fedkd.scenario.config import ClientsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.scenario.load import parse_scenario
 from fedkd.task import make_plan
 from tests.errors import codes, raises

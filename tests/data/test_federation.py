@@ -7,7 +7,8 @@ import pytest
 
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.samples import normalize_text
-from fedkd.scenario.config import ClientsConfig, DataConfig, LabelsConfig
+from fedkd.scenario.config import ClientsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from tests.errors import codes
 
 MOODS = {"source": "generated:moods", "domain_column": "domain", "transfer": {"max_samples": 1000}}

@@ -16,7 +16,7 @@ from fedkd.data.server_data import (
     split_server_data,
 )
 from fedkd.errors import DataError
-from fedkd.scenario.config import DataConfig, LabelsConfig
+from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.scenario.server import ServerConfig
 from tests.data.test_transfer import labeled_texts, make_dataset, normalized, split_transfer
 from tests.errors import raises

@@ -8,7 +8,7 @@ from fedkd.data.corpus import Corpus
 from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.data.transfer import TransferSplit, split_transfer_set
 from fedkd.errors import DataError
-from fedkd.scenario.config import DataConfig
+from fedkd.scenario.data import DataConfig
 from tests.errors import raises
 
 words = st.text("aAbB \u00a0ａ", min_size=1, max_size=4).filter(str.strip)

@@ -22,7 +22,7 @@ from fedkd.models.mlp.config import MLP
 from fedkd.models.mlp.network import MLPClassifier
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from server.classification.distill import StudentTrainer
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError

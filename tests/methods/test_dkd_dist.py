@@ -8,7 +8,7 @@ import torch
 
 from fedkd.methods.dkd_dist import DIST, DKD, pearson
 from fedkd.methods.kd import KD
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 
 NUM_SAMPLES = 50

@@ -32,7 +32,8 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.mlp.config import MLP
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import LabelsConfig, MethodSpec
+from fedkd.scenario.config import MethodSpec
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.training.trainer import fit

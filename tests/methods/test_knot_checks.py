@@ -17,7 +17,7 @@ from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL
 from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import compute_scores
 from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.base import Transport

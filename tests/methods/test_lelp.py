@@ -13,7 +13,8 @@ from fedkd.methods.base import follow_up_queries
 from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
 from fedkd.models.subclass_head import OutputLayout
-from fedkd.scenario.config import LabelsConfig, MethodSpec
+from fedkd.scenario.config import MethodSpec
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from tests.errors import raises
 

@@ -19,7 +19,7 @@ from fedkd.methods.base import Method, Targets
 from fedkd.methods.baselines import CrossEntropy, LogitAverage, SharpenedAverage, SymmetricKL
 from fedkd.methods.knot import KNOT
 from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.ground_cost import LabelSpace

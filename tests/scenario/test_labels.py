@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ScenarioError
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.transport.ground_cost import LabelSpace
 from tests.errors import codes, raises

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fedkd.scenario.config import LabelsConfig
+from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.labels import build_label_space
 from fedkd.transport.divergence import SinkhornDivergence
 from fedkd.transport.solver import ClosedFormTransport, build_transport
