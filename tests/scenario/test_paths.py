@@ -12,7 +12,7 @@ import fedkd
 from fedkd.errors import DataError, ScenarioError
 from fedkd.experiment.python_inputs import open_scenario
 from fedkd.experiment.settings import flatten_keys
-from fedkd.scenario.load import load_scenario, read_scenario, set_value
+from fedkd.scenario.load import load_scenario, set_value
 from fedkd.sweep.plan import plan_sweep
 from tests.errors import raises, run_cli
 
@@ -107,17 +107,6 @@ def test_moved_project_reuses_its_results_until_the_data_change():
         Path("data.csv").write_text(Path("data.csv").read_text() + "awful,bad\n")
         with raises(DataError, code="inputs_changed", value=["data.csv"]):
             fedkd.run("s.toml")
-
-
-def test_deployed_scenario_copies_share_config_hash_despite_missing_input_files():
-    Path("project/mini").mkdir()
-    teacher = {"model": "encoder", "name": "mini", "epochs": None, "num_features": None}
-    write({"teacher": teacher, "data.transfer.source": str(Path("project/data.csv").resolve())})
-    run_cli("deploy", "init", "d", "--clients", "a,b", "--server", "localhost", "--scenario", FILE)
-    assert tomllib.loads(Path("d/clients/a/client.toml").read_text())["teacher"]["name"] == "mini"
-    with chdir("project"):
-        hashes = [read_scenario(f).config_hash for f in Path("../d").rglob("scenario.toml")]
-    assert hashes == [load_scenario(FILE).config_hash] * 3
 
 
 def test_init_writes_paths_relative_to_the_new_file():

@@ -18,7 +18,8 @@ def test_untrained_student_triggers_warning(
 ) -> None:
     # With a tiny learning rate, the teachers' predictions carry no information.
     teacher = {"model": "bow", "epochs": 4, "learning_rate": learning_rate}
-    folder = run(small(tmp_path, teacher=teacher, method=[{"name": "cross-entropy"}]))
+    method = {"name": "cross-entropy", "aggregation": {"instance_weights": "none"}}
+    folder = run(small(tmp_path, teacher=teacher, method=[method]))
     assert codes(run_warnings([folder])).count("student_untrained") == (not learns)
 
 
