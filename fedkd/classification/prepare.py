@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from heapq import nlargest
-from itertools import chain
 from pathlib import Path
 
 from fedkd._utils.files import hash_files, list_files, write_rows
@@ -32,7 +30,6 @@ from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import DenseClassifier
-from fedkd.models.bow.ngrams import WORD_PATTERN
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.client_config import LABELED_FILE
@@ -45,8 +42,6 @@ from fedkd.subclass.assignment import SubclassConfig
 from fedkd.teachers.base import PretrainedTeacher, TeacherContext, model_errors, sample_few_shot
 from fedkd.teachers.callable import CallableTeacher
 from fedkd.training import trainer
-
-MAX_OVERLAP_TEXTS = 5000
 
 
 def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
@@ -166,8 +161,6 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
-    if any(model.model == "bow" for model in models):
-        notes += _check_word_overlap(texts)
     return replace(federation, warnings=(*federation.warnings, *notes))
 
 
@@ -198,19 +191,6 @@ def _check_models(
                 value=model.model,
                 hint="Use 'bow', 'encoder', 'static' or 'mlp'.",
             )
-
-
-def _check_word_overlap(texts: Sequence[str]) -> Iterator[Notice]:
-    """Warn if most texts share no word with another, as in languages written without spaces."""
-    documents = [set(WORD_PATTERN.findall(text.lower())) for text in texts[:MAX_OVERLAP_TEXTS]]
-    frequency = Counter(chain.from_iterable(documents))
-    isolated = sum(all(frequency[word] == 1 for word in words) for words in documents)
-    if 2 * isolated > len(documents):
-        yield Notice(
-            f"{isolated} of {len(documents)} texts share no word with any other, so a bag-of-words "
-            "model cannot learn from them. Separate words by spaces or use a transformer.",
-            code="no_shared_words",
-        )
 
 
 def _check_last_layers(

@@ -10,6 +10,7 @@ from sklearn.linear_model import RidgeClassifier
 from sklearn.model_selection import cross_val_score
 
 from fedkd._utils.arrays import FloatArray, Int64Array
+from fedkd._utils.text import join_words, split_words, tokenize
 
 MIN_DOMAIN_SAMPLES, MAX_DOMAIN_SAMPLES = 50, 500
 
@@ -23,12 +24,12 @@ def augment_texts(texts: Sequence[str], count: int, rng: np.random.Generator) ->
         >>> augment_texts(["hello"], 1, np.random.default_rng(0))
         ['hello hello']
     """
-    sources = [texts[i].split() or [""] for i in rng.integers(len(texts), size=2 * count)]
+    sources = [split_words(texts[i]) or [""] for i in rng.integers(len(texts), size=2 * count)]
     lengths = np.array([len(words) for words in sources], np.int64)
     sizes = rng.integers(1, np.maximum(lengths // 2, 1), endpoint=True)
     starts = rng.integers(lengths - sizes, endpoint=True)
     spans = [words[i : i + size] for words, i, size in zip(sources, starts, sizes, strict=True)]
-    return [" ".join(spans[i] + spans[count + i]) for i in range(count)]
+    return [join_words(spans[i] + spans[count + i]) for i in range(count)]
 
 
 def select_per_class(scores: FloatArray, count: int) -> Int64Array:
@@ -57,5 +58,7 @@ def domain_auc(first: Sequence[str], second: Sequence[str]) -> float:
     if size < MIN_DOMAIN_SAMPLES:
         return 0.5
     texts = [part[i] for part in (first, second) for i in rng.permutation(len(part))[:size]]
-    features, y = HashingVectorizer(n_features=2**14).transform(texts), np.repeat([0, 1], size)
+    words = ([t for t in tokenize(x) if t[1:] or (t.isalpha() and not t.isascii())] for x in texts)
+    vectorizer = HashingVectorizer(n_features=2**14, analyzer=list)
+    features, y = vectorizer.transform(words), np.repeat([0, 1], size)
     return float(cross_val_score(RidgeClassifier(), features, y, cv=2, scoring="roc_auc").mean())

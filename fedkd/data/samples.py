@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-import unicodedata
+import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -11,6 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
+from fedkd._utils.text import normalize
 from fedkd.errors import DataError, closest
 
 MAX_LISTED = 10
@@ -54,8 +55,9 @@ def concat_datasets(parts: Iterable[TextDataset]) -> TextDataset:
 
 
 def normalize_text(text: str) -> str:
-    """Normalize a text for duplicate detection: NFKC, lowercase and collapsed whitespace."""
-    return " ".join(unicodedata.normalize("NFKC", text).lower().split())
+    """Normalize a text for duplicate detection: ignore case, spacing and invisible characters."""
+    visible = text if text.isascii() else re.sub("[\u200b-\u200d]", "", text)
+    return " ".join(normalize(visible).split())
 
 
 def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> list[bytes]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedkd._utils.seeds import make_rng
+from fedkd._utils.text import join_words, split_words
 from fedkd.data.corpus import Corpus, load_unlabeled
 from fedkd.data.samples import TextDataset, hash_order, normalize_text
 from fedkd.errors import DataError, Notice
@@ -133,10 +134,10 @@ def random_inputs(texts: Sequence[str], count: int, run_seed: int) -> list[str]:
     Words are drawn uniformly from the vocabulary of ``texts``, and lengths from their length
     distribution. All clients of a run get the same texts.
     """
-    words = np.array(sorted({word for text in texts for word in text.split()}), dtype=object)
-    lengths = np.array([max(1, len(text.split())) for text in texts])
+    words = np.array(sorted({word for text in texts for word in split_words(text)}), dtype=object)
+    lengths = np.array([max(1, len(split_words(text))) for text in texts])
     generator = make_rng(run_seed, "", 0, "random inputs")
     sizes = generator.choice(lengths, size=count)
     sample = words[generator.integers(0, len(words), size=int(sizes.sum()))]
     ends = np.cumsum(sizes)
-    return [" ".join(sample[end - size : end]) for end, size in zip(ends, sizes, strict=True)]
+    return [join_words(sample[end - size : end]) for end, size in zip(ends, sizes, strict=True)]

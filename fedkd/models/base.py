@@ -84,7 +84,10 @@ Patience = Annotated[
 ValidationFraction = Annotated[
     Fraction, Field(description="Fraction of the training samples held out for early stopping.")
 ]
-MaxLength = Annotated[int, Field(ge=1, description="Texts are truncated to this many tokens.")]
+MaxLength = Annotated[
+    PositiveInt | None,
+    Field(description="Texts are truncated to this many tokens, or else to the model's own limit."),
+]
 Precision = Literal["float32", "bfloat16", "float16"]
 
 
@@ -271,7 +274,7 @@ class DenseClassifier(Classifier, Protocol):
 # Metadata keys of an exported ONNX model.
 CLASS_NAMES_KEY = "labels"  # a JSON list
 MAX_TOKENS_KEY = "max_length"
-LOWERCASE_KEY = "lower_case"  # present if the caller must lowercase the texts
+LOWERCASE_KEY = "lower_case"  # present if the caller must normalize and lowercase the texts
 EMPTY_INPUT_KEY = "empty"  # present if the model accepts an all-zero attention mask
 OUTPUT_NAME = "probabilities"
 

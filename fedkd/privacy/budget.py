@@ -11,6 +11,7 @@ data that overlaps with no earlier budget, and the reason is recorded in the led
 from __future__ import annotations
 
 import hmac
+import unicodedata
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,7 +27,6 @@ from fedkd._utils.files import (
     write_json,
     write_text,
 )
-from fedkd.data.samples import normalize_text
 from fedkd.errors import BudgetError, LedgerError
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.privacy.accountant import PrivacyEvent, count_events, epsilon_rdp
@@ -248,7 +248,9 @@ def _hash_samples(root: Path, texts: Iterable[str]) -> set[str]:
     """Return HMACs of private texts under the client's secret, ignoring case and whitespace."""
     secret = load_noise_secret(root)
     texts = list(texts) or [""]  # A model without data always overlaps with its predecessor.
-    messages = (b"row\x1f" + normalize_text(text).encode() for text in texts)
+    # Not `normalize_text`: any change to these stored hashes would forget spent budgets.
+    words = (unicodedata.normalize("NFKC", text).lower().split() for text in texts)
+    messages = (b"row\x1f" + " ".join(row).encode() for row in words)
     return {hmac.digest(secret, message, "sha256").hex()[:32] for message in messages}
 
 

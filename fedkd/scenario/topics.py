@@ -84,7 +84,7 @@ class TopicTeacherConfig(TopicModelConfig):
 class PreprocessingConfig(BaseConfig):
     """Bag-of-words preprocessing with scikit-learn's ``CountVectorizer``.
 
-    Text is lowercased and stripped of accents, but not lemmatized. OCTIS datasets and synthetic
+    Text is lowercased and keeps its accents. It is not lemmatized. OCTIS datasets and synthetic
     corpora are already preprocessed.
     """
 
@@ -99,9 +99,11 @@ class PreprocessingConfig(BaseConfig):
     max_features: _VocabSize = Field(2000, description="Number of most frequent words to keep.")
     min_doc_length: PositiveInt = Field(1, description="Drop documents with fewer words than this.")
     min_word_length: PositiveInt = Field(
-        3, description="Minimum number of letters per word. Use 2 for space-segmented Chinese."
+        3, description="Minimum number of letters per word. CJK characters count as two."
     )
-    stop_words: bool = Field(True, description="Remove scikit-learn's English stop words.")
+    stop_words: bool | tuple[str, ...] = Field(
+        True, description="A list of words to remove, or true for scikit-learn's English list."
+    )
 
 
 class VocabularyConfig(BaseConfig):

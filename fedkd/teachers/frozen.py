@@ -15,6 +15,7 @@ from fedkd._utils.arrays import Float64Array, softmax
 from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch, fetch_input
+from fedkd._utils.text import normalize
 from fedkd.cache.stages import USED_DEVICES
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
@@ -173,7 +174,7 @@ def _open_onnx(file: Path, max_tokens: int, batch_size: int) -> PredictFunction:
         shape = (-1, 1) if len(inputs[0].shape) == 2 else (-1,)
 
         def predict_texts(texts: Sequence[str]) -> NamedProbs:
-            texts = [text.lower() for text in texts] if LOWERCASE_KEY in metadata else texts
+            texts = [normalize(text) for text in texts] if LOWERCASE_KEY in metadata else texts
             column = np.array(texts, object).reshape(shape)
             output_names, probs = parse_predictions(run({inputs[0].name: column}, -1))
             return output_names or names, probs

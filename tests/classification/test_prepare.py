@@ -46,14 +46,6 @@ def test_failed_model_smoke_test_reports_model_and_cause(monkeypatch: pytest.Mon
         plan(student={"epochs": 77})
 
 
-def test_plan_warns_about_bag_of_words_on_texts_without_spaces(tmp_path: Path) -> None:
-    rows = [f"{'好坏'[n % 2]}{chr(0x4E00 + n)}东西,{n % 2}\n" for n in range(60)]
-    (tmp_path / "a.csv").write_text(f"text,label\n{''.join(rows)}", encoding="utf-8")
-    data = {"source": str(tmp_path / "a.csv"), "transfer": {"max_samples": 9}}
-    assert "no_shared_words" in codes(plan(data=data).warnings)
-    assert "no_shared_words" not in codes(plan().warnings)
-
-
 def test_uniform_ground_cost_warning_applies_only_to_optimal_transport_methods() -> None:
     labels, plain = {"geometry": "onehot"}, [{"name": "cross-entropy"}]
     assert "uniform_ground_cost" in codes(plan(labels=labels).warnings)

@@ -14,7 +14,7 @@ TEXTS = [
     "The cat, the cat sat.",
     "",
     "a b",
-    "ß Ärger über naïve 日本語 テスト 😀 привет мир",
+    "ß Ärger über naïve 日 本 語 テスト 😀 привет мир",
     "x1 " * 40,
 ]
 

@@ -88,13 +88,13 @@ def test_missing_vocabulary_file_is_reported(tmp_path: Path) -> None:
 
 
 def test_raw_texts_are_normalized_and_filtered(tmp_path: Path) -> None:
-    rows = ["The café and a DOG!", "dogs, Dog; cafe 12 ab", "a dog on the isle", "the and of it"]
+    rows = ["The café and a DOG!", "dogs, Dog; cafe\u0301 12 ab", "a dog on the isle", "the and of it"]
     lines = ["text,label", *(f'"{row}",{i % 2}' for i, row in enumerate(rows))]
     (tmp_path / "train.csv").write_text("\n".join(lines) + "\n", encoding="utf-8")
-    (tmp_path / "test.csv").write_text('text,label\n"cafe unseen dog",1\n', encoding="utf-8")
+    (tmp_path / "test.csv").write_text('text,label\n"café unseen dog",1\n', encoding="utf-8")
     corpus = load_corpus(str(tmp_path), preprocessing=PreprocessingConfig(min_df=2, max_df=1.0))
-    assert corpus.vocabulary == ("cafe", "dog")
-    assert corpus.texts == ("cafe dog", "dog cafe", "dog", "cafe dog")
+    assert corpus.vocabulary == ("café", "dog")
+    assert corpus.texts == ("café dog", "dog café", "dog", "café dog")
     assert corpus.splits.tolist() == ["train", "train", "train", "test"]
     (dropped,) = (warning for warning in corpus.warnings if warning.code == "short_documents")
     assert dropped.details == {"count": 1, "first_row": 4}
@@ -203,11 +203,12 @@ def chinese(separator: str) -> str:
     return "\n".join(["text", *rows])
 
 
-def test_min_word_length_allows_two_character_words(tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_text(chinese(" "), encoding="utf-8")
+@pytest.mark.parametrize("separator", [" ", ""])
+def test_chinese_words_are_found_with_or_without_spaces(tmp_path: Path, separator: str) -> None:
+    (tmp_path / "a.csv").write_text(chinese(separator), encoding="utf-8")
     with raises(DataError, key="topics.preprocessing.min_word_length"):
-        load_corpus(str(tmp_path / "a.csv"))
-    short = PreprocessingConfig(min_word_length=2, max_df=1.0)
+        load_corpus(str(tmp_path / "a.csv"), preprocessing=PreprocessingConfig(min_word_length=5))
+    short = PreprocessingConfig(max_df=1.0)
     assert set(load_corpus(str(tmp_path / "a.csv"), preprocessing=short).vocabulary) == set(WORDS)
     assert filter_to_vocabulary(["（足球，比赛）!"], frozenset(WORDS)) == [["足球", "比赛"]]
 
@@ -215,11 +216,10 @@ def test_min_word_length_allows_two_character_words(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "preprocessing", "code"),
     [
-        (chinese(""), {}, "unsegmented_text"),
         ("text\n" + "one two words\n" * 9, {"max_df": 1.0, "min_doc_length": 8}, "empty_corpus"),
         ("text\n" + "always these words\n" * 9, {"max_df": 1.0}, "too_few_documents"),
     ],
-    ids=["unsegmented", "short", "identical"],
+    ids=["short", "identical"],
 )
 def test_plan_rejects_degenerate_corpus(
     tmp_path: Path, text: str, preprocessing: dict[str, float], code: str

@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.text import IGNORED
 from fedkd.models.base import LOWERCASE_KEY, DenseNetwork, ExportSpec
-from fedkd.models.bow.ngrams import PREFIX_LENGTH
+from fedkd.models.bow.ngrams import FEATURES_VERSION
 from fedkd.models.bow.onnx_graph import ngram_graph
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE, SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
@@ -30,14 +31,19 @@ from fedkd.models.serialization import (
 )
 
 HIDDEN_INIT_STD = 0.1
+_SNIPPET = rf"""import re, unicodedata
+texts = ["a text"]
+ignored = r"{IGNORED}"
+lower = [unicodedata.normalize("NFKC", re.sub(ignored, "", text)).lower() for text in texts]
+inputs = {{"text": np.array([text.replace("i\u0307", "i") for text in lower], object)}}"""
 
 
 def load_bow(folder: Path) -> BowClassifier:
     """Load a saved bag-of-words classifier."""
     metadata, tensors = read_metadata(folder), read_weights(folder)
     num_classes = len(metadata.class_names)
-    if metadata.values.get("prefix_length") != PREFIX_LENGTH:
-        raise corrupt_model_error("prefix_length", folder, "it was trained on different features")
+    if metadata.values.get("version") != FEATURES_VERSION:
+        raise corrupt_model_error("version", folder, "it was trained on different features")
     try:
         buckets, idf = (tensors.pop(f"features.{name}").numpy() for name in ("buckets", "idf"))
         features = TfIdf.from_saved(folder, metadata.get_int("num_features"), buckets, idf)
@@ -145,9 +151,8 @@ class BowClassifier:
         return ExportSpec(
             module=nn.Sequential(first, *rest),
             example_inputs={"bags": torch.zeros(2, columns + 1)},
-            input_description="lowercased texts",
-            snippet="""texts = ["a text"]
-inputs = {"text": np.array([text.lower() for text in texts], object)}""",
+            input_description="normalized, lowercased texts",
+            snippet=_SNIPPET,
             preprocessor=lambda: ngram_graph(features.num_features, features.buckets, features.idf),
             metadata={LOWERCASE_KEY: "yes"},
         )
@@ -157,7 +162,7 @@ inputs = {"text": np.array([text.lower() for text in texts], object)}""",
         names = check_class_names(class_names, self.num_classes)
         hidden = 0 if self.module.out is None else self.module.out.in_features
         values = {"num_features": self.features.num_features, "hidden_size": hidden}
-        values["prefix_length"] = PREFIX_LENGTH
+        values["version"] = FEATURES_VERSION
         write_metadata(folder, ModelMetadata("bow", names, values))
         tables = {
             "features.buckets": to_tensor(self.features.buckets),

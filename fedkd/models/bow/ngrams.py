@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise, repeat
@@ -12,10 +11,9 @@ from scipy import sparse
 from sklearn.feature_extraction import FeatureHasher
 
 from fedkd._utils.arrays import Int32Array
+from fedkd._utils.text import tokenize
 
-WORD_PATTERN = re.compile(r"\b\w\w+\b")
-# Punctuation, emoji and one-letter words often decide the label: "?", "$", "I", "can't".
-TOKEN_PATTERN = re.compile(r"\w+|[^\w\s]")
+FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were trained on
 PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"
 CACHE_SIZE, MAX_CACHED_TEXTS = 4, 100_000
 
@@ -36,7 +34,7 @@ def word_buckets(texts: Sequence[str], num_buckets: int) -> Int32Array:
 
 
 def _ngrams(text: str, bigrams: bool) -> list[str]:
-    tokens = TOKEN_PATTERN.findall(text.lower())
+    tokens = tokenize(text)  # Punctuation and one-letter words often decide the label.
     prefixes = [token[:PREFIX_LENGTH] + "-" for token in tokens if len(token) >= PREFIX_LENGTH]
     return [*tokens, *prefixes, *(map(" ".join, pairwise(tokens)) if bigrams else ())]
 

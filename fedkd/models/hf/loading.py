@@ -30,6 +30,7 @@ from fedkd.models.hf.hub import (
 from fedkd.models.runtime import default_device, explain_out_of_memory
 from fedkd.scenario.base import BaseConfig, PositiveInt
 
+NO_TOKEN_LIMIT = 2**30
 GGUF_SUFFIX = ".gguf"
 STATIC_EMBEDDING_DIR = "0_StaticEmbedding"  # subdirectory used by sentence-transformers
 
@@ -183,8 +184,9 @@ _POSITIONS_AFTER_PAD = (
 )
 
 
-def token_limit(tokenizer: Any, config: Any, max_tokens: int) -> int:
+def token_limit(tokenizer: Any, config: Any, max_tokens: int | None) -> int:
     """Cap ``max_tokens`` at the maximum sequence length of the tokenizer and the model."""
+    max_tokens = max_tokens or NO_TOKEN_LIMIT
     positions = getattr(config, "max_position_embeddings", None) or max_tokens
     if positions < 0:  # XLNet has no length limit
         return int(min(max_tokens, tokenizer.model_max_length))

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
-from unicodedata import combining, normalize
+from unicodedata import east_asian_width
 
 import numpy as np
 from numpy.typing import NDArray
-from sklearn.feature_extraction.text import CountVectorizer
+from sklearn.feature_extraction.text import ENGLISH_STOP_WORDS, CountVectorizer
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import list_files
+from fedkd._utils.text import alphabetic_words
 from fedkd.data.catalog import load_catalog
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
@@ -27,7 +27,6 @@ from fedkd.topics.data.octis import CORPUS_FILE, VOCABULARY_FILE, is_octis, read
 from fedkd.topics.model.settings import check_num_topics
 
 DEFAULT_LABEL_COLUMN = "label"
-WORD_PATTERN = re.compile(r"\b[^\W\d_]+\b")
 _RAW_SPLITS = {"train": "train", "validation": "val", "test": "test"}
 
 
@@ -57,24 +56,17 @@ class TopicCorpus:
         return len(self.texts)
 
 
-def tokenize(text: str) -> list[str]:
-    """Split a text into lowercase alphabetic tokens with accents stripped."""
-    return WORD_PATTERN.findall(_normalize(text))
-
-
-def _normalize(text: str) -> str:
-    lower = text.lower()
-    if lower.isascii():
-        return lower
-    return "".join(letter for letter in normalize("NFKD", lower) if not combining(letter))
-
-
 def build_vectorizer(settings: PreprocessingConfig) -> Any:
     """Return an unfitted scikit-learn ``CountVectorizer`` with the given settings."""
+    listed = ENGLISH_STOP_WORDS if settings.stop_words is True else settings.stop_words or ()
+    stop_words, size = set(alphabetic_words(" ".join(listed))), settings.min_word_length
+
+    def keep(word: str) -> bool:
+        width = 2 if east_asian_width(word[0]) == "W" else 1  # a syllable rather than a letter
+        return width * len(word) >= size and word not in stop_words
+
     return CountVectorizer(
-        preprocessor=_normalize,
-        token_pattern=WORD_PATTERN.pattern.replace("+", f"{{{settings.min_word_length},}}"),
-        stop_words="english" if settings.stop_words else None,
+        analyzer=lambda text: list(filter(keep, alphabetic_words(text))),
         min_df=settings.min_df,
         max_df=settings.max_df,
         max_features=settings.max_features,
@@ -208,18 +200,14 @@ def _read_raw(
     try:
         vectorizer.fit(texts["train"])
     except ValueError as error:
-        code = None
         key, hint = "min_df", "Lower `topics.preprocessing.min_df` or increase `max_df`."
         if not any(map(vectorizer.build_analyzer(), texts["train"])):
-            key, hint = "min_word_length", "Lower `topics.preprocessing.min_word_length`."
-        elif "pruning" in str(error) and not any(" " in text.strip() for text in texts["train"]):
-            code, hint = "unsegmented_text", "Separate the words in each text with spaces."
+            key, hint = "min_word_length", "Lower `min_word_length` or use fewer `stop_words`."
         raise DataError(
             f"The vocabulary of {resolved.name} is empty after preprocessing ({error}).",
             key=f"topics.preprocessing.{key}",
             value=getattr(settings, key),
             hint=hint,
-            code=code,
         ) from error
     tokenize = vectorizer.build_analyzer()
     tokens = tuple(tuple(tokenize(text)) for rows in texts.values() for text in rows)

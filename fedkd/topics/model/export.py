@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from fedkd._utils import text
 from fedkd._utils.imports import import_optional
 from fedkd.models.base import CLASS_NAMES_KEY, ExportSpec
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.subclass_head import DEFAULT_LAYOUT
 from fedkd.onnx_export import ExportResult, build_graph, check_export_target, check_outputs
 from fedkd.report.parts import render_template
-from fedkd.topics.data.corpus import WORD_PATTERN
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.predict import TopicPredictor, load_predictor
 from fedkd.topics.model.text_encoder import MAX_TOKENS
@@ -68,9 +68,7 @@ def export_topic_model(student: Path, file: Path) -> ExportResult:
     if model.encoder is not None and model.encoder.lsa is None:
         encoder = load_sentence_encoder(model.encoder.name, MAX_TOKENS)
         inputs["embeddings"] = model.encoder.embed(texts).astype(np.float32)
-    snippet = render_template(
-        "topic_inputs.py.jinja", pattern=WORD_PATTERN.pattern, encoder=encoder
-    )
+    snippet = render_template("topic_inputs.py.jinja", text=text, encoder=encoder)
     expected, description = model.predict(texts), f"word {' and text '.join(inputs)}"
     names = tuple(map(" ".join, expected.top_words))
     examples = {name: torch.from_numpy(value) for name, value in inputs.items()}

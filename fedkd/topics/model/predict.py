@@ -11,10 +11,10 @@ import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float64Array
 from fedkd._utils.files import read_json
+from fedkd._utils.text import alphabetic_words
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.report.formatting import sanitize
-from fedkd.topics.data.corpus import tokenize
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.files import load_topic_model
@@ -100,7 +100,7 @@ def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> li
     """Tokenize each text and drop out-of-vocabulary words.
 
     A whitespace-separated token is kept if it or its lowercase form is in the vocabulary, which
-    supports pretokenized corpora. Other tokens are split further by :func:`tokenize`.
+    supports pretokenized corpora. Other tokens are split further by :func:`alphabetic_words`.
     """
     return [
         [word for token in text.split() for word in _split(token, vocabulary)] for text in texts
@@ -132,4 +132,4 @@ def _split(token: str, vocabulary: frozenset[str]) -> list[str]:
     for word in (token, token.lower()):
         if word in vocabulary:
             return [word]
-    return [word for word in tokenize(token) if word in vocabulary]
+    return [word for word in alphabetic_words(token) if word in vocabulary]

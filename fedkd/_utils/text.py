@@ -1,0 +1,63 @@
+"""Unicode-aware normalization and tokenization, shared by everything that splits texts."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable
+
+import regex
+from icu4py.breakers import WordBreaker
+
+# Soft hyphens, Arabic elongation, direction marks and variation selectors only affect rendering.
+IGNORED = r"[\xad\u034f\u061c\u0640\u200e\u200f\u202a-\u202e\u2060-\u206f\ufe00-\ufe0f\ufeff]"
+_UNSPACED = r"\p{Han}\p{Hiragana}\p{Line_Break=SA}"  # SA is Thai, Lao, Khmer and Burmese
+UNSPACED_RUN = regex.compile(rf"[{_UNSPACED}]+")
+_LETTER = rf"[\p{{L}}\p{{N}}_--{_UNSPACED}\p{{Katakana}}]"
+_KATAKANA = r"[\p{Katakana}][\p{Katakana}\p{M}ー]*"
+_WORD = rf"{_KATAKANA}|{_LETTER}(?:[\u200c\u200d]?(?:{_LETTER}|[\p{{M}}]))*"
+_CLUSTER = r"[เ-ไເ-ໄ]?[\p{Line_Break=SA}][\p{M}ะาະາ]*"  # a consonant with its vowels
+WORD = regex.compile(rf"{UNSPACED_RUN.pattern}|{_WORD}", regex.V1)
+# ONNX export needs flat [classes], and the first matching alternative to be the longest.
+TOKEN = regex.compile(rf"{_WORD}|{_CLUSTER}|[^\s\x1c-\x1f\u200b-\u200d][\p{{M}}]*", regex.V1)
+_ASCII_TOKEN = re.compile(r"\w+|[^\w\s]")  # the same on ASCII, but faster
+_INSERTED_SPACE = regex.compile(rf"(?<=[{_UNSPACED}]) | (?=[{_UNSPACED}])")
+
+
+def normalize(text: str) -> str:
+    """Lowercase a text in Unicode normal form NFKC, keeping accents and other combining marks."""
+    if text.isascii():
+        return text.lower()
+    lower = unicodedata.normalize("NFKC", re.sub(IGNORED, "", text)).lower()
+    return lower.replace("i\u0307", "i")  # from Turkish İ
+
+
+def tokenize(text: str) -> list[str]:
+    """Return normalized words and symbols, or characters in scripts without spaces.
+
+    >>> tokenize("Café किताब, 足球")
+    ['café', 'किताब', ',', '足', '球']
+    """
+    return _ASCII_TOKEN.findall(text.lower()) if text.isascii() else TOKEN.findall(normalize(text))
+
+
+def split_words(text: str) -> list[str]:
+    """Split at whitespace and, in scripts without spaces, between ICU's dictionary words."""
+    if text.isascii():
+        return text.split()
+    text = text.replace("\u0e4d\u0e32", "\u0e33").replace("\u0ecd\u0eb2", "\u0eb3")  # undo NFKC
+    return UNSPACED_RUN.sub(lambda run: f" {' '.join(WordBreaker(run[0], ''))} ", text).split()
+
+
+def join_words(words: Iterable[str]) -> str:
+    """Join words with spaces, except in scripts that use none."""
+    text = " ".join(words)
+    return text if text.isascii() else _INSERTED_SPACE.sub("", text)
+
+
+def alphabetic_words(text: str) -> list[str]:
+    """Return the normalized words without digits or underscores. See :func:`split_words`."""
+    if text.isascii():
+        return list(filter(str.isalpha, tokenize(text)))
+    words = WORD.findall(" ".join(split_words(normalize(text))))
+    return [word for word in words if word.isalpha() or not re.search(r"[\d_]", word)]

@@ -1,0 +1,113 @@
+"""Tests of tokenization in many scripts, and of everything that depends on it."""
+
+from __future__ import annotations
+
+import json
+import unicodedata
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from onnxruntime import InferenceSession
+
+from fedkd._utils import text as text_module
+from fedkd._utils.text import TOKEN, alphabetic_words, normalize, tokenize
+from fedkd.data.augmentation import augment_texts, domain_auc
+from fedkd.data.samples import normalize_text
+from fedkd.data.transfer import random_inputs
+from fedkd.models.bow.config import BagOfWords
+from fedkd.report.parts import render_template
+from fedkd.scenario.topics import PreprocessingConfig
+from fedkd.topics.data.corpus import build_vectorizer, load_corpus
+
+TOKENS = {
+    "वह चाय, खिलाड़ी।": "वह चाय , खिलाड़ी ।",
+    "আমি বাংলা தமிழ் مُحَمَّد 한국어": "আমি বাংলা தமிழ் مُحَمَّد 한국어",
+    "می\u200cروم ශ්\u200dරී end\u200d": "می\u200cروم ශ්\u200dරී end",
+    "\ufeffco\xadop a\u200bb \u200fＡＢ ﬁn İyi Bạn": "coop a b ab fin iyi bạn",
+    "我用iPhoneケースとｶﾞﾗｽ": "我 用 iphone ケース と ガラス",
+    "เราไม่ดี": "เรา ไม่ ดี",
+    "❤\ufe0f👩\u200d💻": "❤ 👩 💻",
+}
+FOOD, SPORT = ("ข้าว", "ขนม", "อร่อย", "น้ำ"), ("กีฬา", "ฟุตบอล", "ชนะ", "ประตู")
+
+
+def random_texts(parts, count=100, size=12, separator=""):
+    rows = np.random.default_rng(0).integers(len(parts), size=(count, size))
+    return [separator.join(parts[i] for i in row) for row in rows]
+
+
+MIXED = [*TOKENS, *random_texts([*"".join(TOKENS), *FOOD, *"1_\n\x1c\x85½´𠮷ຳ"], 300)]
+
+
+@pytest.mark.parametrize("form", ["NFC", "NFD", "NFKD"])
+def test_tokens_keep_marks_and_joiners_in_any_normal_form(form):
+    for text, expected in TOKENS.items():
+        assert tokenize(unicodedata.normalize(form, text)) == expected.split()
+
+
+def test_ascii_fast_paths_match_the_general_rules():
+    for text in random_texts([chr(code) for code in range(128)], 500):
+        assert tokenize(text) == TOKEN.findall(text.lower())
+        assert alphabetic_words(text) == alphabetic_words(f"{text} …")
+
+
+def test_no_visible_character_is_lost():
+    for text in MIXED:
+        kept, whole = (
+            [c for c in part if c.isprintable() and c != " "]
+            for part in ("".join(tokenize(text)), normalize(text))
+        )
+        assert kept == whole
+
+
+def test_onnx_graph_and_snippet_reproduce_the_features():
+    model = BagOfWords().build(2, seed=0, public_texts=MIXED, fit_texts=MIXED * 2)
+    spec, names = model.export_spec(), {"np": np}
+    exec(spec.snippet.replace('["a text"]', repr(MIXED)), names)
+    (actual,) = InferenceSession(spec.preprocessor().SerializeToString()).run(None, names["inputs"])
+    expected = model.as_dense().features(model.featurize(MIXED), np.arange(len(MIXED)))
+    np.testing.assert_allclose(actual[:, :-1], expected[:, :-1], atol=1e-6)
+
+
+def test_topic_snippet_reproduces_the_words():
+    expected = list(map(alphabetic_words, MIXED))
+    metadata = {"vocabulary": json.dumps(sorted(set().union(*expected)))}
+    session = SimpleNamespace(get_modelmeta=lambda: SimpleNamespace(custom_metadata_map=metadata))
+    names = {"np": np, "json": json, "session": session}
+    snippet = render_template("topic_inputs.py.jinja", text=text_module, encoder=None)
+    exec(snippet.replace('["a text"]', repr(MIXED)), names)
+    assert names["documents"] == expected
+
+
+def test_topics_keep_words_as_written_except_custom_stop_words(tmp_path):
+    """Case 72."""
+    words = ["bàn", "bán", "bạn", "ガラス", "カラス", "край", "सरकार", "किताब"]
+    words += ["schon", "학교", "the"]
+    rows = random_texts([*words, "schön", "und"], size=4, separator=" ")
+    (tmp_path / "a.csv").write_text("\n".join(["text", *rows]), encoding="utf-8")
+    settings = PreprocessingConfig(stop_words=["UND", "scho\u0308n"])
+    corpus = load_corpus(str(tmp_path / "a.csv"), preprocessing=settings)
+    assert set(corpus.vocabulary) == set(words)
+
+
+def test_topics_segment_thai():
+    analyzer = build_vectorizer(PreprocessingConfig()).build_analyzer()
+    assert analyzer("".join(FOOD + SPORT)) == list(FOOD + SPORT)
+
+
+def test_generated_texts_recombine_words_of_unspaced_scripts():
+    texts = random_texts(SPORT, 20)
+    for new in (augment_texts(texts, 20, np.random.default_rng(0)), random_inputs(texts, 20, 0)):
+        assert not any(" " in text or old in text for text in new for old in texts)
+        assert {word for text in new for word in alphabetic_words(text)} == set(SPORT)
+
+
+def test_domain_shift_is_detected_in_chinese():
+    food, sport = random_texts("面包黄油米饭", 200), random_texts("足球比赛队员")
+    assert domain_auc(food, sport) > 0.95
+    assert domain_auc(food[:100], food[100:]) < 0.7
+
+
+def test_duplicates_ignore_invisible_characters_but_not_accents():
+    assert normalize_text("\u200eCa\xadfe\u0301\u200b  x\u200cy") == "café xy"
