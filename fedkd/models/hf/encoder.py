@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.models.base import (
@@ -31,7 +31,9 @@ class EncoderModel(TrainableModel):
 
     model: Literal["encoder"] = "encoder"
     epochs: Epochs = 20
-    learning_rate: LearningRate = 0.005
+    learning_rate: LearningRate = Field(
+        0.002, description="Initial learning rate. The default is 0.005 with a hidden layer."
+    )
     validation_fraction: ValidationFraction = 0.05
     name: str = Field(
         description="Local directory or Hugging Face Hub ID of the sentence encoder, such as "
@@ -44,6 +46,11 @@ class EncoderModel(TrainableModel):
     dtype: Precision | None = Field(
         None, description="Floating-point precision of the encoder. The default is float32."
     )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_learning_rate(cls, settings: dict[str, Any]) -> dict[str, Any]:
+        return {"learning_rate": 0.005} | settings if settings.get("hidden_size") else settings
 
     @property
     def feature_dim(self) -> int | None:
