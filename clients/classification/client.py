@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
@@ -289,16 +291,19 @@ class ClassifierClient:
                 if setup.init_from is None
                 else load_with_extended_vocab(setup.init_from, data["text"], client.cache_dir)
             )
-            history = trainer.fit(
-                teacher,
-                data["text"],
+            loss = (
                 supervised_loss(label, model, np.array(config.ground_cost))
                 if no_subclasses
-                else subclass_training_loss(label, layout),
-                model,
-                seed=setup.seed,
-                progress=f"teacher {config.name}",
+                else subclass_training_loss(label, layout)
             )
+            title = f"teacher {config.name}"
+            fit = partial(trainer.fit, teacher, data["text"], loss, seed=setup.seed, progress=title)
+            history = fit(model)
+            is_small = history.num_val <= trainer.MIN_VALIDATION_SAMPLES
+            if is_small and not history.best_epoch and setup.init_from is None:
+                # So few validation samples, often of unseen classes, favor the untrained model.
+                steps = model.epochs * math.ceil(len(label) / model.batch_size)
+                fit(model.model_copy(update={"max_steps": steps}))
         final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)
         final.save(client.round_dir / "teacher", config.class_names)
         return {"epochs": len(history.val_loss) - 1, "num_samples": len(label)}

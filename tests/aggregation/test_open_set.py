@@ -9,11 +9,14 @@ import numpy as np
 import pytest
 
 import fedkd
-from fedkd._utils.files import read_json
+from clients.classification.client import ClassifierClient
+from clients.client import load_client
+from fedkd._utils.files import read_json, write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import MAX_WEIGHT, fit_instance_weights
 from fedkd.errors import ArgumentError, ReleaseError
+from fedkd.experiment.prepare import prepare_run
 from fedkd.privacy.policy import merge_policies
 from fedkd.protocol.encoding import encode
 from fedkd.protocol.release import Release, check_release
@@ -137,3 +140,11 @@ def test_class_of_an_excluded_or_coarse_client_is_reported(tmp_path, fields, exp
     folder = RunDirectory(tmp_path)
     warn_about_untaught_classes(SimpleNamespace(**teachers), "abc", folder)
     assert [event["classes"] for event in folder.records("events")] == expected
+
+
+def test_teacher_with_one_sample_per_class_is_not_left_untrained(tmp_path):
+    folder = prepare_run(small(tmp_path), 0).client(0)
+    data = {"text": ["apple", "brick", "cloud", "drum", "eagle"], "label": list(range(5))}
+    write_rows(folder / "private.jsonl", data)
+    probs = ClassifierClient(load_client(folder)).predict(data["text"])
+    assert probs.argmax(axis=1).tolist() == data["label"]

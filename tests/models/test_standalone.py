@@ -68,8 +68,12 @@ def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_be
     base, lelp = {"name": tiny_bert, "max_length": 16}, OutputLayout(2, 2, 4.0)
     folders = [
         save_random(tmp_path / "linear", EncoderModel(hidden_size=0, **base)),
-        save_random(tmp_path / "lelp", EncoderModel(**base), lelp),
-        save_random(tmp_path / "joint", EncoderModel(**base), OutputLayout(1, 2, label_head=True)),
+        save_random(tmp_path / "lelp", EncoderModel(hidden_size=64, **base), lelp),
+        save_random(
+            tmp_path / "joint",
+            EncoderModel(hidden_size=64, **base),
+            OutputLayout(1, 2, label_head=True),
+        ),
         save_random(tmp_path / "static", StaticEmbeddingModel(**base)),
         save_random(tmp_path / "frozen", EncoderModel(name=str(tmp_path / "static"))),
         save_random(tmp_path / "bert", Transformer(**base)),
@@ -97,7 +101,7 @@ def test_sentence_transformers_config_is_omitted_if_predictions_differ(
     tiny_bert, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(standalone.nn, "ReLU", torch.nn.Tanh)
-    save_random(tmp_path, EncoderModel(name=tiny_bert))
+    save_random(tmp_path, EncoderModel(name=tiny_bert, hidden_size=64))
     assert not (tmp_path / "modules.json").exists()
     assert fedkd.load_student(tmp_path).predict(PROBES).labels
 
