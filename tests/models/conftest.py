@@ -65,8 +65,8 @@ def model(request: pytest.FixtureRequest, tiny_bert: str) -> TrainableModel:
             return BagOfWords(hidden_size=8, **short)
         case "encoder" | "encoder hidden" as kind:
             hidden = 8 if kind == "encoder hidden" else 0
-            # The encoder is random, so early stopping could keep the untrained head.
-            short |= {"max_steps": 10}
+            # The encoder is random, so a smaller validation set favors the untrained head.
+            short |= {"validation_fraction": 0.12}
             return EncoderModel(name=tiny_bert, hidden_size=hidden, max_length=32, **short)
         case "static":
             return StaticEmbeddingModel(
