@@ -45,8 +45,8 @@ def serve_hub(name: str, folder: Path) -> Iterator[tuple[str, list[str]]]:
             self.send_header("X-Repo-Commit", COMMIT)
             self.end_headers()
             if self.command == "GET":
-                self.wfile.write(content)
                 sent.extend([file] if file in files else [])
+                self.wfile.write(content)
 
         do_HEAD = do_GET  # noqa: N815
 

@@ -10,7 +10,7 @@ from httpx import HTTPError
 from huggingface_hub import HfApi, hf_hub_download
 
 from fedkd.errors import ModelError
-from fedkd.models.hf.loading import resolve_model_dir
+from fedkd.models.hf.hub import resolve_model_dir
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 SMOLLM2 = "HuggingFaceTB/SmolLM2-135M-Instruct"

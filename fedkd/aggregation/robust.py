@@ -11,6 +11,7 @@ protects better than the mean.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -20,9 +21,11 @@ from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray
 from fedkd.aggregation.chunks import chunk_slices, iter_chunks, read_teachers
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.weights import WeightingScheme
+from fedkd.errors import Notice
 
 RobustEstimator = Literal["median", "trimmed-mean", "geometric-median"]
 RobustRule = Literal["none", RobustEstimator, "expguard", "agreement"]
+MIN_RANGE, MIN_RANGE_SAMPLES = 0.05, 20  # probabilities in a narrower range count as constant
 TRIM_FRACTION = 0.2  # fraction of the total weight trimmed from each end
 TOLERANCE = 1e-3  # maximum suboptimality of the geometric median's mean distance
 OUTLIER_THRESHOLD = 5.0  # robust standard deviations below the median agreement
@@ -178,3 +181,28 @@ def compute_agreement_scores(predictions: Ensemble, means: Float64Array) -> Agre
         distance=distances / np.maximum(counts, 1),
         null_std=float(predictions.num_samples**-0.5),
     )
+
+
+def check_variation(predictions: Ensemble, names: Sequence[str]) -> list[Notice]:
+    """Return a warning that names the teachers whose predictions barely depend on the input."""
+    if not (constant := [name for k, name in enumerate(names) if _is_constant(predictions, k)]):
+        return []
+    text = (
+        f"The predictions of {len(constant)} of {len(names)} teachers, such as {constant[0]}, "
+        f"barely vary: no probability changes by {MIN_RANGE} between samples. Check that they "
+        "are trained, and that their tokenizer and language fit the data."
+    )
+    return [Notice(text, code="constant_predictions", teachers=constant)]
+
+
+def _is_constant(predictions: Ensemble, index: int) -> bool:
+    counts, mask, low, high = predictions.class_counts, predictions.mask, np.ones(1), np.zeros(1)
+    if counts is not None and (counts[index] > 1e-9).sum() == 1:  # teaches through its weights
+        return False
+    present = np.ones(predictions.num_samples, bool) if mask is None else mask[index]
+    for rows in chunk_slices(predictions):
+        probs = predictions.read(index, rows)[present[rows]]
+        low, high = np.fmin(low, probs.min(0, initial=1)), np.fmax(high, probs.max(0, initial=0))
+        if (high - low).max() >= MIN_RANGE:
+            return False
+    return bool(present.sum() >= MIN_RANGE_SAMPLES)

@@ -30,6 +30,7 @@ from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import DenseClassifier
+from fedkd.models.hf.hub import local_model_files
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.client_config import LABELED_FILE
@@ -89,7 +90,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
             files |= list_files(CallableTeacher(function=function).files())
     for module in plugin_modules(scenario.plugins):  # the plugin itself is in the config hash
         files |= list_files(source_files(module)[1:])
-    files |= list_files(name for name in names if name)
+    files |= local_model_files(names)
     return hash_files(files, scenario.run.input_dir) | commits
 
 

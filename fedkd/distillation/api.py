@@ -19,7 +19,9 @@ from fedkd._utils.array_checks import as_array, as_non_negative, check_literal
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.progress import disable_progress, track
+from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import soft_labels
+from fedkd.aggregation.robust import check_variation
 from fedkd.distillation.inputs import read_inputs
 from fedkd.distillation.students import (
     ModuleClassifier,
@@ -186,6 +188,8 @@ def distill(
 
     with fork_rng(seed), nullcontext() if progress else disable_progress():
         classes, probs = _query(teachers, inputs, transfer, class_names, cost)
+        if "odds" not in aggregation:  # with odds, even a one-class teacher is informative
+            _warn_if_constant(probs, [f"teachers[{name!r}]" for name in teachers])
         labels = soft_labels(probs, sizes=sizes, **aggregation)
         targets, layout = torch.from_numpy(labels), OutputLayout()
         if method == "lelp":
@@ -251,6 +255,12 @@ def open_set_odds(
     with torch.enable_grad():
         trained = fit_open_set(open_set_config(config, public), own, labels, public, seed=seed)
     return predict_odds(trained, public).astype(np.float32)
+
+
+def _warn_if_constant(probs: Float32Array, names: list[str]) -> None:
+    ensemble = ArrayEnsemble(len(probs), probs.shape[2], np.ones(len(names)), probs=probs)
+    for notice in check_variation(ensemble, names):
+        warnings.warn(notice, RuntimeWarning, stacklevel=3)
 
 
 def _warn_if_untrained(model: TrainedClassifier, inputs: Any, labels: Any, log: History) -> None:

@@ -275,7 +275,7 @@ class DenseClassifier(Classifier, Protocol):
 CLASS_NAMES_KEY = "labels"  # a JSON list
 MAX_TOKENS_KEY = "max_length"
 LOWERCASE_KEY = "lower_case"  # present if the caller must normalize and lowercase the texts
-EMPTY_INPUT_KEY = "empty"  # present if the model accepts an all-zero attention mask
+PROMPT_KEY = "prompt"  # prepended to each text before tokenization
 OUTPUT_NAME = "probabilities"
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import shutil
 from dataclasses import replace
 from importlib import import_module
@@ -17,12 +16,13 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder_network import MODULES_DIR, EncoderClassifier, load_encoder_classifier
 from fedkd.models.hf.loading import quiet_transformers
-from fedkd.models.hf.static_embeddings import StaticBackbone
+from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.models.hf.static_network import StaticClassifier, load_static
 from fedkd.models.serialization import METADATA_FILE, ONNX_USAGE, read_metadata, update_readme
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, read_layout
 
 _MODULES_FILE = "modules.json"
+_PROMPTS_FILE = "config_sentence_transformers.json"
 _LOADERS: dict[str, Any] = {"encoder": load_encoder_classifier, "static": load_static}
 _PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
 _LOGITS_CODE = {
@@ -48,6 +48,7 @@ def make_standalone(folder: Path) -> None:
     has_copy = metadata.values.get("encoder") == MODULES_DIR
     if (folder / MODULES_DIR).is_dir() and not has_copy:  # of a student that was saved here before
         (folder / _MODULES_FILE).unlink(missing_ok=True)
+        (folder / _PROMPTS_FILE).unlink(missing_ok=True)
         shutil.rmtree(folder / MODULES_DIR)
     if metadata.kind == "transformer":
         library = "transformers"
@@ -88,6 +89,7 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
                 module.save(str(root / path))
             entries.append({"idx": index, "name": str(index), "path": path, "type": kind})
         if isinstance(student, EncoderClassifier):  # from now on, fedkd loads the copy too
+            _save_preprocessing(student.encoder, root)
             write_json(root / _MODULES_FILE, entries[: len(encoder)])
             write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})
             student = replace(student, encoder=replace(student.encoder, precision=None))
@@ -100,9 +102,17 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
     expected = student.logits(student.featurize(_PROBE_TEXTS), np.arange(len(_PROBE_TEXTS)))
     if torch.allclose(actual.softmax(dim=1), expected.softmax(dim=1), atol=1e-4):
         return True
-    # The library preprocesses texts differently for some encoders, such as with a chat template.
     (folder / _MODULES_FILE).unlink()
     return False
+
+
+def _save_preprocessing(encoder: SentenceEncoder, root: Path) -> None:
+    """Save the default prompt and lowercasing, which the modules do not save themselves."""
+    for file in (root / _PROMPTS_FILE, root.with_name(_PROMPTS_FILE)) if encoder.prompt else ():
+        write_json(file, {"prompts": {"text": encoder.prompt}, "default_prompt_name": "text"})
+    if getattr(encoder.network[0], "do_lower_case", False):
+        file = root / "sentence_bert_config.json"
+        write_json(file, read_json(file) | {"do_lower_case": True})
 
 
 def _to_modules(student: EncoderClassifier | StaticClassifier) -> tuple[list[Any], list[Any]]:
@@ -112,21 +122,13 @@ def _to_modules(student: EncoderClassifier | StaticClassifier) -> tuple[list[Any
     def dense(weight: torch.Tensor, bias: torch.Tensor, activation: nn.Module | None = None) -> Any:
         return stock.Dense(weight.shape[1], len(weight), True, activation, weight, bias)
 
-    source = student if isinstance(student, StaticClassifier) else student.encoder
-    tokenizer = copy.deepcopy(source.tokenizer)
-    tokenizer.model_max_length, tokenizer.padding_side = source.max_tokens, "right"
-    tokenizer("a", truncation=True)  # stores the length limit in the backend tokenizer
     if isinstance(student, StaticClassifier):
         head, table = student.module.head, student.module.table
         add_bias = dense(torch.eye(len(table.bias)), table.bias)
-        modules = [stock.StaticEmbedding(tokenizer, table.weight), add_bias]
+        modules = [stock.StaticEmbedding(student.tokenizer, table.weight), add_bias]
+        modules[0].tokenizer.enable_truncation(student.max_tokens)
     else:
         head, modules = student.module, list(student.encoder.network)
-        if isinstance(modules[0], StaticBackbone):  # StaticEmbedding includes the pooling
-            modules[:2] = [stock.StaticEmbedding(tokenizer, modules[0].embedding.weight)]
-        else:
-            modules[0] = copy.copy(modules[0])
-            modules[0].processor, modules[0].do_lower_case = tokenizer, False
     layers = [stock.LayerNorm((head.hidden or head.out).in_features)]
     if head.hidden is not None:
         layers.append(dense(head.hidden.weight, head.hidden.bias, nn.ReLU()))

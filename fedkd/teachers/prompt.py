@@ -20,13 +20,8 @@ from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 from fedkd.models.base import MaxLength
 from fedkd.models.hf import tokenization
-from fedkd.models.hf.loading import (
-    GGUF_SUFFIX,
-    InferenceConfig,
-    load_config,
-    load_tokenizer,
-    resolve_model_dir,
-)
+from fedkd.models.hf.hub import resolve_model_dir
+from fedkd.models.hf.loading import GGUF_SUFFIX, InferenceConfig, load_config, load_tokenizer
 from fedkd.models.inputs import eval_batches
 from fedkd.models.runtime import default_device, use_hardware
 from fedkd.teachers.base import TeacherContext

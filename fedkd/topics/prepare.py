@@ -11,7 +11,6 @@ import numpy as np
 from fedkd._utils.arrays import Float16Array, Float64Array, Int64Array
 from fedkd._utils.files import (
     hash_files,
-    list_files,
     read_arrays,
     write_array,
     write_arrays,
@@ -23,6 +22,7 @@ from fedkd.data.partition import partition
 from fedkd.data.samples import TextDataset, normalize_text
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.models.determinism import single_thread
+from fedkd.models.hf.hub import local_model_files
 from fedkd.privacy.policy import (
     check_policy,
     check_requests,
@@ -74,7 +74,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     topics = scenario.topics or TopicsConfig()
     models = (topics.student, topics.teacher, *topics.teacher.override)
     encoders = [topics.encoder, *(model.encoder for model in models)]
-    files = list_files(encoder for encoder in encoders if encoder is not None)
+    files = local_model_files(encoders)
     return hash_files(corpus_files(str(scenario.data.source)) | files, scenario.run.input_dir)
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from fedkd.aggregation.personalized import mean_agreement
 from fedkd.aggregation.priors import mean_predictions
-from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
+from fedkd.aggregation.robust import AgreementScores, check_variation, compute_agreement_scores
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.transfer import StudentSamples
@@ -174,6 +174,8 @@ class ClassificationServer:
         views = method_views(
             predictions, all_teachers, methods, aggregation, agreement_scores=agreement
         )
+        for notice in check_variation(predictions, predictions.clients):
+            folder.warn(notice)
         for view in (predictions, *(v for v in views.values() if v.trust_weights is not None)):
             warn_about_untaught_classes(view, settings.class_names, folder)
         if checkpoint is None or folder.origin.is_file():

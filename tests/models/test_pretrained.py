@@ -18,7 +18,8 @@ from fedkd.errors import ModelError
 from fedkd.models import classifier
 from fedkd.models.hf import hub
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.loading import resolve_model_dir, token_limit
+from fedkd.models.hf.hub import resolve_model_dir
+from fedkd.models.hf.loading import token_limit
 from fedkd.models.hf.sentence_encoder import SentenceEncoder, embed_texts, load_sentence_encoder
 from fedkd.models.hf.tokenization import tokenize, train_tokenizer
 from fedkd.models.hf.transformer import Transformer
@@ -278,9 +279,11 @@ def test_encoder_supports_legacy_pooling_config(
     encoder = load_sentence_encoder(str(folder), 32)
     (vector,) = encoder.encode(TEXTS[:1])
     with torch.inference_mode():
-        (states,) = encoder.backbone(
-            **encoder.tokenizer(TEXTS[:1], return_tensors="pt")
-        ).last_hidden_state
+        (states,) = (
+            encoder.network[0]
+            .model(**encoder.tokenizer(TEXTS[:1], return_tensors="pt"))
+            .last_hidden_state
+        )
     expected = states.mean(dim=0) if token is None else states[token]
     np.testing.assert_allclose(vector, expected, atol=1e-5)
     assert (encoder.fingerprint == load_sentence_encoder(tiny_bert, 32).fingerprint) == (

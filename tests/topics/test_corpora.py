@@ -88,7 +88,12 @@ def test_missing_vocabulary_file_is_reported(tmp_path: Path) -> None:
 
 
 def test_raw_texts_are_normalized_and_filtered(tmp_path: Path) -> None:
-    rows = ["The café and a DOG!", "dogs, Dog; cafe\u0301 12 ab", "a dog on the isle", "the and of it"]
+    rows = [
+        "The café and a DOG!",
+        "dogs, Dog; cafe\u0301 12 ab",
+        "a dog on the isle",
+        "the and of it",
+    ]
     lines = ["text,label", *(f'"{row}",{i % 2}' for i, row in enumerate(rows))]
     (tmp_path / "train.csv").write_text("\n".join(lines) + "\n", encoding="utf-8")
     (tmp_path / "test.csv").write_text('text,label\n"café unseen dog",1\n', encoding="utf-8")

@@ -19,7 +19,7 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import encoder_network, sentence_encoder
-from fedkd.models.hf.loading import resolve_model_dir
+from fedkd.models.hf.hub import model_files
 
 
 class EncoderModel(TrainableModel):
@@ -42,7 +42,7 @@ class EncoderModel(TrainableModel):
     hidden_size: Annotated[int, Field(ge=0)] = Field(
         0, description="Hidden layer size of the classification head, or 0 for a linear head."
     )
-    max_length: MaxLength = 128
+    max_length: MaxLength = None
     dtype: Precision | None = Field(
         None, description="Floating-point precision of the encoder. The default is float32."
     )
@@ -59,7 +59,7 @@ class EncoderModel(TrainableModel):
 
     def files(self) -> tuple[Path, ...]:
         """Return the directory of the pretrained weights."""
-        return (resolve_model_dir(self.name),)
+        return model_files(self.name)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""

@@ -120,8 +120,8 @@ class EncoderClassifier:
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification of the combined encoder and head."""
         encoder = self.encoder
-        module = EncoderWithHead(encoder.network, self.module)
-        return token_export_spec(module, encoder.tokenizer, encoder.max_tokens)
+        module = EncoderWithHead(encoder, self.module)
+        return token_export_spec(module, encoder.tokenizer, encoder.max_tokens, encoder.prompt)
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the head, class names, a model card and the encoder's name and fingerprint."""
@@ -141,12 +141,23 @@ class EncoderClassifier:
 class EncoderWithHead(nn.Module):
     """A sentence encoder and a classification head combined into one module for export."""
 
-    def __init__(self, encoder: nn.Module, head: EncoderHead) -> None:
+    def __init__(self, encoder: SentenceEncoder, head: EncoderHead) -> None:
         super().__init__()
-        self.encoder, self.head = encoder, head
+        self.table = encoder.network[0].embedding.weight if encoder.is_static else None
+        self.layers, self.head = nn.Sequential(*list(encoder.network)[encoder.is_static :]), head
+        features = encoder.preprocess(["a"]).items()
+        self.constants = {key: value for key, value in features if not isinstance(value, Tensor)}
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
         """Return logits, shape (batch_size, num_classes)."""
-        features = self.encoder({"input_ids": input_ids, "attention_mask": attention_mask})
-        logits: Tensor = self.head(features["sentence_embedding"])
+        features = self.constants | {"input_ids": input_ids, "attention_mask": attention_mask}
+        if self.table is not None:  # The library's StaticEmbedding does not take padded batches.
+            features["sentence_embedding"] = mean_embedding(self.table, input_ids, attention_mask)
+        logits: Tensor = self.head(self.layers(features)["sentence_embedding"])
         return logits
+
+
+def mean_embedding(table: Tensor, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
+    """Average the embeddings of unmasked tokens, shape (batch_size, dim); zero without any."""
+    present = attention_mask.unsqueeze(-1).to(table.dtype)
+    return (F.embedding(input_ids, table) * present).sum(dim=1) / present.sum(dim=1).clamp(min=1)

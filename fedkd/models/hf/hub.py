@@ -1,7 +1,8 @@
-"""Model downloads from the Hugging Face Hub."""
+"""Locate the files of a model or PEFT adapter, on disk or on the Hugging Face Hub."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from fnmatch import fnmatch
 from functools import lru_cache, partial
@@ -14,33 +15,117 @@ from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntry
 from huggingface_hub.hf_api import RepoFile
 from huggingface_hub.utils.tqdm import tqdm
 
+from fedkd._utils.files import list_files, read_json_or_none
+from fedkd._utils.imports import import_optional
 from fedkd._utils.progress import BAR_DELAY_SECONDS, announce
+from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 
-CONFIG_FILES = ("config.json",)
-TOKENIZER_FILES = (
-    "tokenizer.json",
-    "vocab.txt",
-    "vocab.json",
-    "spiece.model",
-    "tokenizer.model",
-    "sentencepiece.bpe.model",
-)
+CONFIG_FILES = ("config.json", "modules.json")
+TOKENIZER_FILES = ("tokenizer.json", "vocab.txt", "vocab.json", "*.model")
 SAFETENSORS_FILES = ("model.safetensors", "model.safetensors.index.json")
 WEIGHTS = (*SAFETENSORS_FILES, "pytorch_model.bin", "pytorch_model.bin.index.json")
 LARGE_DOWNLOAD_BYTES = 10_000_000  # larger downloads are announced to the user
-_SMALL_FILES = ["*.json", "*.txt", "*.model"]
+_ONNX_COMPANIONS = (
+    *("config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"),
+    *("added_tokens.json", "vocab.txt", "vocab.json", "merges.txt", "spiece.model", "spm.model"),
+    *("tokenizer.model", "sentencepiece.bpe.model"),
+)
+_SMALL_FILES = ["*.json", "*.txt", "*.model", "*.jinja", "*.codes"]
+
+
+def resolve_model_dir(name: str) -> Path:
+    """Resolve a local path or Hub ID to the directory of a model or PEFT adapter.
+
+    Raises:
+        ModelError: If the model or one of its files is missing.
+    """
+    folder = _locate(name)
+    for files in (CONFIG_FILES, TOKENIZER_FILES, WEIGHTS):
+        if not find_dir_with(folder, files):
+            names = f"{files[0]} (or {' or '.join(files[1:])})"
+            raise model_load_error(name, f"{names} is missing", code="missing_file")
+    return folder
+
+
+def model_files(name: str) -> tuple[Path, ...]:
+    """Return the directories that determine a model's output, including an adapter's base model."""
+    folder = resolve_model_dir(name)
+    return (folder, *companion_files(folder))
+
+
+def companion_files(path: Path) -> list[Path]:
+    """List what a model reads outside its path: a base model, tokenizer or external ONNX data."""
+    if path.suffix != ".onnx" or not path.is_file():
+        return [base] if (base := find_base_model(path)) else []
+    homes = path.parents[: 2 if path.parent.name == "onnx" else 1]  # as in Hub repositories
+    files = [home / name for home in homes for name in _ONNX_COMPANIONS]
+    files += _external_data(path, path.stat().st_mtime_ns)
+    return [file for file in (fetch_input(str(file)) for file in files) if file.is_file()]
+
+
+@lru_cache(maxsize=16)
+def _external_data(file: Path, mtime: int) -> list[Path]:
+    onnx, tensors = import_optional("onnx", "onnx"), []
+    with suppress(Exception):  # ONNX Runtime reports a corrupt file
+        graph = onnx.load(file, load_external_data=False).graph
+        tensors = [*graph.initializer, *(a.t for node in graph.node for a in node.attribute)]
+    entries = (entry for tensor in tensors for entry in tensor.external_data)
+    return sorted({file.parent / entry.value for entry in entries if entry.key == "location"})
+
+
+def local_model_files(names: Iterable[str | None]) -> dict[str, Path]:
+    """List the files of those ``names`` that are local paths, with their companion files."""
+    paths = [Path(name) for name in names if name]
+    for path in tuple(paths):
+        with suppress(ModelError):  # reported when the model is checked
+            paths += companion_files(path)
+    return list_files(paths)
+
+
+def find_dir_with(folder: Path, files: tuple[str, ...]) -> Path | None:
+    """Look for files in a model's first sentence-transformers module, itself and its base model."""
+    places = filter(None, (*folder.glob("0_*/"), folder, find_base_model(folder)))
+    return next((place for place in places for file in files if any(place.glob(file))), None)
+
+
+def find_base_model(folder: Path) -> Path | None:
+    """Return the directory of a PEFT adapter's base model, or None if ``folder`` is no adapter."""
+    config = read_json_or_none(folder / "adapter_config.json")
+    if not isinstance(config, dict) or any((folder / file).is_file() for file in WEIGHTS):
+        return None
+    name, revision = str(config.get("base_model_name_or_path")), config.get("revision")
+    try:
+        if folder.parent.name == "snapshots":  # A downloaded adapter must not name local files.
+            return download_model(name, revision)
+        beside = fetch_input(str(folder.parent / name))
+        is_beside = beside.is_dir() and not fetch_input(name).is_dir()
+        return beside if is_beside else _locate(name, revision)
+    except ModelError as error:
+        error.hint = f"Correct `base_model_name_or_path` in {folder / 'adapter_config.json'}."
+        raise
+
+
+def _locate(name: str, revision: str | None = None) -> Path:
+    if (path := fetch_input(name)).is_dir():
+        return path
+    if path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:
+        raise model_load_error(name, "the directory does not exist", code="missing_directory")
+    return download_model(name, revision)
 
 
 @lru_cache(maxsize=16)  # contact the Hub only once per model and process
-def download_model(name: str) -> Path:
+def download_model(name: str, revision: str | None = None) -> Path:
     """Download a model's required files and return their directory in the Hub cache.
 
     Raises:
         ModelError: If the model is missing or private, or the Hub is unreachable.
     """
     try:
-        return _fetch_needed(name)
+        for weights in ("*.safetensors", "*_model*.bin"):  # pickles only as a last resort
+            if any(_fetch(name, revision, [*_SMALL_FILES, weights], "*/*").glob(weights)):
+                break
+        return _fetch(name, revision, ["[0-9]*_*/*"])  # modules such as 1_Pooling
     except (OSError, ValueError) as error:
         response = getattr(error.__cause__ or error, "response", None)
         refused = response is not None and response.status_code in (401, 403, 404)
@@ -53,24 +138,11 @@ def download_model(name: str) -> Path:
 
 def model_load_error(name: str, reason: str, *, code: str) -> ModelError:
     """Return an error for a model that cannot be loaded, with instructions for a local copy."""
-    folder = Path(name).name or "model"
-    hint = (
-        f"To use a local copy, run `hf download {name if name.count('/') <= 1 else folder} "
-        f"--local-dir {folder}` on a machine with Hub access and use './{folder}' as the name. "
-        f"It must contain {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}."
-    )
+    hint = f"A model needs {CONFIG_FILES[0]}, {TOKENIZER_FILES[0]} and {SAFETENSORS_FILES[0]}."
+    if code in ("model_not_found", "hub_unreachable"):
+        hint = f"To use a copy, run `hf download {name} --local-dir model` and name './model'."
     message = f"Cannot load the model $value given by $key: {reason}."
     return ModelError(message, key="model.name", value=name, hint=hint, code=code)
-
-
-def _fetch_needed(name: str) -> Path:
-    """Download a model, preferring safetensors weights to PyTorch pickles."""
-    for weights in ("*.safetensors", "pytorch_model*.bin"):
-        folder = _fetch(name, allow=[*_SMALL_FILES, weights], ignore=["*/*"])
-        if any((folder / file).is_file() for file in WEIGHTS):
-            break
-    _fetch(name, allow=["[0-9]*_*/*"])  # sentence-transformers modules, such as 1_Pooling
-    return folder
 
 
 class DelayedProgressBar(tqdm):
@@ -81,9 +153,9 @@ class DelayedProgressBar(tqdm):
         super().__init__(*arguments, **settings)  # type: ignore[no-untyped-call]  # untyped in tqdm
 
 
-def _fetch(name: str, allow: list[str], ignore: list[str] | None = None) -> Path:
-    patterns = {"allow_patterns": allow, "ignore_patterns": ignore}
-    fetch = partial(snapshot_download, name, **patterns, tqdm_class=DelayedProgressBar)
+def _fetch(name: str, revision: str | None, allow: list[str], ignore: str | None = None) -> Path:
+    files: Any = {"revision": revision, "allow_patterns": allow, "ignore_patterns": ignore}
+    fetch = partial(snapshot_download, name, **files, tqdm_class=DelayedProgressBar)
     try:
         cached = fetch(local_files_only=True)
     except LocalEntryNotFoundError:

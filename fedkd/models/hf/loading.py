@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+import re
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
@@ -14,9 +15,7 @@ import torch
 from pydantic import Field
 from safetensors import safe_open
 
-from fedkd._utils.files import read_json_or_none
 from fedkd._utils.imports import import_optional
-from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 from fedkd.models.base import Precision
 from fedkd.models.hf.hub import (
@@ -24,7 +23,8 @@ from fedkd.models.hf.hub import (
     SAFETENSORS_FILES,
     TOKENIZER_FILES,
     WEIGHTS,
-    download_model,
+    find_base_model,
+    find_dir_with,
     model_load_error,
 )
 from fedkd.models.runtime import default_device, explain_out_of_memory
@@ -32,7 +32,11 @@ from fedkd.scenario.base import BaseConfig, PositiveInt
 
 NO_TOKEN_LIMIT = 2**30
 GGUF_SUFFIX = ".gguf"
-STATIC_EMBEDDING_DIR = "0_StaticEmbedding"  # subdirectory used by sentence-transformers
+# An adapter does not save its model's configuration, so these sizes are read from its weights.
+_ADAPTER_SIZES = {
+    "num_labels": r"(classifier|score|logits_proj|classifi\w+\.out_proj)\.weight",
+    "vocab_size": r".*(word_embeddings|embed_tokens|wte|shared)\.weight",
+}
 
 
 def import_transformers() -> Any:
@@ -40,50 +44,26 @@ def import_transformers() -> Any:
     return import_module("transformers")
 
 
-def resolve_model_dir(name: str) -> Path:
-    """Resolve a local path or Hub ID to the directory with the config, tokenizer and weights.
-
-    Raises:
-        ModelError: If the model or one of its files is missing.
-    """
-    path = fetch_input(name)
-    if path.is_dir():
-        folder = path
-    elif path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:
-        raise model_load_error(name, "the directory does not exist", code="missing_directory")
-    else:
-        folder = download_model(name)
-    if (folder / STATIC_EMBEDDING_DIR).is_dir():
-        folder /= STATIC_EMBEDDING_DIR
-    config = () if folder.name == STATIC_EMBEDDING_DIR else (CONFIG_FILES,)
-    for files in (*config, TOKENIZER_FILES, WEIGHTS):
-        if not any((folder / file).is_file() for file in files):
-            names = f"{files[0]} (or {' or '.join(files[1:])})" if files[1:] else files[0]
-            raise model_load_error(name, f"{names} is missing", code="missing_file")
-    return folder
-
-
-def is_static(folder: Path) -> bool:
-    """Return whether a model directory contains static token embeddings, such as model2vec's."""
-    config = read_json_or_none(folder / CONFIG_FILES[0])
-    return folder.name == STATIC_EMBEDDING_DIR or (
-        isinstance(config, dict) and config.get("model_type") == "model2vec"
-    )
-
-
 def load_tokenizer(folder: Path, name: str) -> Any:
     """Load a tokenizer. If it has no padding token, use its EOS or unknown token instead."""
+    path = _path_kwargs(folder, TOKENIZER_FILES)
     with quiet_transformers(), wrap_load_errors(name, TOKENIZER_FILES[0]):
-        tokenizer = import_transformers().AutoTokenizer.from_pretrained(**_path_kwargs(folder))
+        tokenizer = import_transformers().AutoTokenizer.from_pretrained(**path)
     if tokenizer.pad_token is None:
         tokenizer.pad_token = tokenizer.eos_token or tokenizer.unk_token
     return tokenizer
 
 
 def load_config(folder: Path, name: str, **values: Any) -> Any:
-    """Load a Transformers model configuration, with ``values`` as overrides."""
+    """Load the configuration of a model or PEFT adapter, with ``values`` as overrides."""
+    sizes: dict[str, Any] = {}
+    for key, weight in _adapter_weights(folder, name).items():
+        sizes |= {size: len(weight) for size, p in _ADAPTER_SIZES.items() if re.fullmatch(p, key)}
+    if "num_labels" in sizes:
+        sizes["architectures"] = ["PeftModelForSequenceClassification"]
+    path = _path_kwargs(folder, CONFIG_FILES[:1])
     with quiet_transformers(), wrap_load_errors(name, CONFIG_FILES[0]):
-        return import_transformers().AutoConfig.from_pretrained(**_path_kwargs(folder), **values)
+        return import_transformers().AutoConfig.from_pretrained(**path, **sizes | values)
 
 
 def load_model(
@@ -92,9 +72,11 @@ def load_model(
     name: str,
     config: Any,
     dtype: torch.dtype = torch.float32,
+    *,
+    new_head: bool = False,
     **options: Any,
 ) -> Any:
-    """Load a Transformers model in evaluation mode.
+    """Load a Transformers model, or a PEFT adapter on its base model, in evaluation mode.
 
     Args:
         auto_class: Name of the loading class, such as ``"AutoModel"``.
@@ -102,19 +84,61 @@ def load_model(
         name: Model name for error messages.
         config: The result of :func:`load_config`.
         dtype: Type of the weights.
+        new_head: Whether only the backbone's weights are required. An adapter is merged into it.
         **options: Further arguments of ``from_pretrained``.
+
+    Raises:
+        ModelError: If a file is unreadable, or the weights do not match the configuration.
     """
     if not options.get("device_map"):
         check_memory(folder, name, dtype)
-    reader = getattr(import_transformers(), auto_class)
+    # The library would only log missing weights, so all mismatches are taken from its report.
+    options |= {"output_loading_info": True, "ignore_mismatched_sizes": True}
     with quiet_transformers(), wrap_load_errors(name, SAFETENSORS_FILES[0]):
-        return reader.from_pretrained(
-            **_path_kwargs(folder),
-            config=config,
-            dtype=dtype,
-            ignore_mismatched_sizes=True,
-            **options,
-        ).eval()
+        model, report = getattr(import_transformers(), auto_class).from_pretrained(
+            **_path_kwargs(folder, WEIGHTS), config=config, dtype=dtype, **options
+        )
+    _check_weights(model, report, name, _adapter_weights(folder, name), new_head)
+    if find_base_model(folder):
+        with quiet_transformers(), wrap_load_errors(name, "adapter"):
+            load = import_module("peft").PeftModel.from_pretrained
+            model = load(model, str(folder), strict_adapter_check="error")
+            model = model.merge_and_unload().requires_grad_() if new_head else model
+    return model.eval()
+
+
+def _adapter_weights(folder: Path, name: str) -> dict[str, torch.Tensor]:
+    """Return a PEFT adapter's weights under the base model's names, or {} for other models."""
+    if not find_base_model(folder):
+        return {}
+    peft = import_optional("peft", "lora")
+    with wrap_load_errors(name, "adapter_model.safetensors"):
+        weights = peft.load_peft_weights(str(folder.absolute()), "cpu")
+    return {re.sub(r"^base_model\.(model\.)?|\.base_layer", "", k): v for k, v in weights.items()}
+
+
+def _check_weights(
+    model: Any, report: Any, name: str, adapter: Container[str], new_head: bool
+) -> None:
+    """Reject a model with randomly initialized weights, or fewer layers than its checkpoint."""
+    prefix, unused = f"{model.base_model_prefix}.", sorted(report["unexpected_keys"])
+    keys = [*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])]
+    if new_head:  # Masked language models are saved without a pooler.
+        body = "" if model.base_model is model else prefix
+        keys = [key for key in keys if key.startswith(body) and "pooler" not in key]
+    layers = {re.sub(r"\d+", "", key.removeprefix(prefix)) for key in model.state_dict()}
+    keys += [key for key in unused if re.sub(r"\d+", "", key.removeprefix(prefix)) in layers]
+    if keys := sorted(key for key in keys if key not in adapter):
+        found = f" The checkpoint has unused weights such as {unused[0]}." if unused else ""
+        raise ModelError(
+            f"The model $value given by $key has {len(keys)} weights that are missing or do not "
+            f"match its config.json, such as {', '.join(keys[:3])}.{found}",
+            key="model.name",
+            value=name,
+            code="weights_mismatch",
+            hint="Remove wrappers (Opacus, torch.compile, DDP) before `save_pretrained`. "
+            "An adapter must list all new layers in `modules_to_save`.",
+        )
 
 
 class InferenceConfig(BaseConfig):
@@ -149,6 +173,7 @@ class InferenceConfig(BaseConfig):
 
 def check_memory(folder: Path, name: str, dtype: torch.dtype = torch.float32) -> None:
     """Raise :class:`ModelError` if the model's weights exceed the machine's total RAM."""
+    folder = find_dir_with(folder, WEIGHTS) or folder
     files = [folder] if folder.suffix == GGUF_SUFFIX else list(folder.glob("*.safetensors"))
     with wrap_load_errors(name, SAFETENSORS_FILES[0]):
         needed = dtype.itemsize * sum(map(_count_weights, files))
@@ -171,9 +196,9 @@ def _count_weights(file: Path) -> int:
         return sum(math.prod(tensors.get_slice(key).get_shape()) for key in tensors.keys())  # noqa: SIM118
 
 
-def _path_kwargs(folder: Path) -> dict[str, str]:
+def _path_kwargs(folder: Path, files: tuple[str, ...]) -> dict[str, str]:
     if folder.suffix != GGUF_SUFFIX:
-        return {"pretrained_model_name_or_path": str(folder)}
+        return {"pretrained_model_name_or_path": str(find_dir_with(folder, files) or folder)}
     return {"pretrained_model_name_or_path": str(folder.parent), "gguf_file": folder.name}
 
 
@@ -218,7 +243,7 @@ def wrap_load_errors(name: str, file: str) -> Iterator[None]:
         with explain_out_of_memory("model.name"):
             yield
     except Exception as error:
-        if isinstance(error, ModelError) and error.code == "out_of_memory":
+        if isinstance(error, ModelError):
             raise
         reason = " ".join(str(error).split())[:160]
         raise model_load_error(

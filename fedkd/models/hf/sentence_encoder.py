@@ -6,36 +6,23 @@ import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
+from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
-from fedkd._utils.files import modification_stamp
+from fedkd._utils.files import modification_stamp, read_json_or_none
 from fedkd._utils.progress import track
 from fedkd.cache.texts import cached_embeddings
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
-from fedkd.models.hf.loading import (
-    STATIC_EMBEDDING_DIR,
-    check_memory,
-    is_static,
-    load_config,
-    load_tokenizer,
-    quiet_transformers,
-    resolve_model_dir,
-    token_limit,
-    wrap_load_errors,
-)
-from fedkd.models.hf.static_embeddings import (
-    StaticBackbone,
-    load_static_backbone,
-    load_static_tokenizer,
-)
-from fedkd.models.hf.tokenization import TokenInputs, tokenize
+from fedkd.models.hf import loading
+from fedkd.models.hf.hub import find_base_model, model_files, resolve_model_dir
+from fedkd.models.hf.tokenization import static_tokenizer
 from fedkd.models.inputs import eval_batches
 from fedkd.models.runtime import current_runtime, default_device, use_hardware
 
@@ -44,6 +31,7 @@ EVAL_BATCH_SIZE = 64
 # inputs up to twice as slow while barely speeding up large ones.
 BATCH_TOKENS = {"cpu": 256, "cuda": 1024, "mps": 1024}
 MAX_LABEL_TOKENS = 128
+MODEL2VEC = "model2vec"
 
 
 @dataclass(frozen=True)
@@ -52,21 +40,38 @@ class SentenceEncoder:
 
     Attributes:
         name: Hugging Face Hub ID or local directory.
-        backbone: The transformer or static embedding table.
         max_tokens: Length to which texts are truncated.
         fingerprint: Hash of the weights, tokenizer and settings.
-        network: The sentence-transformers modules, the first of which contains ``backbone``.
+        network: The ``SentenceTransformer``, without its final normalization.
         precision: Floating-point precision; None means float32.
     """
 
     name: str
     tokenizer: Any
-    backbone: torch.nn.Module
     max_tokens: int
     fingerprint: str
-    network: nn.Sequential
+    network: Any
     embedding_dim: int
     precision: Precision | None = None
+
+    @property
+    def is_static(self) -> bool:
+        """Whether the model averages static token embeddings instead of running a transformer."""
+        return not hasattr(self.network[0], "auto_model")
+
+    @property
+    def prompt(self) -> str:
+        """The model's default prompt, which precedes every text."""
+        return self.network.prompts.get(self.network.default_prompt_name) or ""
+
+    def preprocess(self, texts: Sequence[str], length: int | None = None) -> dict[str, Any]:
+        """Return the library's input features, padded to ``length`` or the longest text."""
+        features = dict(self.network.preprocess(texts, self.prompt))
+        for key, value in features.items():
+            if length and getattr(value, "ndim", 0) == 2:
+                fill = self.tokenizer.pad_token_id if key == "input_ids" else 0
+                features[key] = F.pad(value.long(), (0, length - value.shape[1]), value=fill)
+        return features
 
     def with_precision(self, precision: Precision | None) -> SentenceEncoder:
         """Return an encoder that runs in the given floating-point precision."""
@@ -81,9 +86,9 @@ class SentenceEncoder:
         Without it, rounding depends on the batch, but a single text is about ten times faster.
         """
         if cache_dir is None:
-            tokens = tokenize(self.tokenizer, texts, self.max_tokens)
-            batches = eval_batches(np.arange(len(texts)), tokens.lengths, EVAL_BATCH_SIZE)
-            return self._embed(tokens, [(indices, None) for indices in batches])
+            lengths = self._count_tokens(texts)
+            batches = eval_batches(np.arange(len(texts)), lengths, EVAL_BATCH_SIZE)
+            return self._embed(texts, lengths, list(batches))
         threads = current_runtime().numerics.threads  # like the device, they affect rounding
         key = hashlib.sha256(f"{self.fingerprint} {self._device} {threads}".encode()).hexdigest()
         return cached_embeddings(
@@ -96,29 +101,33 @@ class SentenceEncoder:
         The summation order of a matrix product depends on its shape, so both the padded length and
         the batch size are derived only from the length of the text.
         """
-        tokens = tokenize(self.tokenizer, texts, self.max_tokens)
-        lengths = np.minimum(padded_lengths(tokens.lengths), self.max_tokens)
+        lengths = np.minimum(padded_lengths(self._count_tokens(texts)), self.max_tokens)
         batches = fixed_shape_batches(lengths, BATCH_TOKENS[self._device.type])
-        return self._embed(tokens, [(indices, int(lengths[indices[0]])) for indices in batches])
+        return self._embed(texts, lengths, list(batches))
 
     @property
     def _device(self) -> torch.device:
-        return (
-            torch.device("cpu") if isinstance(self.backbone, StaticBackbone) else default_device()
-        )
+        return torch.device("cpu") if self.is_static else default_device()
+
+    def _count_tokens(self, texts: Sequence[str]) -> Int64Array:
+        lengths = np.ones(len(texts), np.int64)
+        if not self.is_static:  # which needs no padding
+            for rows in eval_batches(np.arange(len(texts)), None, EVAL_BATCH_SIZE):
+                lengths[rows] = self.preprocess([texts[i] for i in rows])["attention_mask"].sum(1)
+        return lengths.clip(min=1)
 
     def _embed(
-        self, tokens: TokenInputs, batches: Sequence[tuple[Int64Array, int | None]]
+        self, texts: Sequence[str], lengths: Int64Array, batches: list[Int64Array]
     ) -> Float32Array:
-        """Embed batches given as pairs of sample indices and padded length."""
-        vectors = np.empty((len(tokens), self.embedding_dim), np.float32)
+        """Embed batches of sample indices, each padded to the largest of its ``lengths``."""
+        vectors = np.empty((len(texts), self.embedding_dim), np.float32)
         device, dtype = self._device, getattr(torch, self.precision or "bfloat16")
         autocast = torch.autocast(device.type, dtype, self.precision is not None)
         with use_hardware(self.network, "model.max_length"), torch.no_grad(), autocast:
             self.network.to(device)
-            for indices, length in track(batches, "Embedding texts"):
-                inputs = tokens.batch(indices, length)
-                batch = {name: value.to(device) for name, value in inputs.items()}
+            for indices in track(batches, "Embedding texts"):
+                inputs = self.preprocess([texts[i] for i in indices], int(lengths[indices].max()))
+                batch = {k: v.to(device) if torch.is_tensor(v) else v for k, v in inputs.items()}
                 vectors[indices] = self.network(batch)["sentence_embedding"].float().cpu().numpy()
         return vectors
 
@@ -141,58 +150,62 @@ def fixed_shape_batches(lengths: Int64Array, tokens: int) -> Iterator[Int64Array
             yield np.resize(indices[start : start + size], size)
 
 
-def load_sentence_encoder(name: str, max_tokens: int) -> SentenceEncoder:
-    """Load a sentence encoder by Hub ID or local path, or raise :class:`ModelError`."""
-    return _load_encoder(name, max_tokens, modification_stamp(Path(name).expanduser()))
+def load_sentence_encoder(name: str, max_tokens: int | None = None) -> SentenceEncoder:
+    """Load a sentence encoder by Hub ID or local path, or raise :class:`ModelError`.
+
+    ``max_tokens`` defaults to the model's ``max_seq_length``.
+    """
+    return _load_encoder(name, max_tokens, tuple(map(modification_stamp, model_files(name))))
 
 
 @lru_cache(maxsize=2)
-def _load_encoder(name: str, max_tokens: int, mtime: int) -> SentenceEncoder:
-    tokenizer, backbone, network, dim = _load(name)
-    limit = token_limit(tokenizer, backbone.config, max_tokens)
-    fingerprint = _fingerprint(tokenizer, backbone, limit, network)
-    return SentenceEncoder(name, tokenizer, backbone, limit, fingerprint, network, dim)
-
-
-def check_encoder_files(name: str) -> None:
-    """Raise :class:`ModelError` if a sentence encoder cannot be loaded."""
-    _load(name)
-
-
-def _load(name: str) -> tuple[Any, Any, nn.Sequential, int]:
-    """Return an encoder's tokenizer, backbone, frozen modules and embedding dimension."""
-    # Imported here because it takes seconds, and validating a scenario imports this module.
-    from sentence_transformers.sentence_transformer.modules import Normalize, Pooling  # noqa: PLC0415
-
+def _load_encoder(name: str, max_tokens: int | None, version: object) -> SentenceEncoder:
     folder = resolve_model_dir(name)
-    if is_static(folder):
-        # The library's StaticEmbedding does not take padded batches, which ONNX export needs.
-        tokenizer = load_static_tokenizer(folder, name)
-        backbone: Any = load_static_backbone(folder, name, tokenizer)
-        modules = [backbone, Pooling(backbone.config.hidden_size)]
-        if folder.name == STATIC_EMBEDDING_DIR:
-            modules += _load_modules(folder.parent, name)[1:]
-    else:
-        load_config(folder, name)  # reports a corrupt config before the tokenizer fails on it
-        tokenizer, modules = load_tokenizer(folder, name), _load_modules(folder, name)
-        backbone = modules[0].auto_model
-    while isinstance(modules[-1], Normalize):  # callers apply their own normalization
-        modules.pop()
-    network = nn.Sequential(*modules).eval().requires_grad_(False)
-    with wrap_load_errors(name, "sentence encoder"):
-        features = network(tokenize(tokenizer, ["a"], 8).batch(np.arange(1)))
-        return tokenizer, backbone, network, features["sentence_embedding"].shape[1]
+    with loading.quiet_transformers(), fork_rng(0), loading.wrap_load_errors(name, "encoder"):
+        network = _load_network(folder, name)
+        if hasattr(first := network[0], "auto_model"):
+            # sentence-transformers discards the report of missing weights.
+            kind, config, tokenizer = type(first.model).__name__, first.config, first.tokenizer
+            checked = loading.load_model(kind, folder, name, config, new_head=True)
+            first.model = checked if find_base_model(folder) else first.model
+            saved = loading.load_tokenizer(folder, name)
+            own = first.processing_kwargs.get("text", {}).pop("max_length", first.max_seq_length)
+            saved.model_max_length = max(saved.model_max_length, own)
+            first.max_seq_length = limit = loading.token_limit(saved, config, max_tokens or own)
+            # Left padding would shift the positions, and make a result depend on its batch.
+            tokenizer.pad_token, tokenizer.padding_side = saved.pad_token, "right"
+        else:
+            tokenizer, own = static_tokenizer(first.tokenizer.to_str()), first.tokenizer.truncation
+            limit = max_tokens or (own["max_length"] if own else loading.NO_TOKEN_LIMIT)
+            first.tokenizer.enable_truncation(limit)
+        encoder = SentenceEncoder(name, tokenizer, limit, "", network, 0)
+        features = network.eval().requires_grad_(False)(encoder.preprocess(["a"]))
+        dim = features["sentence_embedding"].shape[1]
+    return replace(encoder, fingerprint=_fingerprint(encoder), embedding_dim=dim)
 
 
-def _load_modules(folder: Path, name: str) -> list[Any]:
-    from sentence_transformers import SentenceTransformer  # noqa: PLC0415
-
-    check_memory(folder, name)
-    with quiet_transformers(), fork_rng(0), wrap_load_errors(name, "sentence encoder"):
-        model = SentenceTransformer(
-            str(folder), device="cpu", local_files_only=True, model_kwargs={"dtype": torch.float32}
-        )
-    return list(model)
+def _load_network(folder: Path, name: str) -> Any:
+    # Imported here because it takes seconds, and validating a scenario imports this module.
+    build = import_module("sentence_transformers").SentenceTransformer
+    stock = import_module("sentence_transformers.sentence_transformer.modules")
+    loading.check_memory(folder, name)
+    if (read_json_or_none(folder / "config.json") or {}).get("model_type") == MODEL2VEC:
+        table = stock.StaticEmbedding.load(str(folder)).float()
+        if (unknown := static_tokenizer(table.tokenizer.to_str()).unk_token_id) is not None:
+            table.embedding.weight.data[unknown] = 0  # model2vec skips unknown tokens
+        return build(modules=[table], device="cpu")
+    if not (folder / "modules.json").is_file():  # The library's errors do not name a corrupt file.
+        loading.load_config(folder, name)
+        loading.load_tokenizer(folder, name)
+    options = {"dtype": torch.float32, "ignore_mismatched_sizes": True}
+    network = build(str(folder), device="cpu", local_files_only=True, model_kwargs=options)
+    while isinstance(network[-1], stock.Normalize):  # callers apply their own normalization
+        del network[-1]
+    if kept := network.truncate_dim:  # as a layer, so that exported models include it
+        network.truncate_dim = None
+        weight = torch.eye(network.get_embedding_dimension())[:kept].clone()
+        network.append(stock.Dense(weight.shape[1], len(weight), False, None, weight))
+    return network.float()
 
 
 def embed_texts(name: str, texts: Sequence[str], cache_dir: Path | None = None) -> Float64Array:
@@ -200,16 +213,16 @@ def embed_texts(name: str, texts: Sequence[str], cache_dir: Path | None = None) 
     return load_sentence_encoder(name, MAX_LABEL_TOKENS).encode(texts, cache_dir).astype(np.float64)
 
 
-def _fingerprint(
-    tokenizer: Any, backbone: torch.nn.Module, max_tokens: int, network: nn.Sequential
-) -> str:
-    hasher = hashlib.sha256(f"{network[1:]}/{max_tokens}/".encode())
-    config: Any = backbone.config
-    hasher.update(config.to_json_string().encode())
+def _fingerprint(encoder: SentenceEncoder) -> str:
+    network, tokenizer = encoder.network, encoder.tokenizer
+    settings = [(type(module).__name__, module.get_config_dict()) for module in network]
+    text = encoder.prompt, encoder.max_tokens, tokenizer.chat_template, tokenizer.truncation_side
+    config = encoder.is_static or network[0].config.to_json_string()
+    hasher = hashlib.sha256(repr((settings, text, config)).encode())
     backend = getattr(tokenizer, "backend_tokenizer", None)
     vocabulary = str(sorted(tokenizer.get_vocab().items())) if backend is None else backend.to_str()
     hasher.update(vocabulary.encode())
-    for name, tensor in sorted(network.state_dict().items()):
+    for name, tensor in sorted(torch.nn.Sequential(*network).state_dict().items()):
         hasher.update(name.encode())
         hasher.update(tensor.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
     return hasher.hexdigest()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import numpy as np
 import torch
@@ -18,8 +18,8 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.models.base import Epochs, LearningRate, MaxLength, TrainableModel, WeightDecay
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import sentence_encoder, static_network
-from fedkd.models.hf.loading import is_static, resolve_model_dir
-from fedkd.models.hf.static_embeddings import tokenizer_from_json
+from fedkd.models.hf.hub import model_files
+from fedkd.models.hf.tokenization import static_tokenizer
 from fedkd.scenario.base import PositiveInt
 
 
@@ -53,11 +53,11 @@ class StaticEmbeddingModel(TrainableModel):
 
     def files(self) -> tuple[Path, ...]:
         """Return the directory of the pretrained weights."""
-        return (resolve_model_dir(self.name),)
+        return model_files(self.name)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the embeddings cannot be loaded."""
-        sentence_encoder.check_encoder_files(self.name)
+        sentence_encoder.load_sentence_encoder(self.name, self.max_length)
 
     def build(
         self,
@@ -70,9 +70,10 @@ class StaticEmbeddingModel(TrainableModel):
     ) -> static_network.StaticClassifier:
         """Build a classifier with pretrained token embeddings and an untrained head."""
         encoder = sentence_encoder.load_sentence_encoder(self.name, self.max_length)
-        backbone: Any = encoder.backbone
-        vectors = backbone.get_input_embeddings().weight.detach().cpu().numpy()
-        if not is_static(resolve_model_dir(self.name)):
+        first = encoder.network[0]
+        table = first.embedding if encoder.is_static else first.model.get_input_embeddings()
+        vectors = table.weight.detach().cpu().numpy()
+        if not encoder.is_static:
             vectors = static_network.sif_weighted_pca(vectors, self.embedding_dim)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             module = static_network.StaticNetwork(
@@ -82,7 +83,7 @@ class StaticEmbeddingModel(TrainableModel):
         scale = np.sqrt(np.square(vectors, dtype=np.float64).mean()) or 1.0
         with torch.no_grad():
             module.table.weight.copy_(torch.from_numpy(vectors / np.float32(scale)))
-        tokenizer = tokenizer_from_json(encoder.tokenizer.backend_tokenizer.to_str())
+        tokenizer = static_tokenizer(encoder.tokenizer.backend_tokenizer.to_str())
         return static_network.StaticClassifier(num_classes, tokenizer, module, self.max_length)
 
     @classmethod

@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import write_json
-from fedkd.models.base import EMPTY_INPUT_KEY, DenseNetwork, ExportSpec
+from fedkd.models.base import DenseNetwork, ExportSpec
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs
 from fedkd.models.determinism import fork_rng
-from fedkd.models.hf.encoder_network import EncoderHead
-from fedkd.models.hf.static_embeddings import (
-    EMBEDDINGS_KEY,
-    MODEL2VEC,
-    load_static_tokenizer,
-)
-from fedkd.models.hf.tokenization import token_export_spec, tokenize
+from fedkd.models.hf.encoder_network import EncoderHead, mean_embedding
+from fedkd.models.hf.loading import wrap_load_errors
+from fedkd.models.hf.sentence_encoder import MODEL2VEC
+from fedkd.models.hf.tokenization import static_tokenizer, token_export_spec, tokenize
 from fedkd.models.inputs import Inputs, as_indices
 from fedkd.models.serialization import (
     ModelMetadata,
@@ -36,6 +32,7 @@ from fedkd.models.serialization import (
     write_weights,
 )
 
+EMBEDDINGS_KEY = "embeddings"  # as in model2vec
 SIF_COEFFICIENT = 1e-4  # a token with this relative frequency gets weight 0.5
 
 
@@ -52,7 +49,8 @@ def load_static(folder: Path) -> StaticClassifier:
         )
     module.load_state_dict(tensors)
     module.eval()
-    tokenizer = load_static_tokenizer(folder, str(folder))
+    with wrap_load_errors(str(folder), "tokenizer.json"):
+        tokenizer = static_tokenizer((folder / "tokenizer.json").read_text(encoding="utf-8"))
     return StaticClassifier(
         len(metadata.class_names), tokenizer, module, metadata.get_int("max_length")
     )
@@ -105,10 +103,8 @@ class PaddedNetwork(nn.Module):
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
         """Return logits, shape (batch_size, num_classes). Empty sequences are allowed."""
-        table = self.network.table
-        present = attention_mask.unsqueeze(-1).to(table.weight.dtype)
-        total = (F.embedding(input_ids, table.weight) * present).sum(dim=1)
-        logits: Tensor = self.network.head(total / present.sum(dim=1).clamp(min=1) + table.bias)
+        mean = mean_embedding(self.network.table.weight, input_ids, attention_mask)
+        logits: Tensor = self.network.head(mean + self.network.table.bias)
         return logits
 
 
@@ -143,8 +139,7 @@ class StaticClassifier:
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification of the combined embeddings and head."""
-        spec = token_export_spec(PaddedNetwork(self.module), self.tokenizer, self.max_tokens)
-        return replace(spec, metadata={**spec.metadata, EMPTY_INPUT_KEY: "yes"})
+        return token_export_spec(PaddedNetwork(self.module), self.tokenizer, self.max_tokens)
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the classifier and a model card in a format that model2vec can also load."""

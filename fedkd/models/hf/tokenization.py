@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,8 +21,9 @@ from tokenizers import (
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int32Array, Int64Array
+from fedkd._utils.progress import track
 from fedkd.errors import ModelError
-from fedkd.models.base import MAX_TOKENS_KEY, ExportSpec
+from fedkd.models.base import MAX_TOKENS_KEY, PROMPT_KEY, ExportSpec
 from fedkd.models.hf.loading import import_transformers
 from fedkd.models.inputs import RaggedIndex
 
@@ -31,7 +33,7 @@ _SNIPPET = """from tokenizers import Tokenizer
 tokenizer = Tokenizer.from_file("tokenizer.json")
 tokenizer.enable_truncation({max_tokens})
 tokenizer.enable_padding(pad_id={pad})
-rows = tokenizer.encode_batch(["a text"])
+rows = tokenizer.encode_batch({texts})
 inputs = {{
     "input_ids": np.array([row.ids for row in rows], np.int64),
     "attention_mask": np.array([row.attention_mask for row in rows], np.int64),
@@ -92,17 +94,48 @@ def tokenize(tokenizer: Any, texts: Sequence[str], max_tokens: int) -> TokenInpu
     return TokenInputs(RaggedIndex(offsets), ids, tokenizer.pad_token_id or 0)
 
 
-def token_export_spec(module: nn.Module, tokenizer: Any, max_tokens: int) -> ExportSpec:
+def unpadded_batches(
+    tokenizer: Any, texts: Sequence[str], batch_size: int, **options: Any
+) -> Iterator[tuple[list[int], dict[str, Int64Array]]]:
+    """Yield sample indices and all tokenizer outputs for batches of equally long texts.
+
+    Without padding, which not every architecture ignores, each text is processed as if alone.
+    ``options`` are passed to the tokenizer. A text without tokens becomes one masked token.
+    """
+    encoded, groups = tokenizer(list(texts), truncation=True, **options), dict[Any, list[int]]()
+    for index, ids in enumerate(encoded["input_ids"]):  # BART and T5 need equally many EOS tokens
+        groups.setdefault((len(ids), ids.count(tokenizer.eos_token_id)), []).append(index)
+    batches = [g[i : i + batch_size] for g in groups.values() for i in range(0, len(g), batch_size)]
+    empty = {key: [(key == "input_ids" and tokenizer.pad_token_id) or 0] for key in encoded}
+    for rows in track(batches, "Classifying texts"):
+        yield rows, {k: np.array([v[i] or empty[k] for i in rows]) for k, v in encoded.items()}
+
+
+def static_tokenizer(definition: str) -> Any:
+    """Build a tokenizer from its JSON definition, without adding special tokens or padding."""
+    config = json.loads(definition) | {"post_processor": None, "padding": None, "truncation": None}
+    return import_transformers().PreTrainedTokenizerFast(
+        tokenizer_object=Tokenizer.from_str(json.dumps(config)),
+        unk_token=config["model"].get("unk_token"),
+    )
+
+
+def token_export_spec(
+    module: nn.Module, tokenizer: Any, max_tokens: int, prompt: str = ""
+) -> ExportSpec:
     """Return the ONNX export specification of a module that takes token IDs and their mask."""
     ids = torch.full((2, 3), tokenizer.pad_token_id or 0)
+    texts = f'[{prompt!r} + text for text in ["a text"]]' if prompt else '["a text"]'
     return ExportSpec(
         module=module,
         example_inputs={"input_ids": ids, "attention_mask": torch.ones_like(ids)},
         input_description=f"up to {max_tokens} token IDs per text",
-        snippet=_SNIPPET.format(max_tokens=max_tokens, pad=tokenizer.pad_token_id or 0),
+        snippet=_SNIPPET.format(
+            texts=texts, max_tokens=max_tokens, pad=tokenizer.pad_token_id or 0
+        ),
         num_dynamic_axes=2,
         tokenizer=tokenizer,
-        metadata={MAX_TOKENS_KEY: str(max_tokens)},
+        metadata={MAX_TOKENS_KEY: str(max_tokens), PROMPT_KEY: prompt},
     )
 
 

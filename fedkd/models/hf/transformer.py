@@ -24,13 +24,8 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import transformer_network
-from fedkd.models.hf.loading import (
-    import_transformers,
-    load_config,
-    load_tokenizer,
-    resolve_model_dir,
-    token_limit,
-)
+from fedkd.models.hf.hub import model_files, resolve_model_dir
+from fedkd.models.hf.loading import import_transformers, load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import train_tokenizer
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 
@@ -123,7 +118,7 @@ class Transformer(TrainableModel):
 
     def files(self) -> tuple[Path, ...]:
         """Return the directory of the pretrained weights."""
-        return () if self.name is None else (resolve_model_dir(self.name),)
+        return () if self.name is None else model_files(self.name)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a file of the checkpoint is missing."""

@@ -16,13 +16,13 @@ from fedkd._utils.imports import import_optional
 from fedkd.errors import ModelError
 from fedkd.models.base import ExportSpec, Precision
 from fedkd.models.determinism import fork_rng
+from fedkd.models.hf.hub import resolve_model_dir
 from fedkd.models.hf.loading import (
     import_transformers,
     load_config,
     load_model,
     load_tokenizer,
     quiet_transformers,
-    resolve_model_dir,
 )
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize
 from fedkd.models.inputs import as_indices
@@ -80,10 +80,10 @@ def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype)
     An existing head is discarded, because its classes or their order may differ.
     """
     if not str((config.architectures or [""])[0]).endswith("ForSequenceClassification"):
-        return load_model(AUTO_CLASS, folder, name, config, dtype)
+        return load_model(AUTO_CLASS, folder, name, config, dtype, new_head=True)
     module = getattr(import_transformers(), AUTO_CLASS).from_config(config, dtype=dtype).eval()
-    backbone = load_model("AutoModel", folder, name, config, dtype)
-    getattr(module, module.base_model_prefix).load_state_dict(backbone.state_dict(), strict=False)
+    saved = load_model(AUTO_CLASS, folder, name, load_config(folder, name), dtype, new_head=True)
+    module.base_model.load_state_dict(saved.base_model.state_dict())
     return module
 
 
@@ -152,5 +152,6 @@ class LogitsWrapper(torch.nn.Module):
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
         """Return logits, shape (batch_size, num_classes)."""
+        attention_mask = attention_mask + (attention_mask.sum(1, keepdim=True) == 0)  # empty texts
         logits: Tensor = self.module(input_ids=input_ids, attention_mask=attention_mask).logits
         return logits

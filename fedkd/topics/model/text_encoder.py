@@ -18,7 +18,7 @@ import numpy as np
 from fedkd._utils.arrays import Float16Array, FloatArray
 from fedkd.cache.texts import cached_embeddings
 from fedkd.errors import ModelError, rescope_error_key
-from fedkd.models.hf.sentence_encoder import check_encoder_files, load_sentence_encoder
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa
 
 MAX_TOKENS = 256
@@ -118,7 +118,7 @@ def check_encoder(encoder: str, fit_texts: Sequence[str]) -> None:
     dim = parse_lsa_dim(encoder)
     if dim is None:
         with rescope_error_key("model.name", "topics.encoder"):
-            check_encoder_files(encoder)
+            load_sentence_encoder(encoder, MAX_TOKENS)
     else:
         words = {word for text in fit_texts for word in text.split()}
         check_num_components(dim, min(len(fit_texts), len(words)))
@@ -139,8 +139,8 @@ def count_encoder_parameters(encoder: str, fit_texts: Sequence[str]) -> int:
     dim = parse_lsa_dim(encoder)
     if dim is not None:
         return (dim + 1) * len({word for text in fit_texts for word in text.split()})
-    backbone = load_sentence_encoder(encoder, MAX_TOKENS).backbone
-    return sum(weights.numel() for weights in backbone.parameters())
+    network = load_sentence_encoder(encoder, MAX_TOKENS).network
+    return sum(weights.numel() for weights in network.parameters())
 
 
 def _l2_normalize(vectors: FloatArray) -> Float16Array:
