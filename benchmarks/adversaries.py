@@ -27,6 +27,7 @@ from fedkd._utils.files import read_rows
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import compute_agreement_scores
 from fedkd.data.federation import split_federation
+from fedkd.data.label_space import build_label_space
 from fedkd.experiment.prepare import prepare_run, with_attack
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.baselines import CrossEntropy
@@ -37,7 +38,6 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.aggregation import AggregationConfig, RobustRule
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.scenario.load import parse_scenario
 from fedkd.training.trainer import predict_proba
 from server.classification.distill import StudentTrainer

@@ -31,6 +31,7 @@ from benchmarks.evidence import write_predictions
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd._utils.files import read_json, write_json
 from fedkd.data.corpus import load_corpus
+from fedkd.data.label_space import build_label_space
 from fedkd.data.partition import partition
 from fedkd.data.samples import TextDataset, hash_order
 from fedkd.data.transfer import split_transfer_set
@@ -48,7 +49,6 @@ from fedkd.report.formatting import format_interval
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import ClientsConfig
 from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.training import trainer
 from fedkd.training.trainer import LossFunction
 

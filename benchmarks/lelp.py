@@ -158,11 +158,11 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     """Return each method's CPU milliseconds per step, the best of five interleaved repeats."""
     import torch
 
+    from fedkd.data.label_space import build_label_space
     from fedkd.methods.kd import KD
     from fedkd.methods.lelp import LELP
     from fedkd.protocol.predictions import TeacherPredictions
     from fedkd.scenario.data import LabelsConfig
-    from fedkd.scenario.labels import build_label_space
     from fedkd.training import trainer
     from fedkd.training.optimizer import Optimizer
 

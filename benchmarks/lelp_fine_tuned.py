@@ -19,6 +19,7 @@ import torch
 
 from benchmarks.lelp_gain import METHODS, STUDENT, options_parser, save_results, write_vectors
 from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd.data.label_space import build_label_space
 from fedkd.methods import parse_methods
 from fedkd.methods.base import follow_up_queries
 from fedkd.models import parse_model
@@ -27,7 +28,6 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import MethodSpec, ModelSpec
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.subclass.assignment import subclass_conditionals
 from fedkd.training.embeddings import embed, head_weights
 from fedkd.training.trainer import fit, hard_label_loss, predict_proba

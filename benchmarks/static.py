@@ -26,6 +26,7 @@ import torch
 from benchmarks import gap
 from benchmarks.evidence import write_predictions
 from fedkd._utils.files import read_json, write_json
+from fedkd.data.label_space import build_label_space
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.metrics.intervals import confidence_interval
@@ -33,7 +34,6 @@ from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.report.formatting import format_interval
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 
 NUM_TRANSFER = 2000
 CASES = {

@@ -38,6 +38,7 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.priors import mean_predictions, prior_correction_factors, tune_prior_strength
 from fedkd.data.corpus import load_corpus
+from fedkd.data.label_space import build_label_space
 from fedkd.data.partition import partition
 from fedkd.data.samples import TextDataset
 from fedkd.data.transfer import split_transfer_set
@@ -50,7 +51,6 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import ClientsConfig, ModelSpec
 from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.training import trainer
 
 CLIENTS, NUM_TRANSFER = 4, 2000

@@ -25,8 +25,8 @@ from fedkd.requests import RequestKind
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.client import ClientSettings, PrivateFile
 from fedkd.scenario.config import Scenario
-from fedkd.scenario.execution import ExecutionConfig
 from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.scenario.runtime import ExecutionConfig
 from fedkd.student import Student
 
 

@@ -55,8 +55,8 @@ class CalibrationResult:
 
 def calibrate_student(
     student: Path, source: str, target: Path, text: str, label: str
-) -> CalibrationResult:
-    """Write a temperature-scaled copy of a saved student.
+) -> tuple[CalibrationResult, tuple[str, ...]]:
+    """Write a temperature-scaled copy of a saved student; return the result and data warnings.
 
     Args:
         student: Directory of the student. It is not modified.
@@ -66,7 +66,7 @@ def calibrate_student(
         label: Name of the label column. Samples with a missing or unknown label are dropped.
 
     Raises:
-        DataError: If there are too few samples or ``target`` cannot be written.
+        DataError: If there are too few samples or classes, or ``target`` cannot be written.
         ModelError: If the student is corrupted or the temperature cannot be folded into it.
     """
     check_writable(target, is_dir=True)
@@ -84,14 +84,13 @@ def calibrate_student(
         rescope_error_key("data.text_column", "--text"),
         rescope_error_key("data.label_column", "--label"),
     ):
-        dataset, _ = load_labeled(source, data, LabelsConfig(keep=names), names)
-    if len(dataset) < MIN_SAMPLES:
-        raise DataError(
-            f"Calibration needs at least {MIN_SAMPLES} samples labeled with the student's "
-            "classes, but $key has only $value.",
-            key="DATA",
-            value=len(dataset),
+        dataset, warnings = load_labeled(source, data, LabelsConfig(keep=names), names)
+    if (num_classes := len(set(dataset.label))) < 2 or len(dataset) < MIN_SAMPLES:
+        message = (
+            f"Calibration needs at least {MIN_SAMPLES} samples from two or more of the student's "
+            f"classes, but $key has $value from {num_classes}."
         )
+        raise DataError(message, key="DATA", value=len(dataset), hint=" ".join(warnings))
     with tempfile.TemporaryDirectory() as folder:
         staging, saved = Path(folder) / "draft", Path(folder) / "saved"
         with single_thread():
@@ -116,7 +115,7 @@ def calibrate_student(
         if overwrite:
             shutil.rmtree(target)
         shutil.copytree(staging, target, dirs_exist_ok=True)
-    return result
+    return result, warnings
 
 
 def _evaluate(probs: Float64Array, label: Int64Array, temperature: float) -> CalibrationResult:

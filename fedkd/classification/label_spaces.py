@@ -8,12 +8,12 @@ from pathlib import Path
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.label_space import build_label_space
 from fedkd.errors import rescope_error_key
 from fedkd.methods.base import Method
 from fedkd.models.hf.sentence_encoder import embed_texts
 from fedkd.run_directory import Manifest
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.transport.ground_cost import LabelSpace
 
 

@@ -30,7 +30,7 @@ from fedkd.cli.init import init
 from fedkd.cli.listing import list_results, show
 from fedkd.cli.push import push
 from fedkd.cli.sweep import sweep
-from fedkd.errors import FedkdError
+from fedkd.errors import FedkdError, rescope_error_key
 from fedkd.logs import configure_logging
 
 logger = logging.getLogger(__name__)
@@ -204,9 +204,12 @@ def scenarios() -> None:
 @app.command()
 def predict(
     run_folder: StudentPath,
-    text: Annotated[list[str], typer.Argument(help="Input texts.")],
+    text: Annotated[
+        list[str], typer.Argument(help="Input texts, or data files that contain them.")
+    ],
     method: MethodName = None,
     plugin: Annotated[list[Path] | None, typer.Option(help="File defining a custom model.")] = None,
+    column: Annotated[str, typer.Option("--text", help="Text column of data files.")] = "text",
 ) -> None:
     """Predict the classes or topics of texts with a trained student."""
     from fedkd._utils.progress import spinner
@@ -218,9 +221,20 @@ def predict(
 
         load_plugins(plugin or ())
         with report_corruption(run_folder):
-            lines = predict_texts(run_folder, text, method)
+            lines = predict_texts(run_folder, [t for x in text for t in _texts(x, column)], method)
     for line in lines:
         typer.echo(line)
+
+
+def _texts(argument: str, column: str) -> tuple[str, ...]:
+    """Return the texts of a data file, or the argument itself if it is not a file name."""
+    from fedkd.data.readers.sources import read_table
+    from fedkd.data.readers.tables import SUFFIXES, ColumnNames
+
+    if argument.lower().endswith(SUFFIXES) and (" " not in argument or os.path.lexists(argument)):
+        with rescope_error_key("data.text_column", "--text"):
+            return read_table(Path(argument), argument, ColumnNames(column))[0].text
+    return (argument,)
 
 
 @app.command()
@@ -350,14 +364,11 @@ def main() -> None:
         typer.secho(f"fedkd: {error}", err=True, fg=typer.colors.RED)
         sys.exit(2)
     except OSError as error:
+        logger.debug("The command failed.", exc_info=True)
         if error.errno == errno.ENOSPC:
             message = "The disk is full. Free some space and run the command again."
-        elif error.errno in (errno.EACCES, errno.EPERM, errno.EROFS) and error.filename:
-            message = (
-                f"{error.strerror}: {error.filename}. Check the permissions or change the path."
-            )
         else:
-            raise
+            message = f"{error.strerror}: {error.filename}." if error.filename else str(error)
         typer.secho(f"fedkd: {message}", err=True)
         sys.exit(1)
     except SystemExit as exit_request:

@@ -35,7 +35,9 @@ def calibrate(
             raise ModelError(message, key="student", value=str(student))
         path = student if student.name else student.absolute()  # Path(".") has no name.
         folder = target or path.with_name(f"{path.name}-calibrated")
-        result = calibrate_student(student, data, folder, text, label)
+        result, warnings = calibrate_student(student, data, folder, text, label)
+    for warning in warnings:
+        typer.echo(f"warning  {warning}", err=True)
     typer.echo(f"student  {folder}")
     typer.echo(
         f"Accuracy is {result.accuracy:.0%} on {result.num_samples} samples. Mean confidence "

@@ -5,15 +5,18 @@ from __future__ import annotations
 import shlex
 import sys
 import tomllib
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedkd.errors import DataError, ScenarioError, closest
+from fedkd.errors import DataError, ScenarioError, closest, rescope_error_key
+from fedkd.scenario.paths import relative_path, resolve_paths
 
 if TYPE_CHECKING:
-    from fedkd.data.profile import ColumnRoles, Columns, DataProfile
+    from fedkd.data.readers.sources import ResolvedSource
+    from fedkd.experiment.profile import ColumnRoles, Columns, DataProfile
     from fedkd.report.terminal.plan import Plan
 
 _NO_COLUMN = "none"
@@ -21,7 +24,7 @@ _NO_COLUMN = "none"
 
 def init(
     data: Annotated[
-        Path | None, typer.Argument(help="CSV, TSV, JSONL or Parquet file, or a directory of them.")
+        Path | None, typer.Argument(help="CSV, TSV, JSON or Parquet file, or a directory of them.")
     ] = None,
     files: Annotated[
         list[Path] | None,
@@ -36,6 +39,9 @@ def init(
     domain: Annotated[
         str | None, typer.Option(help="Column that assigns samples to clients, or 'none'.")
     ] = None,
+    order: Annotated[
+        str | None, typer.Option(help="Class order: 'low,medium,high', 'numeric' or 'none'.")
+    ] = None,
     clients: Annotated[int | None, typer.Option(min=1, help="Number of clients.")] = None,
     teacher: Annotated[
         list[str] | None,
@@ -43,19 +49,72 @@ def init(
     ] = None,
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or prompted for."""
-    from fedkd._utils.files import check_writable, slugify
-    from fedkd.data.profile import ColumnRoles, infer_column_roles, profile_sources, read_columns
-    from fedkd.data.readers.sources import find_client_files, resolve_sources
-    from fedkd.experiment.scaffold import default_num_clients, scaffold_unlabeled
+    from fedkd._utils.files import slugify
+    from fedkd.experiment.profile import (
+        ColumnRoles,
+        infer_column_roles,
+        profile_sources,
+        read_columns,
+    )
+    from fedkd.experiment.scaffold import default_num_clients, scaffold_scenario, scaffold_unlabeled
     from fedkd.report.terminal.table import print_text
-    from fedkd.scenario.paths import relative_path
 
-    interactive = sys.stdin.isatty() and sys.stdout.isatty() and text is None and label is None
+    can_ask = sys.stdin.isatty() and sys.stdout.isatty()
+    interactive = can_ask and text is None and label is None
+    data, resolved, target = _find_paths(data, files or [], can_ask=can_ask)
+    sources = [relative_path(source.spec, target.parent) for source in resolved]
+    columns = read_columns(resolved[0])
+    domain = domain or (_NO_COLUMN if len(sources) > 1 else domain)
+    given = ColumnRoles(text, label, "" if domain == _NO_COLUMN else domain)
+    roles = infer_column_roles(columns, given)
+    name = slugify(target.stem) or "mine"
+    if teacher:
+        if label or order or clients or given.domain:
+            message = "$key cannot be combined with --label, --order, --domain or --clients."
+            raise ScenarioError(message, key="--teacher")
+        teachers = [relative_path(t, target.parent) if Path(t).exists() else t for t in teacher]
+        text = roles.text or (_ask_column("Text column", columns, None) if can_ask else "text")
+        draft = scaffold_unlabeled(name, sources, text, teachers)
+        with rescope_error_key("data.text_column", "--text"):
+            plan = _plan_draft(draft, target)
+        print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
+        print_text(f"classes   {', '.join(plan.class_names)}")
+        _write_scenario(target, draft, plan)
+        return
+    if interactive or (can_ask and None in (roles.text, roles.label)):
+        roles = _ask_roles(columns, roles)
+    profile = profile_sources(resolved, tuple(columns), roles)
+    positions = _choose_order(profile, order, can_ask=can_ask)
+    for index, source in enumerate(resolved):  # Kaggle's test.csv has no labels
+        has_test = "test" in source.files and len(source.files["train"]) == 1
+        if has_test and roles.label not in read_columns(source, "test"):
+            sources[index] = relative_path(source.files["train"][0], target.parent)
+    if interactive and clients is None and profile.domain is None and len(sources) == 1:
+        clients = typer.prompt("Number of clients", default=default_num_clients(profile), type=int)
+    draft = scaffold_scenario(name, sources, profile, positions, clients)
+    try:
+        plan = _plan_draft(draft, target)
+    except DataError as error:
+        if (error.key or "").startswith("clients"):
+            error.add_hint("To use fewer clients, pass `--clients N`.")
+        raise
+    _print_summary(data, profile, plan, by_file=len(plan.clients) == len(sources) > 1)
+    print_text(f"order     {' < '.join(sorted(positions, key=positions.__getitem__)) or 'none'}")
+    _write_scenario(target, draft, plan)
+
+
+def _find_paths(
+    data: Path | None, files: list[Path], *, can_ask: bool
+) -> tuple[Path, tuple[ResolvedSource, ...], Path]:
+    """Return the location of the data, its sources and the scenario file to write."""
+    from fedkd._utils.files import check_writable, slugify, suggest_path
+    from fedkd.data.readers.sources import find_client_files, resolve_sources
+
     if data is None:
-        if not interactive:
+        if not can_ask:
             raise ScenarioError("Pass a data file, as in `fedkd init reviews.csv`.", key="data")
         data = Path(typer.prompt("Data file"))
-    paths = [data, *(files or ())]
+    paths = [data, *files]
     file = paths.pop() if files and files[-1].suffix == ".toml" else None
     if len(paths) == 1:
         paths = find_client_files(data) or paths
@@ -66,74 +125,38 @@ def init(
         hint = f"Choose another name: `fedkd init {data} OTHER.toml`."
         raise ScenarioError("$value already exists.", key="scenario", value=str(target), hint=hint)
     check_writable(target)
-    sources = [_find_source(path) for path in paths]
-    resolved = resolve_sources(sources)
-    columns = read_columns(resolved[0])
-    domain = domain or (_NO_COLUMN if len(sources) > 1 else domain)
-    given = ColumnRoles(text, label, "" if domain == _NO_COLUMN else domain)
-    roles = infer_column_roles(columns, given)
-    name = slugify(target.stem) or "mine"
-    sources = [relative_path(source, target.parent) for source in sources]
-    if teacher:
-        if label or clients or given.domain:
-            message = "$key cannot be combined with --label, --domain or --clients."
-            raise ScenarioError(message, key="--teacher")
-        teachers = [relative_path(t, target.parent) if Path(t).exists() else t for t in teacher]
-        draft = scaffold_unlabeled(name, sources, text := roles.text or "text", teachers)
-        plan = _plan_draft(draft, target)
-        print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
-        print_text(f"classes   {', '.join(plan.class_names)}")
-        _write_scenario(target, draft, plan)
-        return
-    if interactive:
-        roles = _ask_roles(columns, roles)
-    profile = profile_sources(resolved, tuple(columns), roles)
-    if interactive and clients is None and profile.domain is None and len(sources) == 1:
-        clients = typer.prompt("Number of clients", default=default_num_clients(profile), type=int)
-    draft, plan = _draft_labeled(target, name, sources, profile, clients)
-    _print_summary(data, profile, plan, by_file=len(plan.clients) == len(sources) > 1)
-    _write_scenario(target, draft, plan)
+    if missing := next((path for path in paths if not path.exists()), None):
+        message = "The data file or directory $value does not exist."
+        raise DataError(message, key="data", value=str(missing), suggestion=suggest_path(missing))
+    with rescope_error_key("data.source", "DATA"):
+        return data, resolve_sources([relative_path(path, Path()) for path in paths]), target
 
 
-def _draft_labeled(
-    target: Path, name: str, sources: list[str], profile: DataProfile, clients: int | None
-) -> tuple[str, Plan]:
-    from fedkd.experiment.scaffold import DEFAULT_NUM_CLIENTS, scaffold_scenario
+def _choose_order(profile: DataProfile, order: str | None, *, can_ask: bool) -> dict[str, Decimal]:
+    """Return the positions of ordinal classes from ``--order``, their names or a prompt."""
+    from fedkd.data.readers.cleaning import all_numeric, sort_class_names
+    from fedkd.experiment.profile import infer_label_order
 
-    draft = scaffold_scenario(name, sources, profile, clients)
-    try:
-        return draft, _plan_draft(draft, target)
-    except DataError as error:
-        if clients is not None or len(profile.domain_counts) <= DEFAULT_NUM_CLIENTS:
-            raise
-        # If fewer clients fail too, that error is the one to report.
-        _plan_draft(scaffold_scenario(name, sources, profile, DEFAULT_NUM_CLIENTS), target)
-        raise DataError(
-            f"Column $value defines {len(profile.domain_counts)} clients, too many for the data.",
-            key="--domain",
-            value=profile.domain,
-            hint=f"Pass --clients {DEFAULT_NUM_CLIENTS} so that each has training samples.",
-        ) from error
-
-
-def _find_source(data: Path) -> str:
-    """Return the ``data.source`` for a path, adding ``./`` if a built-in dataset has its name."""
-    from fedkd._utils.files import suggest_path
-    from fedkd.data.catalog import load_catalog
-
-    if not data.exists():
-        raise DataError(
-            "The data file or directory $value does not exist.",
-            key="data",
-            value=str(data),
-            suggestion=suggest_path(data),
-            hint="For examples with built-in data, see `fedkd scenarios`.",
-        )
-    return f"./{data}" if str(data) in load_catalog() else str(data)
+    names = sort_class_names(profile.class_counts)
+    if order is None:
+        if (inferred := infer_label_order(profile.label, names)) is not None:
+            return inferred
+        question = f"Are the classes {', '.join(names)} ordered, like ratings?"
+        if not can_ask:
+            hint = "Pass `--order numeric` if so, or else `--order none`."
+            raise DataError(question, key="--order", code="undetected_order", hint=hint)
+        order = "numeric" if typer.confirm(question) else "none"
+    if order == "numeric" and all_numeric(names):
+        return {name: Decimal(name) for name in names}
+    listed = [] if order == "none" else [name.strip() for name in order.split(",")]
+    if listed and sorted(listed) != sorted(names):
+        message = f"$key is $value, but it must list each class once: {','.join(names)}."
+        raise DataError(message, key="--order", value=order)
+    return {name: Decimal(index) for index, name in enumerate(listed)}
 
 
 def _ask_roles(columns: Columns, inferred: ColumnRoles) -> ColumnRoles:
-    from fedkd.data.profile import ColumnRoles
+    from fedkd.experiment.profile import ColumnRoles
     from fedkd.report.formatting import join_words
 
     typer.echo(f"The columns are {join_words(columns)}.")
@@ -155,7 +178,6 @@ def _ask_column(question: str, names: Columns | list[str], default: str | None) 
 def _plan_draft(draft: str, target: Path) -> Plan:
     """Plan the generated scenario to verify that it can run before writing it."""
     from fedkd.scenario.load import parse_scenario
-    from fedkd.scenario.paths import resolve_paths
     from fedkd.task import make_plan
 
     target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open

@@ -144,7 +144,7 @@ def load_unlabeled(
         content = read_source(resolved, _columns(data, text, None, None), ("train",))
         table = content.tables["train"]
         parts.append(TextDataset(table.text, np.full(len(table.text), -1, np.int64), table.domain))
-        warnings += content.warnings
+        warnings += [*content.warnings, *quality_checks.find_missing_value_markers([content])]
     return concat_datasets(parts), tuple(warnings)
 
 
@@ -169,7 +169,7 @@ def load_labeled(
     *,
     domains: bool = False,
 ) -> tuple[TextDataset, tuple[str, ...]]:
-    """Read the training split of the server's data source, and return it with any warnings.
+    """Read the training split of server or calibration data, and return it with any warnings.
 
     Labels are encoded as indices into ``names``. The domain column is read if ``domains`` is set.
 
@@ -190,6 +190,9 @@ def load_labeled(
         hint = "Map them with `labels.rename`, or drop them with `labels.keep`."
         raise DataError(message, key="server.source", value=source, hint=hint)
     splits, warnings = _to_datasets(encoded, names, source_as_domain=data.domain_column == "source")
+    warnings += quality_checks.find_missing_value_markers([content])
+    seen = [*names, *sorted(unknown)] if unknown else []
+    warnings += quality_checks.find_similar_names("classes", seen, "Use one spelling.")
     return splits["train"], (*content.warnings, *warnings)
 
 
@@ -224,7 +227,8 @@ def _to_datasets(
         domain = (encoded.source.name,) * len(label) if source_as_domain else table.domain
         indices = np.flatnonzero(label >= 0)
         if count := len(label) - len(indices):
-            message = f"Dropped {count} samples of {table.origin} that `labels.keep` excludes."
+            others = format_truncated([n for n in encoded.class_names if n not in names])
+            message = f"Dropped {count} samples of {table.origin} with unused classes: {others}."
             warnings.append(Notice(message, code="excluded_classes", count=count))
         splits[split] = TextDataset(table.text, label, domain).select(indices)
     return splits, warnings

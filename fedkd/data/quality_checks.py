@@ -10,7 +10,7 @@ from itertools import combinations
 import numpy as np
 
 from fedkd.data.class_names import EncodedSource
-from fedkd.data.readers.cleaning import to_class_name
+from fedkd.data.readers.cleaning import NA_MARKERS, to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import TextDataset, format_truncated, normalize_text
 from fedkd.errors import Notice
@@ -21,7 +21,6 @@ _MAX_WARNINGS = 5
 _MAX_CONFLICT_RATE = 0.01
 _MAX_DUPLICATE_RATE = 0.2  # high because short dialogue utterances naturally repeat
 _IMBALANCE_THRESHOLD = 0.9
-_NA_MARKERS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
 
 
 def find_similar_names(kind: str, names: Sequence[str], hint: str) -> list[str]:
@@ -60,7 +59,7 @@ def find_missing_value_markers(sources: Sequence[Source]) -> list[str]:
                 hint = "clear them and set `data.on_bad_rows = 'drop'`"
                 if key == "domain":
                     hint = "replace them with a name such as 'other'"
-                for marker, count in Counter(v for v in column if v in _NA_MARKERS).items():
+                for marker, count in Counter(v for v in column if v in NA_MARKERS).items():
                     message = (
                         f"The {key} {marker!r} in {count} row(s) of {table.origin} is treated as "
                         f"regular data. If these are missing values, {hint}."

@@ -21,7 +21,7 @@ from fedkd.models import MODELS
 from fedkd.privacy.policy import POLICY_FILE
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
-from fedkd.scenario.execution import ExecutionConfig
+from fedkd.scenario.runtime import ExecutionConfig
 
 _CPU_MODELS = ("bow", "mlp", "static", "endpoint", "predictions")  # never use a GPU
 _RAY_UNITS = {"CPU": ("num_cpus", 1.0), "GPU": ("num_gpus", 1.0), "memory": ("memory_gb", 1e9)}

@@ -35,7 +35,7 @@ from fedkd.engines.placement import find_shortage, ray_request, relative_cost
 from fedkd.engines.ray_cluster import connect
 from fedkd.engines.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
 from fedkd.errors import EngineError
-from fedkd.scenario.execution import ExecutionConfig
+from fedkd.scenario.runtime import ExecutionConfig
 
 logger = logging.getLogger(__name__)
 

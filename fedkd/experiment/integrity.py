@@ -29,8 +29,8 @@ _READERS: Mapping[str, Callable[[Path], object]] = {
 def report_corruption(*folders: Path) -> Iterator[None]:
     """Convert unexpected exceptions to a :class:`DataError` that lists corrupt result files.
 
-    A :class:`FedkdError`, a full disk and a broken pipe propagate unchanged, as does any exception
-    if none of the directories existed beforehand.
+    A :class:`FedkdError`, a full disk, a broken pipe and an inaccessible path propagate unchanged,
+    as does any exception if none of the directories existed beforehand.
     """
     existed = any(folder.exists() for folder in folders)
     try:
@@ -38,7 +38,7 @@ def report_corruption(*folders: Path) -> Iterator[None]:
     except FedkdError:
         raise
     except Exception as error:
-        unrelated = (errno.ENOSPC, errno.EPIPE)
+        unrelated = (errno.ENOSPC, errno.EPIPE, errno.ENAMETOOLONG, errno.EACCES, errno.ELOOP)
         if not existed or (isinstance(error, OSError) and error.errno in unrelated):
             raise
         found = [(folder, find_corrupt_files(folder)) for folder in folders]

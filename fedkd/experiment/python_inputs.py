@@ -26,7 +26,6 @@ from fedkd.methods import METHODS, Method
 from fedkd.registry import plugin_hash
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.data import DataConfig
-from fedkd.scenario.execution import ExecutionConfig
 from fedkd.scenario.load import (
     is_overridden,
     parse_scenario,
@@ -35,6 +34,7 @@ from fedkd.scenario.load import (
     set_value,
 )
 from fedkd.scenario.paths import resolve_paths, unresolve_paths
+from fedkd.scenario.runtime import ExecutionConfig
 
 ScenarioLike = str | Path | Mapping[str, Any] | Scenario
 Table = dict[str, Any]

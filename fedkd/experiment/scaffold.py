@@ -3,26 +3,17 @@
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from decimal import Decimal
 
-from fedkd.data.profile import DataProfile
-from fedkd.data.readers.cleaning import all_numeric, sort_class_names
+from fedkd.data.readers.cleaning import sort_class_names
+from fedkd.data.readers.tables import SUFFIXES
+from fedkd.experiment.profile import DataProfile
 from fedkd.report.formatting import sanitize
 from fedkd.report.parts import render_template
 
 SCHEMA_FILE = "fedkd-schema.json"
 DEFAULT_NUM_CLIENTS = 4
-_ORDINAL_SCALES = (
-    ("negative", "neutral", "positive"),
-    ("low", "medium", "high"),
-    ("awful", "bad", "good", "great"),
-    ("bad", "ok", "good"),
-    ("never", "rarely", "sometimes", "often", "always"),
-)
-_ORDINAL_COLUMNS = ("stars", "rating", "score", "grade", "level", "severity", "priority")
-_AMOUNT = re.compile(r"(\d+)\s+([^\W\d]+?)s?")  # "1 star", "2 stars"
 _MAX_TRANSFER = 2000
 _SMALL_DATASET_SIZE = 1000
 _MAX_SHOWN = 10
@@ -30,11 +21,15 @@ _LINE_WIDTH = 100
 
 
 def scaffold_scenario(
-    name: str, sources: Sequence[str], profile: DataProfile, num_clients: int | None = None
+    name: str,
+    sources: Sequence[str],
+    profile: DataProfile,
+    order: Mapping[str, Decimal],
+    num_clients: int | None,
 ) -> str:
     """Return a commented TOML scenario for one dataset, or for one dataset per client.
 
-    ``sources`` are relative to the scenario file.
+    ``sources`` are relative to the scenario file. ``order`` has the positions of ordinal classes.
     """
     by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
     return render_template(
@@ -48,7 +43,7 @@ def scaffold_scenario(
         is_small=profile.num_samples < _SMALL_DATASET_SIZE,
         class_names=sort_class_names(profile.class_counts),
         suggest_ordinal=2 < len(profile.class_counts) <= _MAX_SHOWN,
-        order=infer_label_order(profile),
+        order=sorted(order.items(), key=lambda item: item[1]),
         num_clients=len(sources) if by_source else num_clients or default_num_clients(profile),
         transfer_size=_transfer_size(profile),
         quote=_quote,
@@ -65,6 +60,7 @@ def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers
         sources=map(_quote, sources),
         text_column=text_column,
         teachers=teachers,
+        suffixes=SUFFIXES,
         quote=_quote,
     )
 
@@ -86,32 +82,6 @@ def default_num_clients(profile: DataProfile) -> int:
 
 def _transfer_size(profile: DataProfile) -> int:
     return max(1, min(_MAX_TRANSFER, profile.num_samples // 3))
-
-
-def infer_label_order(profile: DataProfile) -> Sequence[tuple[str, str]] | None:
-    """Return (class name, position) pairs if the classes appear to be ordinal, or else None.
-
-    Numeric labels are ordinal unless they look like class indices (0, 1, ...) and the column name
-    does not suggest a rating. Quantities ("1 star") and common scales ("low") are also ordinal.
-    """
-    names = sort_class_names(profile.class_counts)
-    if len(names) < 3:
-        return None
-    if all_numeric(names):
-        are_indices = names == tuple(map(str, range(len(names))))
-        if are_indices and profile.label.lower() not in _ORDINAL_COLUMNS:
-            return None
-        return [(name, str(Decimal(name))) for name in names]
-    amounts = [m.groups() for name in names if (m := _AMOUNT.fullmatch(name.lower()))]
-    if len(amounts) == len(names) and len({unit for _, unit in amounts}) == 1:
-        pairs = [(name, str(int(count))) for name, (count, _) in zip(names, amounts, strict=True)]
-        return sorted(pairs, key=lambda pair: int(pair[1]))
-    by_lowercase = {name.lower(): name for name in names}
-    for order in _ORDINAL_SCALES:
-        if set(by_lowercase) <= set(order):
-            levels = [word for word in order if word in by_lowercase]
-            return [(by_lowercase[word], str(index)) for index, word in enumerate(levels)]
-    return None
 
 
 def _comment(text: str) -> str:

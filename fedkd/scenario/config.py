@@ -26,11 +26,11 @@ from fedkd.scenario.base import (
 from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config_hash import config_hash, with_defaults
 from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.scenario.execution import ExecutionConfig
 from fedkd.scenario.faults import FaultsConfig
 from fedkd.scenario.paths import unresolve_paths
 from fedkd.scenario.privacy import MECHANISMS_PACKAGE, PrivacyConfig
 from fedkd.scenario.rounds import RoundsConfig
+from fedkd.scenario.runtime import ExecutionConfig
 from fedkd.scenario.server import ServerConfig
 from fedkd.scenario.sweep import SweepConfig
 from fedkd.scenario.topics import TopicsConfig

@@ -7,26 +7,28 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any, Literal
+from zipfile import BadZipFile
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.csv as pc
-import pyarrow.parquet as pq
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays
 from fedkd._utils.remote_files import fetch_input
-from fedkd.errors import ModelError, Notice
+from fedkd.data.readers.cleaning import to_class_name, to_number, to_text
+from fedkd.data.readers.files import read_files
+from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns
+from fedkd.errors import DataError, ModelError, Notice
 from fedkd.protocol.release import fingerprint
-from fedkd.teachers.base import TOLERANCE, LabelMappedTeacher, TeacherContext, require_predictions
+from fedkd.teachers.base import LabelMappedTeacher, TeacherContext, require_predictions
 
 MIN_LOGIT = -1e300  # keeps the log-sum-exp of an empty row finite without affecting others
+MIN_TOLERANCE = 0.01  # of a row sum; covers bfloat16 and rounded log-probabilities
 ValueScale = Literal["probabilities", "log-probabilities", "logits"]
 
 
 class PredictionsFileTeacher(LabelMappedTeacher):
-    """Precomputed predictions in a Parquet, CSV or NPZ file, with one column per class.
+    """Precomputed predictions in a CSV, JSON, Parquet or NPZ file, with one column per class.
 
     Rows are identified by a ``text`` column or by ``id``, the zero-based index in the transfer set.
     An NPZ file has one of these arrays, ``labels`` (class names) and ``probs``. Empty cells split
@@ -37,7 +39,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
     is_self_contained = True
 
     model: Literal["predictions"] = "predictions"
-    path: str = Field(description="Parquet, CSV or NPZ file with the teacher's predictions.")
+    path: str = Field(description="CSV, JSON, Parquet or NPZ file of teacher predictions.")
     output_type: ValueScale = Field(
         "probabilities", description="Type of the values in the predictions file."
     )
@@ -104,25 +106,27 @@ class PredictionTable:
 def _read_table(file: Path, mtime: int, output_type: ValueScale) -> PredictionTable:
     """Read and validate a predictions file. ``mtime`` only invalidates the cache."""
     try:
-        columns = _READERS[file.suffix](file)
+        columns = _read_columns(file)
         by_text = "text" in columns
-        keys: list[str | int] = list(columns.pop("text" if by_text else "id"))
-        columns.pop("id", None)
-        scores = np.array([np.asarray(column, np.float64) for column in columns.values()]).T
-    except (KeyError, ValueError, TypeError, OSError, pa.ArrowException) as error:
-        reason = f"{type(error).__name__}: {' '.join(str(error).split())[:160]}"
+        ids, texts = columns.pop("id", ()), columns.pop("text", ())
+        keys = list[str | int](
+            map(to_text, texts) if by_text else map(int, map(to_class_name, ids))
+        )
+        if not keys or not columns:
+            raise ValueError("it has no predictions identified by `text` or `id`")
+        scores = np.array([list(map(to_number, column)) for column in columns.values()]).T
+    except (KeyError, ValueError, TypeError, OSError, EOFError, BadZipFile, DataError) as error:
         raise ModelError(
-            f"Cannot read the predictions file $value ({reason}).",
+            f"Cannot read the predictions file $value ({str(error)[:300]}).",
             key="teacher.path",
             value=file.name,
-            hint="Use Parquet, CSV or NPZ with `text` or `id` and a numeric column per class.",
+            hint="It needs a `text` or `id` column, a numeric column per class, and no others.",
         ) from error
     probs, rows = _to_probs(scores, output_type, file.name), dict[str | int, int]()
     for row, key in enumerate(keys):
-        # Dataset loading also strips whitespace, which can create duplicates.
-        first = rows.setdefault(key.strip() if isinstance(key, str) else key, row)
+        first = rows.setdefault(key, row)
         if first != row and not np.array_equal(probs[first], probs[row]):
-            message = f"Rows {first} and {row} have different predictions for $value. Remove one."
+            message = f"Rows {first + 1} and {row + 1} have different predictions for $value."
             raise ModelError(message, value=str(key)[:70], code="conflicting_rows", file=file.name)
     return PredictionTable(tuple(columns), probs, rows, by_text)
 
@@ -137,41 +141,37 @@ def _to_probs(scores: Float64Array, output_type: ValueScale, name: str) -> Float
         scores = np.exp(scores)
     probs = np.where(present, scores, 0.0)
     sums, missing = probs.sum(axis=1), (~present).sum(axis=1)
-    bad = (probs < 0).any(axis=1) | (sums > 1 + TOLERANCE)
-    bad |= (missing == 0) & ~(sums >= 1 - TOLERANCE)
+    # Each rounded value is off by up to half a unit in the last place.
+    digits = next((d for d in range(1, 6) if np.allclose(probs, probs.round(d))), 6)
+    tolerance = np.clip(present.sum(axis=1) * 0.501 * 10.0**-digits, MIN_TOLERANCE, 0.5)
+    bad = (probs < 0).any(axis=1) | ~(sums <= 1 + tolerance)
+    bad |= (missing == 0) & (sums < 1 - tolerance)
     if bad.any():
-        row = int(bad.argmax())
+        row, hint = int(bad.argmax()), "Each row must sum to 1."
+        if (probs < 0).any():  # a softmax would silently distort percentages or sigmoid outputs
+            hint = "If the values are 'logits' or 'log-probabilities', set `output_type`."
         raise ModelError(
-            f"{int(bad.sum())} rows of {name} are not valid probabilities. Row {row} is $value.",
+            f"{bad.sum()} rows of {name} are not valid probabilities. Row {row + 1} is $value.",
             value=[round(float(value), 4) for value in probs[row]][:8],
             code="invalid_predictions",
-            hint="If the values are 'logits' or 'log-probabilities', set `output_type`.",
+            hint=hint,
         )
-    tail = np.maximum(1 - sums, 0) / np.maximum(missing, 1)
-    tail[~present.any(axis=1)] = 0  # an empty row means no prediction
-    return np.where(present, probs, tail[:, None])
+    probs = np.where(present, probs, (np.maximum(1 - sums, 0) / np.maximum(missing, 1))[:, None])
+    # An empty row means no prediction.
+    return np.where(present.any(axis=1, keepdims=True), probs / probs.sum(axis=1)[:, None], 0.0)
 
 
-def _read_csv(file: Path) -> dict[str, Any]:
-    parsing = pc.ParseOptions(newlines_in_values=True)
-    columns = pc.ConvertOptions(column_types={"text": pa.string()})
-    return _to_dict(pc.read_csv(file, parse_options=parsing, convert_options=columns))
-
-
-def _read_parquet(file: Path) -> dict[str, Any]:
-    return _to_dict(pq.read_table(file))
-
-
-def _to_dict(table: pa.Table) -> dict[str, Any]:
-    # Unlike `Table.to_pydict`, lookup by name rejects duplicate columns.
-    return {name: table[name].to_pylist() for name in table.column_names}
-
-
-def _read_npz(file: Path) -> dict[str, Any]:
-    arrays = read_arrays(file)
-    names, probs = arrays.pop("labels").tolist(), arrays.pop("probs")
-    keys = {name: array.tolist() for name, array in arrays.items() if name in ("text", "id")}
-    return keys | {str(name): probs[:, column] for column, name in enumerate(names)}
-
-
-_READERS = {".csv": _read_csv, ".parquet": _read_parquet, ".npz": _read_npz}
+def _read_columns(file: Path) -> dict[str, Any]:
+    if file.suffix.lower() == NPZ_SUFFIX:
+        arrays = read_arrays(file)
+        names = tuple(map(str, arrays["labels"].tolist()))
+        columns: dict[str, Any] = dict(zip(names, arrays["probs"].T, strict=True))
+        columns |= {name: arrays[name].tolist() for name in ("text", "id") if name in arrays}
+    else:
+        table = read_files([file], file.name, AllColumns())
+        names, columns = table.columns, dict(table.values)
+        for row, reason in table.row_errors.items():
+            raise ValueError(f"row {row + 1} has {reason}")
+    if any(names.count(name) > 1 for name in columns) or len({*map(len, columns.values())}) > 1:
+        raise ValueError("its columns must have distinct names and equal lengths")
+    return columns

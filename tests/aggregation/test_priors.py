@@ -13,12 +13,12 @@ from fedkd.aggregation.priors import (
     prior_correction_factors,
     tune_prior_strength,
 )
+from fedkd.data.label_space import build_label_space
 from fedkd.methods import Requirements
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.transport.ground_cost import LabelSpace
 
 CORRECTED = AggregationConfig(prior_correction="mean-prediction", prior_strength=1.0)

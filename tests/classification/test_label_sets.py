@@ -14,6 +14,7 @@ from scipy.special import softmax
 from fedkd._utils.files import read_arrays, read_rows, write_rows
 from fedkd.aggregation import merge_label_sets
 from fedkd.classification.prepare import build_federation
+from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.losses import cost_matrix, knot_loss
@@ -21,7 +22,6 @@ from fedkd.report.results import read_result
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.data import LabelsConfig
 from fedkd.scenario.label_sets import LabelSetConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.task import get_task
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import run_job, submit

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 import fedkd
 from fedkd._utils.files import hash_files, list_files
-from fedkd.cli.app import app
+from fedkd.cli.app import app, main
 from fedkd.errors import DataError
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.subclass_head import (
@@ -23,7 +23,7 @@ from fedkd.models.subclass_head import (
     read_layout,
 )
 from fedkd.training import trainer
-from tests.errors import raises
+from tests.errors import raises, run_cli
 from tests.models.conftest import LABELS, make, sentences
 
 TEXTS, TARGETS = sentences(300)
@@ -143,3 +143,32 @@ def test_failed_temperature_scaling_keeps_the_previously_saved_student(student, 
     with raises(DataError, key="results", value=str(damaged)):
         calibrate(damaged, rows, copy)
     assert hash_files(list_files([copy])) == hashes
+
+
+def test_calibration_reports_dropped_classes_and_refuses_a_single_class(student, tmp_path):
+    """Case 91."""
+    file = write_rows(tmp_path / "rows.csv", 200)
+    assert "strange" in calibrate(student, file, tmp_path / "copy")
+    for name in LABELS[1:]:
+        file.write_text(file.read_text().replace(f",{name}", f",{name.title()}"))
+    remaining = list(sentences(200, seed=1)[1]).count(0)
+    with raises(DataError, key="DATA", value=remaining, mentions=LABELS[1].title()):
+        calibrate(student, file, tmp_path / "copy")
+
+
+def test_predict_reads_a_data_file_instead_of_classifying_its_name(student, tmp_path, capsys):
+    (file := tmp_path / "new.csv").write_text(f";review\n0;{TEXTS[0]}\n1;{TEXTS[1]}", "utf-16")
+    run_cli("predict", student, *TEXTS[:2])
+    expected = capsys.readouterr().out
+    run_cli("predict", student, file, "--text", "review")
+    assert capsys.readouterr().out == expected
+    with raises(DataError, code="file_not_found"):
+        run_cli("predict", student, "absent.csv")
+
+
+def test_os_error_on_an_output_path_is_printed_without_traceback(student, monkeypatch, capsys):
+    monkeypatch.setattr("sys.argv", ["fedkd", "calibrate", str(student), "a.csv", "x" * 300])
+    monkeypatch.setattr("fedkd.cli.app.tune_gc", lambda: None)
+    with pytest.raises(SystemExit, match="1"):
+        main()
+    assert "x" * 300 in capsys.readouterr().err

@@ -13,11 +13,16 @@ import pytest
 from datasets import ClassLabel, Dataset, Features, Value
 
 from fedkd.cli.init import init
-from fedkd.data.profile import ColumnRoles, infer_column_roles, profile_sources, read_columns
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.errors import FedkdError
+from fedkd.experiment.profile import (
+    ColumnRoles,
+    infer_column_roles,
+    infer_label_order,
+    profile_sources,
+    read_columns,
+)
 from fedkd.experiment.runner import run_scenario
-from fedkd.experiment.scaffold import infer_label_order
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import load_scenario
 from tests.errors import raises
@@ -160,29 +165,116 @@ def test_init_suggests_the_closest_column_name(tmp_path):
 @pytest.mark.parametrize(
     ("column", "names", "positions"),
     [
-        ("stars", ("0", "1", "2"), ("0", "1", "2")),
-        ("label", ("0", "1", "2"), None),  # Class indices are not ordinal.
-        ("label", ("-1", "0", "1"), ("-1", "0", "1")),
-        ("label", ("Positive", "Negative", "Neutral"), ("0", "1", "2")),
-        ("label", ("10 stars", "1 star", "2 stars"), ("1", "2", "10")),
-        ("label", ("1 news", "2 sport", "3 art"), None),
-        ("label", ("travel", "food", "work"), None),
+        ("StarRating", "0,1,2", (0, 1, 2)),
+        ("label", "0,1,2", ()),  # Class indices are not ordinal.
+        ("topic", "1,2,3", ()),
+        ("label", "-1,0,1", (-1, 0, 1)),
+        ("label", "Positive,Negative,Neutral", (2, 0, 1)),
+        ("label", "10 stars,1 star,2 stars", (10, 1, 2)),
+        ("label", "1 news,2 sport,3 art", ()),
+        ("label", "positive,negative,irrelevant", ()),
+        ("q", "Agree,Somewhat agree,Neither agree nor disagree,STRONGLY_DISAGREE", (3, 2, 1, 0)),
+        ("q", "excellent,fair,good,poor,very good,very poor", (5, 2, 3, 1, 4, 0)),
     ],
 )
-def test_ordinal_labels_are_inferred_from_column_and_class_names(
-    tmp_path, column, names, positions
-):
-    rows = [(review(n)[0], names[n % 3]) for n in range(30)]
-    (source,) = resolve_sources(str(write_csv(tmp_path / "a.csv", ("text", column), rows)))
-    roles = infer_column_roles(read_columns(source), ColumnRoles(None, None, None))
-    order = infer_label_order(profile_sources([source], ("text", column), roles))
-    assert (None if order is None else tuple(position for _, position in order)) == positions
+def test_ordinal_labels_are_inferred_from_column_and_class_names(column, names, positions):
+    names = names.split(",")
+    assert infer_label_order(column, names) == dict(zip(names, positions, strict=False))
+
+
+def test_init_orders_a_likert_scale_but_not_numbered_topics(tmp_path):
+    """Case 85."""
+    rows = [(n % 4 + 1, f"item {n}", review(n)[0]) for n in range(80)]
+    news = init_scenario(
+        write_csv(tmp_path / "a.csv", ("Class Index", "Title", "Description"), rows)
+    )
+    assert (news.data.text_column, news.labels.geometry) == ("Description", "onehot")
+    (tmp_path / "a.toml").unlink()
+    scale = ["very negative", "negative", "neutral", "positive", "very positive"]
+    rows = [(review(n)[0], scale[n % 5]) for n in range(80)]
+    survey = init_scenario(write_csv(tmp_path / "a.csv", ("text", "label"), rows))
+    assert survey.labels.values == {name: index for index, name in enumerate(scale)}
+
+
+def test_init_asks_whether_ambiguous_numbers_are_ordered(tmp_path, monkeypatch):
+    rows = [(review(n)[0], n % 3 + 1) for n in range(60)]
+    data = write_csv(tmp_path / "a.csv", ("text", "label"), rows)
+    for order in (None, "1,2"):
+        with raises(FedkdError, key="--order", value=order):
+            init_scenario(data, order=order)
+    monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "y")
+    for stream in (sys.stdin, sys.stdout):
+        monkeypatch.setattr(stream, "isatty", lambda: True, raising=False)
+    expected = {None: {"1": 1, "2": 2, "3": 3}, "none": None, "2, 1,3": {"2": 0, "1": 1, "3": 2}}
+    for order, values in expected.items():
+        assert init_scenario(data, label="label", order=order).labels.values == values
+        (tmp_path / "a.toml").unlink()
+
+
+def label_studio(*choices: str, **fields: bool) -> dict:
+    results = [{"from_name": "mood", "value": {"choices": [choice]}} for choice in choices]
+    return {"annotations": [{"result": [result], **fields} for result in results]}
+
+
+@pytest.mark.parametrize(
+    ("labeled", "unusable"),
+    [
+        (lambda y: {"label": [y]}, [{"label": []}, {"label": ["accept", "reject"]}]),
+        (lambda y: {"accept": [y], "answer": "accept"}, [{"accept": ["x"], "answer": "ignore"}]),
+        (lambda y: {"label": y, "answer": "accept"}, [{"label": "x", "answer": "reject"}]),
+        (lambda y: {"label": "SPAM", "answer": y}, [{"answer": "ignore", "_task_hash": 1}]),
+        (
+            lambda y: label_studio(y, y),
+            [label_studio("x", "y"), label_studio("x", was_cancelled=True)],
+        ),
+    ],
+    ids=["case-87-doccano", "prodigy-choice", "prodigy-label", "prodigy-binary", "label-studio"],
+)
+def test_init_reads_only_valid_labels_of_annotation_exports(tmp_path, labeled, unusable):
+    records = [*map(labeled, ["accept", "reject"] * 40), *unusable]
+    for n, record in enumerate(records):
+        fields = {"id": n, "text": review(n)[0], "annotator": f"user{n % 3}"}
+        record.update({"data": fields} if "annotations" in record else fields)
+    (file := tmp_path / "export.json").write_text(json.dumps(records, indent=1))
+    data = init_scenario(file).data
+    roles = ColumnRoles(data.text_column, data.label_column, data.domain_column)
+    sources = resolve_sources(str(file))
+    profile = profile_sources(sources, list(read_columns(sources[0])), roles)
+    assert profile.class_counts == {"accept": 40, "reject": 40}
+
+
+@pytest.mark.parametrize(
+    ("row", "text", "label"),
+    [
+        ({"text": "a b {n}", "annotator": "u{y}", "split": "s{y}"}, "text", None),
+        ({"text": "a b {n}", "category": "c{y}", "rating": "{y}"}, "text", None),
+        ({"pros": "a b c {n}", "cons": "d e f {n}", "label": "{y}"}, None, "label"),
+        ({"时间": "2020-01-01 10:{n}", "评论": "很好吃{n}", "类别": "{y}"}, "评论", "类别"),
+        (
+            {"text": "a {n}", "airline": "a{y}", "airline_sentiment": "s{y}"},
+            "text",
+            "airline_sentiment",
+        ),
+    ],
+)
+def test_columns_are_only_guessed_if_one_stands_out(row, text, label):
+    columns = {name: [cell.format(n=n, y=n % 2) for n in range(20)] for name, cell in row.items()}
+    assert infer_column_roles(columns, ColumnRoles(None, None, "")) == ColumnRoles(
+        text, label, None
+    )
+
+
+def test_init_skips_the_unlabeled_test_file_of_a_kaggle_competition(tmp_path):
+    (folder := tmp_path / "kaggle").mkdir()
+    write_csv(folder / "train.csv", ("", "text", "target"), [(n, *review(n)) for n in range(60)])
+    write_csv(folder / "test.csv", ("", "text"), [(0, "warm soup")])
+    assert init_scenario(folder).data.source.endswith("kaggle/train.csv")
 
 
 def test_init_requires_a_client_count_if_there_are_too_many_domains(tmp_path, capsys):
     rows = [(review(n)[0], review(n)[1], f"customer number {n % 100}") for n in range(150)]
     data = write_csv(tmp_path / "many.csv", ("text", "label", "who"), rows)
-    with raises(FedkdError, key="--domain", value="who"):
+    with raises(FedkdError, key="clients.count", mentions="--clients"):
         init_scenario(data, domain="who")
     assert init_scenario(data, domain="who", clients=4).clients.count == 4
     (shown,) = (line for line in capsys.readouterr().out.splitlines() if line[:7] == "clients")

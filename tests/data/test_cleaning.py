@@ -50,7 +50,7 @@ def test_missing_label_is_rejected_dropped_or_allowed(missing: object) -> None:
     ("labels", "fields"),
     [
         (["1", "1.0", "x"], {"code": "inconsistent_labels", "value": "1.0"}),
-        ([["a"]], {"key": "data.label_column"}),
+        ([["a", "b"]], {"code": "bad_rows", "value": [1]}),
         ([{"a": 1}], {"key": "data.label_column"}),
     ],
 )

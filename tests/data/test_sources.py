@@ -119,11 +119,11 @@ def test_rejects_git_lfs_pointer_for_any_extension(tmp_path: Path, name) -> None
         read(str(tmp_path / name))
 
 
-@pytest.mark.parametrize("name", ["rows.cvs", "rows.json", "rows.csv.gz", "saved"])
+@pytest.mark.parametrize("name", ["rows.cvs", "rows.xml", "rows.csv.gz", "saved"])
 def test_rejects_misspelled_or_unsupported_source_path(tmp_path: Path, name) -> None:
     (tmp_path / "saved").mkdir()
     (tmp_path / "saved" / "dataset_dict.json").write_text('{"splits": ["all"]}')
-    for file in ("rows.csv", "rows.json", "rows.csv.gz"):
+    for file in ("rows.csv", "rows.xml", "rows.csv.gz"):
         (tmp_path / file).write_text("text,label\none,a\n")
     suggestion = str(tmp_path / "rows.csv") if name == "rows.cvs" else None
     with raises(DataError, key="data.source", value=str(tmp_path / name), suggestion=suggestion):
@@ -384,3 +384,9 @@ def test_builtin_dataset_metadata_matches_the_data_files(real_data: Path) -> Non
             points = {k: tuple(v) for k, v in metadata.get("coordinates", {}).items()}
             assert tuple(metadata.get("positions", ())) == (entry.values or ())
             assert points == (entry.coordinates or {})
+
+
+@pytest.mark.parametrize("path", ["s" * 5000, "~no-such-user/a.csv"], ids=["case-56", "home"])
+def test_rejects_path_that_the_operating_system_refuses(path: str) -> None:
+    with raises(DataError, key="data.source", value=path):
+        resolve_sources(path)

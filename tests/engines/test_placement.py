@@ -8,7 +8,7 @@ import pytest
 
 from fedkd.engines.placement import MachineResources, find_shortage, plan_placement, ray_request
 from fedkd.errors import EngineError, ScenarioError
-from fedkd.scenario.execution import ExecutionConfig
+from fedkd.scenario.runtime import ExecutionConfig
 from tests.errors import raises
 from tests.system.small import small
 

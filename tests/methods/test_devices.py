@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.data.label_space import build_label_space
 from fedkd.methods import METHODS, Method
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.knot import KNOT
@@ -23,7 +24,6 @@ from fedkd.models.mlp.network import MLPClassifier
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from server.classification.distill import StudentTrainer
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 

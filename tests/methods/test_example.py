@@ -8,12 +8,12 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from fedkd.data.label_space import build_label_space
 from fedkd.methods import base, parse_methods
 from fedkd.models.mlp.config import MLP
 from fedkd.registry import load_plugins
 from fedkd.scenario.config import MethodSpec
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.training.trainer import fit
 from tests.snippets import code_blocks
 

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from fedkd._utils.seeds import derive_seed
+from fedkd.data.label_space import build_label_space
 from fedkd.methods import parse_methods
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.feature_distillation import (
@@ -34,7 +35,6 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import MethodSpec
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.training.trainer import fit
 from server.classification.distill import StudentTrainer

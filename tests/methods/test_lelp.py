@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.methods.base import follow_up_queries
@@ -15,7 +16,6 @@ from fedkd.methods.lelp import LELP
 from fedkd.models.subclass_head import OutputLayout
 from fedkd.scenario.config import MethodSpec
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from tests.errors import raises
 
 from .follow_ups import write_follow_ups

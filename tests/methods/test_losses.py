@@ -13,6 +13,7 @@ import torch
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation import chunks
+from fedkd.data.label_space import build_label_space
 from fedkd.losses import knot_loss
 from fedkd.methods import knot
 from fedkd.methods.base import Method, Targets
@@ -20,7 +21,6 @@ from fedkd.methods.baselines import CrossEntropy, LogitAverage, SharpenedAverage
 from fedkd.methods.knot import KNOT
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.ground_cost import LabelSpace
 from tests.errors import raises

@@ -20,8 +20,8 @@ from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import EngineError
 from fedkd.experiment.runner import open_engine, run_scenario
 from fedkd.run_directory import completed_seeds
-from fedkd.scenario.execution import ExecutionConfig
 from fedkd.scenario.load import load_scenario
+from fedkd.scenario.runtime import ExecutionConfig
 from fedkd.sweep.plan import plan_sweep
 from fedkd.sweep.runner import run_sweep
 from fedkd.training.checkpoints import Checkpoint

@@ -192,6 +192,30 @@ def test_check_rejects_invalid_predictions_file(
         write(tmp_path / "a.csv", columns).check(["a"], CONTEXT)
 
 
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("a.csv", "text,a,b,c\n007,0.97,0.01,0.01"),
+        ("a.csv", ",Unnamed: 0,text,a,b,c\n5,5,007,0.97,0.01,0.01"),
+        ("a.CSV", "\ufefftext;a;b;c\n007;0,97;0,01;0,01"),
+        ("a.jsonl", '{"text": "007", "a": 0.97, "b": 0.01, "c": 0.01}'),
+    ],
+)
+def test_rounded_predictions_are_normalized(name: str, content: str, tmp_path: Path) -> None:
+    """Case 90."""
+    (tmp_path / name).write_text(content)
+    teacher = PredictionsFileTeacher(path=str(tmp_path / name))
+    probs = teacher.predict_proba(["007"], TeacherContext(("a", "b", "c")))
+    np.testing.assert_allclose(probs, [[97 / 99, 1 / 99, 1 / 99]])
+
+
+@pytest.mark.parametrize("rows", ["good,good\na,0,1", "good,bad\na,0,1,0", "good,bad"])
+def test_malformed_predictions_table_is_rejected(rows: str, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text(f"text,{rows}")
+    with raises(ModelError, key="teacher.path"):
+        PredictionsFileTeacher(path=str(tmp_path / "a.csv")).check(["a"], CONTEXT)
+
+
 def test_callable_teacher_imports_function_and_hashes_its_source(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,8 @@ from fedkd.data.samples import MAX_LISTED, format_truncated
 from fedkd.errors import DataError, Notice
 
 HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = { train = '…' }`."
+NA_MARKERS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
+_THOUSANDS = re.compile(r"-?[1-9]\d{0,2},\d{3}")
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)
 _INDEX = re.compile(r"0|[1-9]\d{0,8}", re.ASCII)
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
@@ -108,6 +110,21 @@ def to_class_name(value: object) -> str:
     return match[1] if match else text
 
 
+def to_label(value: object) -> str:
+    """Like :func:`to_class_name`, but unwrap a list of one label. Other lists give ""."""
+    if isinstance(value, list):
+        value = value[0] if len(value) == 1 else None
+    return to_class_name(value)
+
+
+def to_number(value: object) -> float:
+    """Convert a cell to a float, or NaN if it is missing. Accept an unambiguous decimal comma."""
+    text = to_text(value)
+    if not text or text in NA_MARKERS:
+        return float("nan")
+    return float(text if _THOUSANDS.fullmatch(text) else text.replace(",", "."))
+
+
 def sort_class_names(names: Iterable[str]) -> tuple[str, ...]:
     """Sort the distinct class names: numerically if all are numbers, otherwise alphabetically."""
     distinct = set(names)
@@ -158,6 +175,8 @@ def _clean(
         if reason is None and labels is not None and labels[row] not in names:
             unknown = f"the label {labels[row]!r}, which is not one of {format_truncated(declared)}"
             reason = unknown if labels[row] else "no label"
+            if isinstance(cell := raw.values["label"][row], list) and len(cell) > 1:
+                reason = "several labels"
         if reason is None:
             valid.append(row)
         else:
@@ -203,7 +222,7 @@ def _labels(raw: RawTable, origin: str) -> list[str]:
     if raw.classes is not None:  # integers are class indices, and -1 means unlabeled
         numbers = dict(enumerate(raw.classes)) | {-1: None}
         values = [numbers.get(v, v) if isinstance(v, int) else v for v in values]
-    names = _column(values, "label", origin, to_class_name)
+    names = _column(values, "label", origin, to_label)
     spellings = {value.strip() for value in values if isinstance(value, str)}
     for spelling in sorted(spellings):
         if to_class_name(spelling) != spelling and to_class_name(spelling) in spellings:

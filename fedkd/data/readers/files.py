@@ -1,4 +1,4 @@
-"""Readers for CSV, TSV, JSON Lines, Parquet and npz files, and saved Hugging Face datasets."""
+"""Readers for CSV, TSV, JSON, Parquet and npz files, and saved Hugging Face datasets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,13 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fedkd.data.readers.tables import NPZ_SUFFIX, ColumnNames, RawTable, to_python_values
+from fedkd.data.readers.tables import (
+    NPZ_SUFFIX,
+    AllColumns,
+    ColumnNames,
+    RawTable,
+    to_python_values,
+)
 from fedkd.data.vectors import read_vectors
 from fedkd.errors import DataError, closest
 
@@ -81,23 +87,36 @@ def quiet_datasets() -> Iterator[None]:
             datasets.enable_progress_bars()
 
 
+def read_csv_cells(path: Path) -> list[list[str]]:
+    """Return the non-empty rows of a CSV file that may lack a header, or raise ``DataError``."""
+    with _checked(path, path.name), path.open(encoding=_encoding(path), newline="") as lines:
+        return [row for row in _csv_rows(lines, AllColumns()) if any(map(str.strip, row))]
+
+
 def _read_file(path: Path, origin: str, columns: ColumnNames) -> RawTable:
-    if not path.exists():
-        raise DataError("The file does not exist.", file=origin, code="file_not_found")
     suffix = path.suffix.lower()
-    if path.is_file():
-        _check_file_type(path, origin)
-    if suffix == NPZ_SUFFIX:
-        return read_vectors(path, origin, columns)
-    try:
+    with _checked(path, origin):
+        if suffix == NPZ_SUFFIX:
+            return read_vectors(path, origin, columns)
         if path.is_dir():
             return _read_saved(path, origin, columns)
         if suffix == ".parquet":
             file = pq.ParquetFile(path)
             return _read_arrow(file.schema_arrow, file.read, origin, columns)
-        read = _read_json_lines if suffix == ".jsonl" else _read_csv
+        read = _read_json_lines if suffix in (".jsonl", ".json") else _read_csv
         with path.open(encoding=_encoding(path), newline="") as lines:
             return read(lines, origin, columns)
+
+
+@contextmanager
+def _checked(path: Path, origin: str) -> Iterator[None]:
+    """Check a file's type, and convert failures to read it in the block to :class:`DataError`."""
+    try:
+        if not path.exists():
+            raise DataError("The file does not exist.", file=origin, code="file_not_found")
+        if path.is_file():
+            _check_file_type(path, origin)
+        yield
     except UnicodeDecodeError as error:
         message = f"Line {_first_undecodable_line(path)} is not valid UTF-8."
         hint = "Save the file as UTF-8 (in Excel: CSV UTF-8)."
@@ -154,8 +173,7 @@ def _class_names(metadata: Mapping[bytes, bytes], column: str | None) -> tuple[s
         return None
 
 
-def _read_csv(lines: Iterator[str], origin: str, columns: ColumnNames) -> RawTable:
-    """Read a CSV file with a header, tolerating missing or extra empty trailing fields."""
+def _csv_rows(lines: Iterator[str], columns: ColumnNames) -> Iterator[list[str]]:
     header = next((line for line in lines if line.strip()), "")
     excel = _EXCEL_SEP_LINE.fullmatch(header)
     if excel:
@@ -164,7 +182,12 @@ def _read_csv(lines: Iterator[str], origin: str, columns: ColumnNames) -> RawTab
         raise ValueError("the file is empty")
     delimiter = columns.delimiter or (excel[1] if excel else _find_delimiter(header, columns))
     csv.field_size_limit(_MAX_FIELD_SIZE)  # texts may exceed the default of 131,072 characters
-    rows = _split_rows(chain([header], lines), delimiter)
+    return _split_rows(chain([header], lines), delimiter)
+
+
+def _read_csv(lines: Iterator[str], origin: str, columns: ColumnNames) -> RawTable:
+    """Read a CSV file with a header, tolerating missing or extra empty trailing fields."""
+    rows = _csv_rows(lines, columns)
     names = [name.strip() for name in next(rows)]
     positions = _find_columns(names, origin, columns)
     values: dict[str, list[str | None]] = {key: [] for key in positions}
@@ -267,7 +290,7 @@ def _find_delimiter(header: str, columns: ColumnNames) -> str:
     """Return the delimiter that yields the required columns, or else the most columns."""
     names = {
         delimiter: next(csv.reader([header], delimiter=delimiter, skipinitialspace=True))
-        for delimiter in ",\t;|"
+        for delimiter in "\t;,|"  # on a tie, commas are more likely part of a value
     }
     for delimiter, found in names.items():
         if columns.required <= set(map(str.strip, found)):
@@ -282,17 +305,38 @@ def _read_json_lines(lines: Iterator[str], origin: str, columns: ColumnNames) ->
         records = json.loads("".join(non_empty))
     else:
         records = [_parse_record(line) for line in non_empty]
+    records = [_resolve_annotations(r) if isinstance(r, dict) else None for r in records]
     names = list(dict.fromkeys(key for record in records if record for key in record))
     if not names:
         raise ValueError("no line is a JSON object")
     if len(records) == 1 and all(isinstance(v, dict | list) for v in records[0].values()):
         raise ValueError("it is column-oriented; use to_json(file, orient='records', lines=True)")
     values = {
-        key: [record and record.get(names[index]) for record in records]
+        key: [(record or {}).get(names[index]) for record in records]
         for key, index in columns.find(names, origin).items()
     }
     row_errors = {row: "no JSON object" for row, record in enumerate(records) if not record}
     return RawTable(tuple(names), values, row_errors)
+
+
+def _resolve_annotations(record: dict[str, Any]) -> dict[str, Any]:
+    """Flatten a Label Studio task, and clear labels that a Prodigy annotator did not accept."""
+    match record:
+        case {"answer": "ignore", "_task_hash": _}:
+            return record | dict.fromkeys(record.keys() & {"label", "accept", "answer"})
+        case {"answer": "reject" | "ignore"}:
+            return record | dict.fromkeys(record.keys() & {"label", "accept"})
+        case {"data": dict(data), "annotations": list(annotations)}:
+            labels: dict[str, list[str]] = {}  # several if the annotators disagree
+            done = [a for a in annotations if isinstance(a, dict) and not a.get("was_cancelled")]
+            for result in chain.from_iterable(a.get("result") or () for a in done):
+                match result:
+                    case {"value": {"choices": chosen} | {"rating": chosen}}:
+                        name = result.get("from_name", "label")
+                        new = map(str, chosen if isinstance(chosen, list) else [chosen])
+                        labels[name] = sorted({*labels.get(name, ()), *new})
+            return data | labels
+    return record
 
 
 def _parse_record(line: str) -> dict[str, Any] | None:

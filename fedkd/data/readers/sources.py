@@ -22,10 +22,7 @@ _SHARD = re.compile(r"(.+)-\d{5}-of-(\d{5})(-[0-9a-f]+)?")
 _SPARK_PART = re.compile(r"part-\d{5}\b")
 _SPLIT_NAME = re.compile(r"(?<![a-z])(train|test)(ing|set)?(?![a-z])", re.IGNORECASE)
 _DATASET_DICT_MARKER, _DATASET_MARKER = "dataset_dict.json", "state.json"
-_SUFFIX_HINTS = {
-    ".json": "Change the extension to .jsonl.",
-    **dict.fromkeys((".gz", ".zip", ".bz2", ".xz", ".zst"), "Decompress the file."),
-}
+_COMPRESSED = (".gz", ".zip", ".bz2", ".xz", ".zst")
 
 
 @dataclass(frozen=True)
@@ -130,7 +127,13 @@ def resolve_sources(source: str | Sequence[str] | dict[str, str]) -> tuple[Resol
     repeated = [spec for index, spec in enumerate(specs) if spec in specs[:index]]
     if repeated:
         raise _source_error("$key lists $value more than once.", repeated[0])
-    sources = [_resolve_source(spec) for spec in specs]
+    try:
+        sources = [_resolve_source(spec) for spec in specs]
+    except (OSError, RuntimeError) as error:  # pathlib raises the latter for an unknown ~user
+        reason = getattr(error, "strerror", error)
+        raise _source_error(
+            f"$key is $value, which cannot be opened ({reason}).", source
+        ) from error
     names = [source.name for source in sources]
     return tuple(
         replace(source, name=f"{source.name}-{names[: index + 1].count(source.name)}")
@@ -143,18 +146,13 @@ def resolve_sources(source: str | Sequence[str] | dict[str, str]) -> tuple[Resol
 def find_client_files(folder: Path) -> list[Path]:
     """Return the data files in a directory, unless their names suggest splits of one dataset."""
     files = _data_files(folder)
-    return (
-        []
-        if any(
-            _SPLIT_NAME.search(f.stem) or _SPARK_PART.match(f.name) or _SHARD.match(f.stem)
-            for f in files
-        )
-        else files
-    )
+    is_split = (_SPLIT_NAME.search, _SPARK_PART.match, _SHARD.match)
+    return [] if any(match(file.stem) for file in files for match in is_split) else files
 
 
 def _data_files(folder: Path) -> list[Path]:
-    return sorted(p for p in folder.glob("[!.]*") if p.suffix.lower() in SUFFIXES and p.is_file())
+    suffixes = set(SUFFIXES) - {".json"}  # usually metadata, such as labels.json
+    return sorted(p for p in folder.glob("[!.]*") if p.suffix.lower() in suffixes and p.is_file())
 
 
 def read_source(
@@ -241,7 +239,7 @@ def _resolve_source(spec: str) -> ResolvedSource:
     path = Path(spec).expanduser()
     if path.is_file():
         if path.suffix.lower() not in SUFFIXES:
-            hint = _SUFFIX_HINTS.get(path.suffix.lower(), "Save the file as CSV.")
+            hint = "Decompress it." if path.suffix.lower() in _COMPRESSED else "Save it as CSV."
             raise _source_error(f"$key must end in {', '.join(SUFFIXES)}, got $value.", spec, hint)
         return ResolvedSource(path.stem, spec, {"train": (path,)})
     if path.is_dir():

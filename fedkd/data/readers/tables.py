@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -13,7 +14,8 @@ from fedkd.data.samples import unknown_name_error
 from fedkd.errors import DataError
 
 NPZ_SUFFIX = ".npz"
-SUFFIXES = (".csv", ".tsv", ".jsonl", ".parquet", NPZ_SUFFIX)
+SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".parquet", NPZ_SUFFIX)
+_PANDAS_INDEX = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
 
 
 def to_python_values(values: GenericArray) -> list[Any]:
@@ -39,9 +41,9 @@ class ColumnNames:
         turn: Name of the turn number column, read only if ``context`` is positive.
     """
 
-    text: str
-    label: str | None
-    domain: str | None
+    text: str = "text"
+    label: str | None = None
+    domain: str | None = None
     label_required: bool = True
     delimiter: str | None = None
     on_bad_rows: Literal["error", "drop"] = "error"
@@ -94,6 +96,19 @@ class ColumnNames:
         for key, column in columns.items():
             if column is not None:
                 yield key, column
+
+
+class AllColumns(ColumnNames):
+    """Column selection that reads every column, for files whose column roles are unknown."""
+
+    def find(self, names: Sequence[str], origin: str) -> dict[str, int]:
+        """Return the index of every column but a saved pandas index."""
+        return {name: i for i, name in enumerate(names) if not _PANDAS_INDEX.fullmatch(name)}
+
+    @property
+    def required(self) -> frozenset[str]:
+        """A dummy required column that makes the CSV reader pick the delimiter by column count."""
+        return frozenset("\0")
 
 
 @dataclass(frozen=True)

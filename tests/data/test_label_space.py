@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
 from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.labels import build_label_space
 from fedkd.transport.ground_cost import LabelSpace
 from tests.errors import codes, raises
 
@@ -250,3 +250,10 @@ def test_rejects_cost_exponent_with_explicit_cost_matrix(tmp_path: Path) -> None
 def test_rejects_invalid_label_embeddings(vectors: np.ndarray) -> None:
     with raises(ScenarioError, key="labels.encoder"):
         space(geometry="embedding", given={"embed": lambda names: vectors})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_cost_matrix_is_read_from_an_excel_export(encoding: str, tmp_path: Path) -> None:
+    (file := tmp_path / "cost.csv").write_text("0;0,5;1,5\n0,5;0;1,5\n1,5;1,5;0\n", encoding)
+    cost = space(geometry="matrix", matrix=str(file), normalize=False).cost
+    assert cost.tolist() == [[0, 0.5, 1.5], [0.5, 0, 1.5], [1.5, 1.5, 0]]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import csv
+import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -10,7 +10,9 @@ from typing import TypeVar
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd.errors import Notice, ScenarioError, closest
+from fedkd.data.readers.cleaning import to_class_name, to_number
+from fedkd.data.samples import format_truncated
+from fedkd.errors import DataError, Notice, ScenarioError, closest
 from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.ground_cost import Geometry, LabelSpace, cost_matrix
 
@@ -96,7 +98,7 @@ def _in_order(
         if missing:
             unknown = [name for name in positions if name not in names]
             raise ScenarioError(
-                f"$key has no entry for the classes {_quote(missing)}. Its entries are $value.",
+                f"$key has no entry for {format_truncated(missing)}. Its entries are $value.",
                 key=f"labels.{key}",
                 value=sorted(positions),
                 suggestion=closest(unknown[0], missing) if unknown else None,
@@ -107,7 +109,7 @@ def _in_order(
             f"$key has {len(positions)} entries, but there are {len(names)} classes.",
             key=f"labels.{key}",
             value=list(positions),
-            hint=f"Give one entry per class, in this order: {_quote(names)}.",
+            hint=f"Give one entry per class, in this order: {format_truncated(names)}.",
         )
     return positions
 
@@ -133,7 +135,7 @@ def _points(
             f"$key is $value, which requires `{key}`.",
             key="labels.geometry",
             value=geometry,
-            hint=f"Set it for the classes {_quote(names)}, or use `geometry = 'onehot'`.",
+            hint=f"Set it for the classes {format_truncated(names)}, or use `geometry = 'onehot'`.",
         )
     return np.hstack([np.eye(count), position]) if geometry == "hybrid" else position
 
@@ -173,21 +175,16 @@ def _read_matrix(labels_config: LabelsConfig, names: tuple[str, ...]) -> Float64
             hint="Apply the power to the entries of the file instead.",
         )
     file = Path(labels_config.matrix)
-    if not file.is_file() or file.suffix not in (".csv", ".npy"):
-        raise ScenarioError(
-            "$key must be an existing .csv or .npy file, but it is $value.",
-            key="labels.matrix",
-            value=labels_config.matrix,
-            hint="Paths in a scenario file are relative to that file.",
-        )
     try:
+        if file.suffix.lower() not in (".csv", ".tsv", ".npy"):
+            raise ValueError("it is not a .csv, .tsv or .npy file")
         raw = np.load(file) if file.suffix == ".npy" else _read_costs(file, names)
         if raw.dtype.kind not in "biuf":
             raise ValueError(f"unsupported dtype {raw.dtype}")
         return np.asarray(raw, np.float64)
-    except (ValueError, OSError) as error:
+    except (ValueError, OSError, EOFError, DataError) as error:
         raise ScenarioError(
-            f"Cannot read a {len(names)}×{len(names)} cost matrix from $value ($key): {error}.",
+            f"Cannot read a {len(names)}×{len(names)} cost matrix from $key = $value ({error}).",
             key="labels.matrix",
             value=labels_config.matrix,
             hint="List the costs in class order, or put class names in the first row and column.",
@@ -196,18 +193,18 @@ def _read_matrix(labels_config: LabelsConfig, names: tuple[str, ...]) -> Float64
 
 def _read_costs(file: Path, names: tuple[str, ...]) -> Float64Array:
     """Read a CSV cost matrix. A non-numeric first cell means that rows and columns are named."""
-    text = file.read_text(encoding="utf-8-sig")
-    delimiter = max(",;\t", key=text.partition("\n")[0].count)
-    reader = csv.reader(text.splitlines(), delimiter=delimiter)
-    rows = [[cell.strip() for cell in row] for row in reader if any(row)]
-    if not rows or _is_number(rows[0][0]):
-        return np.array([[float(cell) for cell in row] for row in rows], np.float64)
-    header = [_class_name(cell, names) for cell in rows[0][1:]]
+    from fedkd.data.readers.files import read_csv_cells  # noqa: PLC0415  # imports pyarrow
+
+    rows = read_csv_cells(file)
+    if not rows or re.fullmatch(r"[-+]?\d[-+\d.,eE]*", rows[0][0].strip()):
+        return np.array([[to_number(cell) for cell in row] for row in rows])
+    names = tuple(map(to_class_name, names))
+    header = [to_class_name(cell) for cell in rows[0][1:]]
     if len(set(header)) < len(header):
         raise ValueError("duplicate column names")
     costs: dict[str, dict[str, str]] = {}
     for first, *cells in rows[1:]:
-        name = _class_name(first, names)
+        name = to_class_name(first)
         if len(cells) != len(header) or name in costs:
             issue = "is duplicated" if name in costs else f"has {len(cells)} of {len(header)} costs"
             raise ValueError(f"row {name!r} {issue}")
@@ -215,20 +212,7 @@ def _read_costs(file: Path, names: tuple[str, ...]) -> Float64Array:
     missing = [name for name in names if name not in costs or name not in header]
     if missing:
         raise ValueError(f"missing row or column {missing[0]!r}")
-    return np.array([[float(costs[one][other]) for other in names] for one in names], np.float64)
-
-
-def _is_number(cell: str) -> bool:
-    try:
-        float(cell)
-    except ValueError:
-        return False
-    return True
-
-
-def _class_name(cell: str, names: tuple[str, ...]) -> str:
-    """Return the class named by a header cell, treating "1.0" as "1"."""
-    return cell if cell in names else cell.removesuffix(".0")
+    return np.array([[to_number(costs[one][other]) for other in names] for one in names])
 
 
 def _check_cost(cost: Float64Array, names: tuple[str, ...]) -> None:
@@ -238,7 +222,7 @@ def _check_cost(cost: Float64Array, names: tuple[str, ...]) -> None:
             f"$key must have shape ({count}, {count}), but its shape is $value.",
             key="labels.matrix",
             value=cost.shape,
-            hint=f"Give one row and column per class, in this order: {_quote(names)}.",
+            hint=f"Give one row and column per class, in this order: {format_truncated(names)}.",
         )
     largest = float(np.abs(cost).max()) if np.isfinite(cost).all() else 1.0
     with np.errstate(invalid="ignore"):  # the finiteness check reports ∞ − ∞
@@ -287,8 +271,3 @@ def _check_finite(name: str, points: Float64Array, names: tuple[str, ...]) -> Fl
             message = f"$key must be finite, but it gives $value for the class {label!r}."
             raise ScenarioError(message, key=name, value=point.tolist())
     return points
-
-
-def _quote(names: tuple[str, ...]) -> str:
-    shown = ", ".join(repr(name) for name in names[:10])
-    return shown + (f" and {len(names) - 10} more" if len(names) > 10 else "")

@@ -1,0 +1,232 @@
+"""Detection of the column roles and the class order of a dataset, for ``fedkd init``."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_label
+from fedkd.data.readers.sources import ResolvedSource, read_source
+from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
+from fedkd.data.samples import unknown_name_error
+from fedkd.errors import DataError
+
+Columns = Mapping[str, Sequence[Any]]
+
+_PATTERNS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+_NAMES, _SCALES = _PATTERNS["columns"], _PATTERNS["scales"]
+_DOMAINS = [f"{name}( name| id)?" for name in _NAMES["domain"]]
+_AMOUNT = re.compile(r"(\d+)[\s_-]+([^\W\d]+?)s?")  # "1 star", "2 stars"
+_WORD_START = re.compile(r"(?<!\S)[^\W\d]|[\u0e00-\u0eff\u3040-\u9fff]")  # Thai, CJK: no spaces
+_MAX_LEVELS = 11  # a scale from 0 to 10
+_MAX_CLASSES = 200
+_MAX_DOMAINS = 20
+
+
+@dataclass(frozen=True)
+class ColumnRoles:
+    """Names of the text, label and domain columns; None if unknown or absent."""
+
+    text: str | None
+    label: str | None
+    domain: str | None
+
+
+@dataclass(frozen=True)
+class DataProfile:
+    """Summary statistics of a text dataset.
+
+    Attributes:
+        num_samples: Number of valid training samples.
+        text: Name of the text column.
+        label: Name of the label column.
+        class_counts: Number of samples per class, in order of first occurrence.
+        domain: Name of the column that assigns samples to clients, if any.
+        domain_counts: Number of samples per domain.
+        columns: All column names.
+    """
+
+    num_samples: int
+    text: str
+    label: str
+    class_counts: Mapping[str, int]
+    domain: str | None
+    domain_counts: Mapping[str, int]
+    columns: tuple[str, ...]
+
+
+def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequence[Any]]:
+    """Return every column of the first file of a split by name.
+
+    Raises:
+        DataError: If the file contains vectors, is empty or has no header.
+    """
+    from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
+
+    files, origin = source.files[split][:1], source.spec
+    if files[0].suffix.lower() == NPZ_SUFFIX:
+        hint = "For vectors, start from the example scenario lelp-synthetic."
+        raise DataError("The file has no text column.", file=origin, code="vector_file", hint=hint)
+    columns = dict(read_files(files, origin, AllColumns()).values)
+    if not any(len(values) for values in columns.values()):
+        raise DataError("The file has no data rows.", file=origin, code="empty_file")
+    if _lacks_header(columns):
+        message = f"The first line, {', '.join(columns)[:60]!r}, does not look like a header."
+        hint = "Add a header line such as `text,label`."
+        raise DataError(message, file=origin, code="missing_header", hint=hint)
+    return columns
+
+
+def _lacks_header(columns: Columns) -> bool:
+    """Guess that the header is really data if a column name recurs as a value of its column."""
+    if any(_matches(name, *_NAMES["text"], _NAMES["label"][0]) for name in columns):
+        return False
+    return any(
+        count[to_class_name(name)] > 1 and len(count) <= _MAX_CLASSES
+        for name, count in _count_values(columns).items()
+    )
+
+
+def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
+    """Guess the text, label and domain columns that ``known`` leaves unset, where clear.
+
+    ``known.domain == ""`` means that there is no domain column.
+    """
+    counts = _count_values(columns)
+    taken = {known.text, known.label, known.domain}
+    text = known.text or _find_text({n: c for n, c in counts.items() if n not in taken})
+    candidates = {name: count for name, count in counts.items() if name not in (*taken, text)}
+    label = known.label or _find_label(candidates)
+    candidates.pop(str(label), None)
+    domain = _find_domain(candidates) if known.domain is None else known.domain or None
+    return ColumnRoles(text, label, domain)
+
+
+def profile_sources(
+    sources: Sequence[ResolvedSource], columns: Sequence[str], roles: ColumnRoles
+) -> DataProfile:
+    """Read the training splits as a run would, and summarize them.
+
+    Raises:
+        DataError: If a column is missing or undetected, or there are too few or too many classes.
+    """
+    source = sources[0]
+    options = {"--text": roles.text, "--label": roles.label, "--domain": roles.domain}
+    for option, name in options.items():
+        if name is not None and name not in columns:
+            raise unknown_name_error(f"column in {source.spec}", option, name, columns)
+    if roles.text is None or roles.label is None:
+        flags = [flag for flag in ("--text", "--label") if options[flag] is None]
+        message = f"Cannot tell which columns of {source.spec} to use: {', '.join(columns)}."
+        hint = f"Pass `{' COLUMN '.join(flags)} COLUMN`."
+        hint += " To distill a pretrained model on unlabeled texts, pass `--teacher NAME`."
+        raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
+    names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
+    tables = [read_source(each, names, ("train",)).tables["train"] for each in sources]
+    labels = Counter(label for table in tables for label in table.label or ())
+    if not 2 <= len(labels) <= _MAX_CLASSES:
+        others = [name for name in columns if name not in (roles.text, roles.label)]
+        message = f"Label column $value must have 2 to {_MAX_CLASSES} classes, not {len(labels)}."
+        hint = f"Choose another with `--label`: {', '.join(others)}."
+        raise DataError(message, key="--label", value=roles.label, hint=hint if others else None)
+    return DataProfile(
+        num_samples=sum(len(table.text) for table in tables),
+        text=roles.text,
+        label=roles.label,
+        class_counts=labels,
+        domain=roles.domain,
+        domain_counts={} if roles.domain is None else Counter(d for t in tables for d in t.domain),
+        columns=tuple(columns),
+    )
+
+
+def _count_values(columns: Columns) -> dict[str, Counter[str]]:
+    """Count the values of each column, skipping nested columns."""
+    counts = {}
+    for name, values in columns.items():
+        with suppress(TypeError):
+            counts[name] = Counter(map(to_label, values))
+    return counts
+
+
+def _normalize(name: str) -> str:
+    """Split a name into lowercase words: "StarRating" and "star_rating" give "star rating"."""
+    return re.sub(r"[\W_]+|(?<=[a-z])(?=[A-Z])", " ", name).strip().lower()
+
+
+def _matches(name: str, *patterns: str) -> bool:
+    return any(re.fullmatch(pattern, _normalize(name)) for pattern in patterns)
+
+
+def _is_metadata(name: str) -> bool:
+    return name[0] == "_" or _matches(name, _NAMES["metadata"], *_DOMAINS)
+
+
+def _find_text(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the text column among the mostly non-empty ones: by name, or by far the most words."""
+    words = {
+        name: len(_WORD_START.findall(" ".join(count))) / count.total()
+        for name, count in candidates.items()
+        if 2 * count[""] < count.total() and not _is_metadata(name)
+    }
+    named = [[name for name in words if _matches(name, typical)] for typical in _NAMES["text"]]
+    return _only_match(*named, [n for n in words if 1.5 * words[n] > max(words.values())])
+
+
+def _find_label(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the label column: by name, or else as the only categorical column."""
+    sizes = {name: len(count.keys() - {""}) for name, count in candidates.items()}
+    if sizes.get("label") == 1 and "reject" in candidates.get("answer", ()):
+        return "answer"  # Prodigy's binary annotation of a single label
+    usable = [name for name, size in sizes.items() if size <= _MAX_CLASSES or name == "label"]
+    named = [[name for name in usable if _matches(name, typical)] for typical in _NAMES["label"]]
+    categorical = [name for name in usable if 2 <= sizes[name] <= candidates[name].total() / 2]
+    return _only_match(*named, [name for name in categorical if not _is_metadata(name)])
+
+
+def _only_match(*rankings: Sequence[str]) -> str | None:
+    """Return the name in the first non-empty list, or None if that list has several."""
+    names: Sequence[str] = next(filter(None, rankings), ())
+    return names[0] if len(names) == 1 else None
+
+
+def _find_domain(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the domain column: one with a typical name, few distinct values and none missing."""
+    usable = [n for n, c in candidates.items() if not c[""] and 2 <= len(c) <= _MAX_DOMAINS]
+    return next((name for typical in _DOMAINS for name in usable if _matches(name, typical)), None)
+
+
+def infer_label_order(column: str, names: Sequence[str]) -> dict[str, Decimal] | None:
+    """Return the position of each class: empty if they are unordered, and None if it is unclear.
+
+    Quantities ("1 star") and common scales are ordinal. For numbers, the ``column`` name decides.
+    """
+    if len(names) < 3:
+        return {}
+    if all_numeric(names):
+        values = {name: Decimal(name) for name in names}
+        if _matches(column, _NAMES["ordinal"]) or min(values.values()) == -max(values.values()):
+            return values
+        are_indices = set(values.values()) == set(range(len(names))) or len(names) > _MAX_LEVELS
+        return {} if are_indices or _matches(column, _NAMES["nominal"]) else None
+    amounts = {name: match for name in names if (match := _AMOUNT.fullmatch(name.lower()))}
+    if len(amounts) == len(names) and len({match[2] for match in amounts.values()}) == 1:
+        return {name: Decimal(match[1]) for name, match in amounts.items()}
+    for levels in _SCALES["levels"]:
+        ranked = {
+            (index, strength if 2 * index >= len(levels) else -strength): name
+            for index, level in enumerate(levels)
+            for modifier, strength in (_SCALES["modifiers"] | {"": 0}).items()
+            for name in names
+            if _matches(name, f"{modifier} ?({level})")
+        }
+        if len(ranked) == len(names):
+            return {ranked[rank]: Decimal(index) for index, rank in enumerate(sorted(ranked))}
+    return {}
