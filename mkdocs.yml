@@ -31,6 +31,7 @@ nav:
       - Running scenarios from Python: python.md
       - Distilling in memory: distill.md
       - Choosing models and settings: choosing.md
+      - Languages and long texts: text.md
       - Non-IID clients: non-iid.md
       - Comparing with FedAvg: fedavg.md
       - Different label sets: label-sets.md

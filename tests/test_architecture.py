@@ -36,7 +36,7 @@ protocol
 models data
 training
 teachers
-onnx_export
+onnx_export text_loss
 subclass
 losses
 privacy metrics

@@ -37,6 +37,7 @@ from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.subclass.query import ALLOWED_QUERIES_FILE
 from fedkd.teachers.base import PretrainedTeacher
+from fedkd.text_loss import measure_text_loss
 
 
 @dataclass(frozen=True)
@@ -127,7 +128,8 @@ class ClassifierClientSetup:
             text, label = zip(*self.public.labeled, strict=True)
             write_rows(folder / config.public_dir / LABELED_FILE, {"text": text, "label": label})
         write_json(folder / ALLOWED_QUERIES_FILE, self._follow_ups)
-        return notes
+        losses = measure_text_loss("teacher", teacher, private.text, self.public.transfer)
+        return [*notes, *(note for note in losses if note.code)]
 
     @property
     def _follow_ups(self) -> list[dict[str, object]]:
@@ -168,13 +170,13 @@ class ClassifierServerSetup:
         methods = parse_methods(self.scenario.method)
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
         resolve_label_sets(self.scenario.labels, self.public, ())
-        server, scenario = self.scenario.server, self.scenario
-        if server is None or self.labeled is None:
-            return ()
-        evaluate = scenario.clients.evaluate_student
-        check_server_model(server, student, self.public.class_names, (), client_evaluation=evaluate)
-        self.labeled.write(folder.server)
-        return ()
+        server, public = self.scenario.server, self.public
+        if server is not None and self.labeled is not None:
+            evaluate = self.scenario.clients.evaluate_student
+            check_server_model(server, student, public.class_names, (), client_evaluation=evaluate)
+            self.labeled.write(folder.server)
+        losses = measure_text_loss("student", student, public.transfer.text, public.test.text)
+        return [note for note in losses if note.code]
 
 
 def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:

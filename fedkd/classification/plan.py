@@ -119,6 +119,7 @@ def plan(scenario: Scenario) -> Plan:
             ("classes", describe_labels(spaces[scenario.labels.geometry])),
             ("transfer", f"{num_original} public unlabeled samples; {evaluation}"),
             *_describe_queries(scenario, federation, byte_counts["for the transfer set"]),
+            *(("text", note) for note in federation.text_loss),
             *_describe_server(scenario.server, federation.server),
         ),
         releases=(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
@@ -42,6 +42,7 @@ from fedkd.scenario.label_sets import LabelSet
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.teachers.base import PretrainedTeacher, TeacherContext, model_errors, sample_few_shot
 from fedkd.teachers.callable import CallableTeacher
+from fedkd.text_loss import measure_text_loss
 from fedkd.training import trainer
 
 
@@ -162,7 +163,21 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
-    return replace(federation, warnings=(*federation.warnings, *notes))
+    losses = list(_text_losses(federation, teachers, student, test))
+    return replace(federation, warnings=(*federation.warnings, *notes)).with_text_loss(losses)
+
+
+def _text_losses(
+    data: Federation, teachers: Sequence[ModelConfig], student: ModelConfig, test: Sequence[str]
+) -> Iterator[Notice]:
+    """Measure the student, and each distinct teacher on the pooled texts of its clients."""
+    public = data.transfer.text[: len(data.transfer) - data.num_augmented]
+    groups: dict[str, tuple[ModelConfig, list[str]]] = {}
+    for client, teacher in zip(data.clients, teachers, strict=True):
+        groups.setdefault(repr(teacher), (teacher, []))[1].extend(client.train.text)
+    for teacher, private in groups.values():
+        yield from measure_text_loss("teacher", teacher, private, public)
+    yield from measure_text_loss("student", student, public, test)
 
 
 def _check_models(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 
@@ -63,6 +64,7 @@ class Federation:
         warnings: Warnings about dropped samples and data quality.
         server: The server's labeled data, or None without a ``[server]`` table.
         num_augmented: Number of augmented samples at the end of ``transfer``.
+        text_loss: How much text each model loses, unless it is enough for a warning.
     """
 
     class_names: tuple[str, ...]
@@ -73,6 +75,12 @@ class Federation:
     warnings: tuple[str, ...]
     server: ServerDataset | None = None
     num_augmented: int = 0
+    text_loss: tuple[str, ...] = ()
+
+    def with_text_loss(self, notes: Sequence[Notice]) -> Federation:
+        """Add the results of :func:`fedkd.text_loss.measure_text_loss`."""
+        warnings = (*self.warnings, *(note for note in notes if note.code))
+        return replace(self, warnings=warnings, text_loss=tuple(n for n in notes if not n.code))
 
 
 def split_federation(

@@ -62,7 +62,9 @@ class OnnxClassifier:
             config = load_config(folder, str(folder))
             self.names = self.names or tuple(str(n) for _, n in sorted(config.id2label.items()))
         self.tokenizer = load_tokenizer(folder, str(folder))
-        self.limit = token_limit(self.tokenizer, config, max_tokens)
+        self.limit = (self.shape and self.shape[-1]) or token_limit(
+            self.tokenizer, config, max_tokens
+        )
 
     @explain_out_of_memory("teacher.batch_size")
     def predict(self, texts: Sequence[str]) -> tuple[tuple[str, ...] | None, Float64Array]:

@@ -25,7 +25,7 @@ from fedkd.scenario.client import ClientSettings, PrivateFile
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.scenario.topics import TopicModelConfig, TopicsConfig
-from fedkd.topics.data.corpus import TopicCorpus, build_corpus, build_vectorizer, get_tokenizer
+from fedkd.topics.data.corpus import TopicCorpus, build_corpus, build_vectorizer, is_pretokenized
 from fedkd.topics.data.octis import is_octis, read_octis
 from fedkd.topics.method import (
     check_topic_policy,
@@ -39,6 +39,7 @@ from fedkd.topics.model.settings import (
     student_settings,
     teacher_settings,
 )
+from fedkd.topics.model.text_encoder import check_encoder
 from fedkd.topics.prepare import (
     baseline_warnings,
     corpus_class_names,
@@ -169,7 +170,8 @@ class TopicServerSetup:
         _embed(student, folder.public, {"transfer": transfer.text, "test": test.text})
         documents = [*transfer.text, *test.text]
         write_evaluation_data(folder, documents, self.corpus.vocabulary, self.corpus.topics)
-        return baseline_warnings(self.topics)
+        losses = check_encoder(student.encoder, transfer.text)
+        return [*baseline_warnings(self.topics), *(note for note in losses if note.code)]
 
 
 def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[str]]) -> None:
@@ -191,8 +193,7 @@ def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
         test=dataset.select(split.test),
         warnings=(*corpus.warnings, *split.warnings),
     )
-    tokenize = get_tokenizer(str(scenario.data.source), topics.preprocessing)
-    return TopicServerSetup(topics, public, corpus, pretokenized=tokenize is str.split)
+    return TopicServerSetup(topics, public, corpus, is_pretokenized(str(scenario.data.source)))
 
 
 def _check_topics(model: TopicModelSettings, texts: Sequence[str], noun: str, key: str) -> None:

@@ -68,7 +68,7 @@ def plan(scenario: Scenario) -> Plan:
     clients: tuple[PlannedClient, ...] = ()
     if run.backend == "remote":
         teacher = _describe_model(teacher_settings(topics.teacher, topics.encoder))
-        remote_items: tuple[PlanItem, ...] = (
+        details: tuple[PlanItem, ...] = (
             ("clients", f"{count} with local documents; the rest of the public corpus is unused"),
             ("teachers", f"set in each client.toml; the scenario's default is {teacher}"),
         )
@@ -82,7 +82,7 @@ def plan(scenario: Scenario) -> Plan:
         sampled = [rounds.sample_clients(names, seed, index) for index in range(rounds.count)]
         query_counts = [queries * sum(name in selected for selected in sampled) for name in names]
         clients = tuple(_plan_clients(topics, corpus, federation, teachers, query_counts))
-        remote_items = ()
+        details = tuple(("text", note) for note in federation.text_loss)
     return Plan(
         scenario=scenario,
         class_names=corpus_class_names(corpus),
@@ -96,7 +96,8 @@ def plan(scenario: Scenario) -> Plan:
                 f"{len(corpus.texts):,} with a vocabulary of {len(corpus.vocabulary):,} words; "
                 f"{len(documents.public):,} public, {len(documents.test):,} test",
             ),
-            *remote_items,
+            ("text", f"{corpus.dropped:.0%} of words dropped as stop, short, rare or common words"),
+            *details,
         ),
         releases=(
             ("sends", f"{queries} set(s) of soft labels for the public documents"),
@@ -113,8 +114,7 @@ def _check_seed(
 ) -> tuple[Federation, list[TopicModelSettings], tuple[str, ...]]:
     """Validate one random seed's data partition; return clients, teacher settings and warnings."""
     topics, count = scenario.topics or TopicsConfig(), scenario.clients.count
-    federation = build_topic_federation(scenario, corpus, seed)
-    check_encoders(topics, federation)
+    federation = check_encoders(topics, build_topic_federation(scenario, corpus, seed))
     build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
     words, warnings = _estimate_vocabulary(topics, federation, corpus)

@@ -199,7 +199,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
         _write_vectors(folder.public / embeddings_filename("transfer", encoder), embeddings, public)
         _write_vectors(folder.public / embeddings_filename("test", encoder), embeddings, test)
     write_evaluation_data(folder, corpus.texts, corpus.vocabulary, corpus.topics)
-    return federation
+    return check_encoders(topics, federation)
 
 
 def build_policies(scenario: Scenario, federation: Federation) -> dict[str, PrivacyPolicy]:
@@ -254,12 +254,12 @@ def _check_vocabulary_budget(policy: PrivacyPolicy, vocabulary: VocabularyConfig
             )
 
 
-def check_encoders(topics: TopicsConfig, federation: Federation) -> None:
-    """Check that the text encoders of the student and all teachers can be loaded or fitted."""
+def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
+    """Check the text encoders of the student and all teachers, and record their text loss."""
     student = student_settings(topics.student, topics.encoder)
     teachers = (t for t in resolve_teachers(topics, federation) if t.inputs != "bow")
-    for encoder in dict.fromkeys(model.encoder for model in (student, *teachers)):
-        check_encoder(encoder, federation.transfer.text)
+    names, texts = dict.fromkeys(m.encoder for m in (student, *teachers)), federation.transfer.text
+    return federation.with_text_loss([n for name in names for n in check_encoder(name, texts)])
 
 
 def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ import pytest
 from fedkd.errors import ModelError
 from fedkd.models.hf.sentence_encoder import SentenceEncoder, load_sentence_encoder
 from fedkd.topics.data.corpus import load_corpus
-from fedkd.topics.model.text_encoder import MAX_TOKENS, TextEncoder, embed_documents
+from fedkd.topics.model.text_encoder import TextEncoder, embed_documents
 from tests.errors import raises
 from tests.topics.synthetic import make_sentences
 
@@ -48,7 +48,7 @@ def test_corrupt_embedding_cache_is_recomputed(tmp_path: Path) -> None:
 
 def test_sentence_embeddings_are_l2_normalized(tmp_path: Path, tiny_bert: str) -> None:
     texts = make_sentences(20)
-    states = load_sentence_encoder(tiny_bert, MAX_TOKENS).encode(texts)
+    states = load_sentence_encoder(tiny_bert).encode(texts)
     unit = states / np.linalg.norm(states, axis=1, keepdims=True)
     np.testing.assert_allclose(embed_documents(texts, tiny_bert, tmp_path), unit, atol=1e-3)
 

@@ -14,8 +14,7 @@ from torch.nn import functional as F
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.text import IGNORED
 from fedkd.models.base import LOWERCASE_KEY, DenseNetwork, ExportSpec
-from fedkd.models.bow.ngrams import FEATURES_VERSION
-from fedkd.models.bow.onnx_graph import ngram_graph
+from fedkd.models.bow.ngrams import FEATURES_VERSION, ngram_graph
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE, SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
 from fedkd.models.determinism import fork_rng

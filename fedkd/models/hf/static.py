@@ -15,7 +15,7 @@ import torch
 from pydantic import Field
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.models.base import Epochs, LearningRate, MaxLength, TrainableModel, WeightDecay
+from fedkd.models.base import Epochs, LearningRate, TrainableModel, WeightDecay
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import sentence_encoder, static_network
 from fedkd.models.hf.hub import model_files
@@ -44,7 +44,7 @@ class StaticEmbeddingModel(TrainableModel):
     hidden_size: Annotated[int, Field(ge=0)] = Field(
         0, description="Hidden layer size of the classification head, or 0 for a linear head."
     )
-    max_length: MaxLength = 512
+    max_length: PositiveInt = Field(512, description="Token limit of a text, as in model2vec.")
 
     @property
     def feature_dim(self) -> int | None:

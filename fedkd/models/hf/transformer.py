@@ -60,7 +60,7 @@ class Transformer(TrainableModel):
     )
     num_heads: PositiveInt = Field(2, description="Attention heads when training from scratch.")
     vocab_size: PositiveInt = Field(4096, description="Vocabulary size when training from scratch.")
-    max_length: MaxLength = 128
+    max_length: MaxLength = None
     lora_rank: PositiveInt | None = Field(
         None, description="Train LoRA adapters of this rank instead of all weights."
     )
@@ -150,11 +150,11 @@ class Transformer(TrainableModel):
             with fork_rng(seed):
                 module = transformer_network.load_with_new_head(folder, self.name, config, dtype)
         else:
-            tokenizer = train_tokenizer(public_texts, self.vocab_size, self.max_length)
+            tokenizer = train_tokenizer(public_texts, self.vocab_size, self.max_length or 128)
             config = import_transformers().BertConfig(
                 vocab_size=len(tokenizer),
                 pad_token_id=tokenizer.pad_token_id,
-                max_position_embeddings=self.max_length,
+                max_position_embeddings=tokenizer.model_max_length,
                 type_vocab_size=1,
                 num_hidden_layers=self.num_layers,
                 hidden_size=self.hidden_size,

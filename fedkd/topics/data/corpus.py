@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -42,6 +42,7 @@ class TopicCorpus:
         splits: 'train', 'val' or 'test' for each document.
         topics: True topic-word distributions of a synthetic corpus, shape (num_topics, vocab_size).
         warnings: Warnings about dropped documents and unused words.
+        dropped: Fraction of the words in raw texts that preprocessing removed.
     """
 
     texts: tuple[str, ...]
@@ -51,6 +52,7 @@ class TopicCorpus:
     splits: NDArray[np.str_]
     topics: Float64Array | None
     warnings: tuple[str, ...]
+    dropped: float = 0.0
 
     def __len__(self) -> int:
         return len(self.texts)
@@ -126,12 +128,9 @@ def corpus_files(source: str) -> dict[str, Path]:
     return resolve_sources(source)[0].input_files(_RAW_SPLITS)
 
 
-def get_tokenizer(source: str, settings: PreprocessingConfig) -> Callable[[str], list[str]]:
-    """Return the tokenizer of a corpus. Preprocessed corpora are split on whitespace."""
-    if source == NAME or _octis_dir(source) is not None:
-        return str.split
-    analyzer: Callable[[str], list[str]] = build_vectorizer(settings).build_analyzer()
-    return analyzer
+def is_pretokenized(source: str) -> bool:
+    """Return whether a corpus is already preprocessed, so that it is only split on whitespace."""
+    return source == NAME or _octis_dir(source) is not None
 
 
 def build_corpus(
@@ -160,6 +159,7 @@ def build_corpus(
         splits=np.array([documents.splits[index] for index in indices], dtype=np.str_),
         topics=documents.topics,
         warnings=tuple(warnings),
+        dropped=1 - sum(len(tokens[i]) for i in indices) / sum(map(len, documents.tokens)),
     )
 
 
@@ -209,8 +209,7 @@ def _read_raw(
             value=getattr(settings, key),
             hint=hint,
         ) from error
-    tokenize = vectorizer.build_analyzer()
-    tokens = tuple(tuple(tokenize(text)) for rows in texts.values() for text in rows)
+    tokens = tuple(tuple(alphabetic_words(text)) for rows in texts.values() for text in rows)
     splits = tuple(_RAW_SPLITS[split] for split, rows in texts.items() for _ in rows)
     documents = TokenizedDocuments(tokens, splits, origins, labels, names, content.warnings)
     return documents, tuple(map(str, vectorizer.get_feature_names_out()))

@@ -19,7 +19,6 @@ from fedkd.onnx_export import ExportResult, build_graph, check_export_target, ch
 from fedkd.report.parts import render_template
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.predict import TopicPredictor, load_predictor
-from fedkd.topics.model.text_encoder import MAX_TOKENS
 
 TOLERANCE = 1e-3  # fedkd rounds the text embeddings to float16, and runtimes may skip that
 
@@ -66,7 +65,7 @@ def export_topic_model(student: Path, file: Path) -> ExportResult:
     inputs = {"counts": Vocabulary(words).to_bow(texts).toarray()}
     encoder = None
     if model.encoder is not None and model.encoder.lsa is None:
-        encoder = load_sentence_encoder(model.encoder.name, MAX_TOKENS)
+        encoder = load_sentence_encoder(model.encoder.name)
         inputs["embeddings"] = model.encoder.embed(texts).astype(np.float32)
     snippet = render_template("topic_inputs.py.jinja", text=text, encoder=encoder)
     expected, description = model.predict(texts), f"word {' and text '.join(inputs)}"

@@ -1,7 +1,7 @@
 """Text embeddings for topic models, from a sentence encoder or latent semantic analysis (LSA).
 
 An encoder name is either ``lsa:<dim>``, fitted on the public documents, or the Hub name or local
-path of a sentence encoder, whose last hidden states are mean-pooled over the first 256 tokens.
+path of a sentence encoder, which reads documents up to its own length limit.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ import numpy as np
 
 from fedkd._utils.arrays import Float16Array, FloatArray
 from fedkd.cache.texts import cached_embeddings
-from fedkd.errors import ModelError, rescope_error_key
+from fedkd.errors import ModelError, Notice, rescope_error_key
+from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.text_loss import measure_text_loss
 from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa
 
-MAX_TOKENS = 256
 FINGERPRINT_KEY = "encoder_fingerprint"
 _LSA = re.compile(r"lsa:(\d+)")
 
@@ -44,7 +45,7 @@ class TextEncoder:
         """Return L2-normalized embeddings, float16 of shape (num_texts, embedding_dim)."""
         if self.lsa is not None:
             return _l2_normalize(self.lsa.transform(texts))
-        encoder = load_sentence_encoder(self.name, MAX_TOKENS)
+        encoder = load_sentence_encoder(self.name)
         if self.fingerprint not in (None, encoder.fingerprint):
             raise ModelError(
                 "The encoder $value differs from the one that the topic model was trained with.",
@@ -67,7 +68,7 @@ def fit_text_encoder(name: str, public: Sequence[str]) -> TextEncoder:
     if dim is not None:
         return TextEncoder(name, fit_lsa(public, dim))
     try:
-        return TextEncoder(name, fingerprint=load_sentence_encoder(name, MAX_TOKENS).fingerprint)
+        return TextEncoder(name, fingerprint=load_sentence_encoder(name).fingerprint)
     except ModelError:
         # The embeddings may have been precomputed on a machine that has the encoder.
         return TextEncoder(name)
@@ -106,22 +107,21 @@ def embed_documents(
         raise ModelError("There are no documents to embed.", key="texts")
     dim = parse_lsa_dim(encoder)
     if dim is None:
-        return _l2_normalize(load_sentence_encoder(encoder, MAX_TOKENS).encode(texts, cache_dir))
+        return _l2_normalize(load_sentence_encoder(encoder).encode(texts, cache_dir))
     fit = texts if fit_texts is None else fit_texts
     lsa = cache(lambda: fit_text_encoder(encoder, fit))
     vectors = cached_embeddings(cache_dir, [encoder, fit], texts, dim, lambda t: lsa().embed(t))
     return vectors.astype(np.float16)
 
 
-def check_encoder(encoder: str, fit_texts: Sequence[str]) -> None:
-    """Check that an encoder can be loaded or fitted, without computing embeddings."""
-    dim = parse_lsa_dim(encoder)
-    if dim is None:
+def check_encoder(encoder: str, fit_texts: Sequence[str]) -> list[Notice]:
+    """Check that an encoder can be loaded or fitted, and return how much text it loses."""
+    if (dim := parse_lsa_dim(encoder)) is None:
         with rescope_error_key("model.name", "topics.encoder"):
-            load_sentence_encoder(encoder, MAX_TOKENS)
-    else:
-        words = {word for text in fit_texts for word in text.split()}
-        check_num_components(dim, min(len(fit_texts), len(words)))
+            return list(measure_text_loss("encoder", EncoderModel(name=encoder), fit_texts, ()))
+    words = {word for text in fit_texts for word in text.split()}
+    check_num_components(dim, min(len(fit_texts), len(words)))
+    return []
 
 
 def parse_lsa_dim(encoder: str) -> int | None:
@@ -139,7 +139,7 @@ def count_encoder_parameters(encoder: str, fit_texts: Sequence[str]) -> int:
     dim = parse_lsa_dim(encoder)
     if dim is not None:
         return (dim + 1) * len({word for text in fit_texts for word in text.split()})
-    network = load_sentence_encoder(encoder, MAX_TOKENS).network
+    network = load_sentence_encoder(encoder).network
     return sum(weights.numel() for weights in network.parameters())
 
 

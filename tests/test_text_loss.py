@@ -1,0 +1,108 @@
+"""Tests of default length limits and of the text loss that ``check`` reports."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from transformers import BertConfig, BertForSequenceClassification, BertTokenizer, pipeline
+
+import fedkd
+from fedkd.classification.deployment import server_setup
+from fedkd.models.bow.config import BagOfWords
+from fedkd.models.determinism import fork_rng
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.hf.static import StaticEmbeddingModel
+from fedkd.models.hf.transformer import Transformer
+from fedkd.run_directory import RunDirectory
+from fedkd.scenario.load import parse_scenario
+from fedkd.task import make_plan
+from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.text_loss import MULTILINGUAL, measure_text_loss
+from fedkd.topics.data.corpus import load_corpus
+from fedkd.topics.model.text_encoder import check_encoder
+from tests.errors import codes
+from tests.test_text import FOOD, SPORT, random_texts
+
+TEXTS = ["a " * 400, "a " * 300, "a ข้าว", "a b"]
+LOSS = {"role": "", "truncated": 1 / 4, "dropped": 100 / 704, "unknown": 1 / 8}
+
+
+@pytest.fixture(scope="module")
+def bert(tmp_path_factory):
+    """A classifier that knows the words a and b, and reads 300 of them."""
+    folder = tmp_path_factory.mktemp("bert")
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "a", "b"]
+    BertTokenizer(vocab={word: i for i, word in enumerate(words)}).save_pretrained(folder)
+    sizes = {"hidden_size": 12, "num_hidden_layers": 1, "intermediate_size": 8, "vocab_size": 7}
+    config = BertConfig(max_position_embeddings=302, initializer_range=0.3, **sizes)
+    with fork_rng(0):
+        BertForSequenceClassification(config).save_pretrained(folder)
+    return str(folder)
+
+
+def scenario(folder, classes, separator, **tables):
+    rows = [f"{t},{y}" for y, c in enumerate(classes) for t in random_texts(c, 90, 8, separator)]
+    (folder / "a.csv").write_text("\n".join(["text,label", *rows]), encoding="utf-8")
+    data = {"source": str(folder / "a.csv"), "transfer": {"max_samples": 40}}
+    tables |= {"run": {"output_dir": str(folder)}, "method": [{"name": "cross-entropy"}]}
+    return parse_scenario({"name": "a", "data": data, "clients": {"count": 2}, **tables})
+
+
+@pytest.mark.parametrize(
+    ("classes", "separator"),
+    [((("चाय", "पानी", "दाल"), ("चोया", "पीना", "दिल")), " "), ((FOOD, SPORT), "")],
+    ids=["case-71-hindi", "thai"],
+)
+def test_bag_of_words_learns_other_scripts(tmp_path, classes, separator):
+    fedkd.run(scenario(tmp_path, classes, separator))
+    student = fedkd.load_student(next(tmp_path.glob("a/*/0/students/cross-entropy")))
+    for label, words in enumerate(classes):
+        assert set(student.predict(words).labels) == {str(label)}
+
+
+def test_frozen_teacher_reads_up_to_its_own_limit(bert):
+    """Case 82."""
+    text = "a " * 140 + "b " * 140
+    expected = pipeline("text-classification", bert)(text)[0]["score"]
+    full, cut = FrozenTeacher(name=bert), FrozenTeacher(name=bert, max_length=128)
+    assert np.max(full.predict_raw([text])[1]) == pytest.approx(expected, abs=1e-5)
+    assert np.max(cut.predict_raw([text])[1]) != pytest.approx(expected, abs=1e-4)
+    notes = [next(measure_text_loss("", model, (), [text])) for model in (full, cut)]
+    assert [(n.code, n.details["truncated"]) for n in notes] == [("", 0), ("text_loss", 1)]
+
+
+@pytest.mark.parametrize("kind", [FrozenTeacher, EncoderModel, Transformer])
+def test_fractions_at_the_default_limit(bert, kind):
+    (note,) = measure_text_loss("", kind(name=bert), TEXTS[:2], TEXTS[2:])
+    assert note.details == LOSS
+
+
+def test_saved_student_and_topic_encoder_are_measured(bert, tmp_path):
+    EncoderModel(name=bert).build(2, seed=0, public_texts=(), fit_texts=()).save(tmp_path, "xy")
+    assert next(measure_text_loss("", FrozenTeacher(name=str(tmp_path)), (), TEXTS)).details == LOSS
+    assert check_encoder(bert, TEXTS)[0].details == LOSS | {"role": "encoder"}
+
+
+def test_models_without_a_pretrained_limit_are_measured(bert):
+    for model, truncated in ((StaticEmbeddingModel(name=bert), 0), (Transformer(), 0.5)):
+        assert next(measure_text_loss("", model, (), TEXTS)).details["truncated"] == truncated
+    (note,) = measure_text_loss("", BagOfWords(), ["A, b"], ["a c", "d"])
+    assert (note.code, note.details["unknown"]) == ("text_loss", 0.75)
+
+
+def test_check_warns_about_a_script_that_the_encoder_lacks(bert, tmp_path):
+    """Case 83."""
+    config = scenario(tmp_path, (FOOD, SPORT), "", student={"model": "encoder", "name": bert})
+    plan = make_plan(config)
+    (warning,) = (note for note in plan.warnings if note.code == "text_loss")
+    assert warning.details == {"role": "student", "truncated": 0, "dropped": 0, "unknown": 1}
+    assert MULTILINGUAL in warning
+    assert dict(plan.data)["text"].details == warning.details | {"role": "teacher", "unknown": 0}
+    assert codes(server_setup(config, 0).prepare(RunDirectory(config.folder() / "0"))) == [
+        "text_loss"
+    ]
+
+
+def test_topic_corpus_counts_dropped_words(tmp_path):
+    (tmp_path / "a.csv").write_text("text\n" + "the dog\nan ox and a cat too\n" * 5)
+    assert load_corpus(str(tmp_path / "a.csv")).dropped == 0.75
