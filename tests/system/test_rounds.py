@@ -165,7 +165,7 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path):
         teacher=settings,
         student=settings,
         method=[{"name": "cross-entropy", "weights": "uniform"}],
-        aggregation={"prior_correction": "none"},
+        aggregation={"prior_correction": "none", "instance_weights": "none"},
         release={"encoding": "float32"},
         rounds={"count": 3, "digest_epochs": 2, "revisit_epochs": 2},
     )

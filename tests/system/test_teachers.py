@@ -75,6 +75,7 @@ def test_static_embedding_model_works_as_teacher_and_student(bert, tmp_path):
 def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
     bert, tmp_path, monkeypatch
 ):
+    monkeypatch.setenv("FEDKD_CACHE", str(tmp_path / "cache"))
     embedded: Counter[str] = Counter()
 
     def count(encoder: SentenceEncoder, texts: Sequence[str]) -> Float32Array:
@@ -98,7 +99,7 @@ def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
             text: int(text not in cached) for text in public
         }
         assert len(cached & public) > 100 or not seed
-        cached |= public
+        cached |= set(embedded)  # A private text of this seed may be public in the next.
 
 
 @pytest.mark.slow

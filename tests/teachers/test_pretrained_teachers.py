@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedkd._utils.arrays import Float64Array
+from fedkd.cache.keys import digest
 from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.models import parse_model, parse_teacher
 from fedkd.privacy.policy import check_teacher
@@ -228,9 +229,9 @@ def test_callable_teacher_imports_function_and_hashes_its_source(
     teacher = CallableTeacher(function="user_teacher:predict")
     assert query_teacher(teacher, ["four", ""], CONTEXT)[0].tolist() == [[0.6, 0.4], [1, 0]]
     assert parse_predictions([{"a": 1}, {"b": 1}])[0] == ("a", "b")
-    before = teacher.content_hash(CONTEXT)
+    before = digest(teacher)
     (tmp_path / "user_teacher.py").write_text(code + "\n", encoding="utf-8")
-    assert teacher.content_hash(CONTEXT) != before
+    assert digest(teacher) != before
     del sys.modules["user_teacher"]
     for name in ("no_such_module:predict", "user_teacher:missing"):
         with raises(ModelError, key="teacher.function", value=name):
