@@ -39,6 +39,7 @@ nav:
       - Hyperparameter sweeps: sweep.md
       - Running on a Ray cluster: cluster.md
       - Caching and distilling again: cache.md
+      - Fine-tuning and LoRA: fine-tuning.md
       - Hardware, memory and checkpoints: hardware.md
       - Pretrained teachers: teachers.md
       - Multi-round co-distillation: rounds.md

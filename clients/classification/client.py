@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import shutil
 from collections.abc import Callable, Sequence
@@ -304,6 +305,8 @@ class ClassifierClient:
                 # So few validation samples, often of unseen classes, favor the untrained model.
                 steps = model.epochs * math.ceil(len(label) / model.batch_size)
                 fit(model.model_copy(update={"max_steps": steps}))
+        for warning in history.warnings:  # only logged, since it depends on private data
+            logging.getLogger(__name__).warning("Teacher %s: %s", config.name, warning)
         final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)
         final.save(client.round_dir / "teacher", config.class_names)
         return {"epochs": len(history.val_loss) - 1, "num_samples": len(label)}

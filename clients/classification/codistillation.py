@@ -161,4 +161,5 @@ def soft_label_loss(probs: Float32Array) -> LossFunction:
 
 
 def _with_epochs(model: TrainableModel, epochs: int) -> TrainableModel:
-    return model.model_copy(update={"epochs": epochs, "max_steps": None})
+    minimum = {"min_steps": 0} if model.step_config.min_steps else {}
+    return model.model_copy(update={"epochs": epochs, "max_steps": None, **minimum})

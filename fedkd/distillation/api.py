@@ -266,7 +266,10 @@ def _warn_if_constant(probs: Float32Array, names: list[str]) -> None:
 def _warn_if_untrained(model: TrainedClassifier, inputs: Any, labels: Any, log: History) -> None:
     rows = slice(None, None, 1 + len(inputs) // MAX_CHECKED_SAMPLES)
     is_constant = len(set(model.predict(inputs[rows]).labels)) == 1
-    if not log.best_epoch or (is_constant and np.ptp(labels[rows].argmax(axis=1))):
+    for notice in log.warnings:
+        warnings.warn(notice, RuntimeWarning, stacklevel=3)
+    is_trained = log.best_epoch or log.head_fitted
+    if not is_trained or (is_constant and np.ptp(labels[rows].argmax(axis=1))):
         text = "The student did not improve, or it always predicts the same class. "
         text += "Standardize numeric inputs, add samples or change `learning_rate`."
         warnings.warn(Notice(text, code="student_untrained"), RuntimeWarning, stacklevel=3)

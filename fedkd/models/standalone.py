@@ -47,11 +47,12 @@ def make_standalone(folder: Path) -> None:
     metadata, title = read_metadata(folder), "Usage without fedkd"
     has_copy = metadata.values.get("encoder") == MODULES_DIR
     if (folder / MODULES_DIR).is_dir() and not has_copy:  # of a student that was saved here before
-        (folder / _MODULES_FILE).unlink(missing_ok=True)
         (folder / _PROMPTS_FILE).unlink(missing_ok=True)
+        if not metadata.values.get("pooled"):
+            (folder / _MODULES_FILE).unlink(missing_ok=True)
         shutil.rmtree(folder / MODULES_DIR)
     if metadata.kind == "transformer":
-        library = "transformers"
+        library = "sentence-transformers" if metadata.values.get("pooled") else "transformers"
     elif metadata.kind in _LOADERS and _save_sentence_transformer(folder, has_copy):
         library = "sentence-transformers"
     else:

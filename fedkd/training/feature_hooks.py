@@ -12,7 +12,8 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import Classifier
-from fedkd.training.embeddings import capture_inputs, last_layer, pool_features
+from fedkd.models.head import capture_inputs, pool_features
+from fedkd.training.embeddings import last_layer
 from fedkd.training.trainer import LossFunction
 
 

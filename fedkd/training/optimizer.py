@@ -18,7 +18,8 @@ class Optimizer:
     """AdamW for dense parameters, combined with sparse SGD for embedding tables.
 
     A :class:`SparseEmbeddingBag` of dimension d uses 100 √d times the AdamW learning rate.
-    ``scale_loss`` enables the dynamic loss scaling that float16 needs.
+    ``scale_loss`` enables the dynamic loss scaling that float16 needs. ``lr_scales`` multiplies
+    the learning rate of individual dense parameters.
     """
 
     def __init__(
@@ -28,6 +29,7 @@ class Optimizer:
         weight_decay: float,
         *,
         scale_loss: bool = False,
+        lr_scales: Mapping[nn.Parameter, float] = {},
     ) -> None:
         self._initial_lr = self._learning_rate = learning_rate
         self._weight_decay = weight_decay
@@ -39,9 +41,9 @@ class Optimizer:
         self._parameters = [p for p in module.parameters() if p.requires_grad]
         fused = all(p.device.type in ("cpu", "cuda", "mps") for p in self._parameters)
         # AdamW accepts an empty parameter group (linear bag of words), but not an empty list.
-        self._adamw = torch.optim.AdamW(
-            [{"params": self._parameters}], learning_rate, weight_decay=weight_decay, fused=fused
-        )
+        groups: list[Any] = [{"params": [p for p in self._parameters if p not in lr_scales]}]
+        groups += [{"params": [p], "scale": scale} for p, scale in lr_scales.items()]
+        self._adamw = torch.optim.AdamW(groups, weight_decay=weight_decay, fused=fused)
         self.scaler = torch.GradScaler(next(module.parameters()).device.type, enabled=scale_loss)
 
     def state_dict(self) -> tuple[Any, ...]:
@@ -69,7 +71,8 @@ class Optimizer:
             rate = EMBEDDING_LR_SCALE * self._learning_rate * math.sqrt(table.weight.shape[1])
             table.sgd_step(rate, self._learning_rate * self._weight_decay)
         if self._parameters:
-            self._adamw.param_groups[0]["lr"] = self._learning_rate
+            for group in self._adamw.param_groups:
+                group["lr"] = self._learning_rate * group.get("scale", 1)
             self.scaler.step(self._adamw)
             self.scaler.update()
 

@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -16,13 +16,15 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.progress import Progress
+from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.progress import Progress, track
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
 from fedkd.models.base import Classifier, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
-from fedkd.models.inputs import Inputs, eval_batches, training_batches
+from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.inputs import Inputs, VectorInputs, eval_batches, training_batches
 from fedkd.models.runtime import current_runtime, use_hardware
 from fedkd.training.checkpoints import Checkpoint, copy_weights
 from fedkd.training.optimizer import Optimizer
@@ -32,6 +34,7 @@ LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 
 MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
+PHASES = ("forward", "loss", "backward", "step")
 DEFAULT_STEP_CONFIG = StepConfig()
 
 
@@ -44,6 +47,7 @@ class History:
         best_epoch: Index into ``val_loss`` of the checkpoint that was kept.
         seconds: Mean time per epoch spent in ``forward``, ``loss``, ``backward`` and the optimizer
             ``step``. GPU work is not synchronized before timing.
+        head_fitted: Whether a linear probe improved the head before the first ``val_loss``.
     """
 
     val_loss: tuple[float, ...]
@@ -52,29 +56,7 @@ class History:
     num_val: int
     warnings: tuple[str, ...] = ()
     seconds: Mapping[str, float] = field(default_factory=dict, compare=False)
-
-
-class StepTimer:
-    """Timer that accumulates the time spent in each phase of a training step."""
-
-    def __init__(self) -> None:
-        self._seconds = dict.fromkeys(("forward", "loss", "backward", "step"), 0.0)
-        self._last, self._steps = 0.0, 0
-
-    def start(self) -> None:
-        """Start timing a training step."""
-        self._last, self._steps = time.perf_counter(), self._steps + 1
-
-    def lap(self, phase: str) -> None:
-        """Add the time since the previous call to ``phase``."""
-        now = time.perf_counter()
-        self._seconds[phase] += now - self._last
-        self._last = now
-
-    def mean_per_epoch(self, epoch_steps: int) -> dict[str, float]:
-        """Return the mean seconds per epoch for each phase."""
-        epochs = max(1, self._steps) / epoch_steps
-        return {phase: seconds / epochs for phase, seconds in self._seconds.items()}
+    head_fitted: bool = False
 
 
 def fit(
@@ -92,6 +74,7 @@ def fit(
     The validation split uses the training loss function, so a student needs no labels. The initial
     weights also count as a checkpoint. Training is bitwise reproducible on one CPU thread and does
     not change the global random state. Inside ``checkpointing``, interrupted training resumes.
+    The new head of a pretrained transformer is first fitted on frozen features.
 
     Args:
         classifier: The classifier to train.
@@ -114,6 +97,7 @@ def fit(
         val_loss_fn = partial(mean_loss, classifier, inputs, loss, scored)
     device, dropout_seed = _device(classifier.module), derive_seed(seed, "", 0, "dropout")
     with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
+        probed = _fit_new_head(classifier, inputs, loss, settings, seed)
         loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
         losses, best = loop.run(val_loss_fn, seed, progress)
     classifier.module.eval()
@@ -121,8 +105,43 @@ def fit(
     if np.array_equal(indices, val_indices):
         message = f"With only {len(indices)} samples, early stopping uses the training set."
         warnings = (Notice(message, code="no_validation_set"),)
-    sizes, seconds = (len(indices), len(val_indices)), loop.timer.mean_per_epoch(loop.epoch_steps)
-    return History(tuple(losses), best, *sizes, warnings, seconds)
+    gain = losses[-2] - losses[-1] if best == len(losses) - 1 and not settings.max_steps else 0
+    if gain > max(0.02 * abs(losses[-2]), 0.01):
+        message = "Training ended while the validation loss was still falling. Raise `epochs`."
+        warnings += (Notice(message, code="still_improving"),)
+    per_epoch = np.mean(loop.seconds or [np.zeros(len(PHASES))], axis=0) * loop.epoch_steps
+    seconds = dict(zip(PHASES, per_epoch.tolist(), strict=True))
+    return History(tuple(losses), best, len(indices), len(val_indices), warnings, seconds, probed)
+
+
+def _fit_new_head(
+    classifier: Any, inputs: Inputs, loss: LossFunction, settings: TrainableModel, seed: int
+) -> bool:
+    """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022)."""
+    inner = getattr(classifier, "inner", classifier)
+    if not (layer := output_layer(inner.module)) or not vars(layer).get("needs_probe"):
+        return False
+    features = layer_inputs(inner, inputs, layer)
+    probe: Any = LinearProbe(layer, torch.from_numpy(features))
+    probe.eval_batch_size = inner.eval_batch_size
+    wrapped = probe if inner is classifier else replace(classifier, inner=probe)
+    split = settings.validation_fraction  # with the seed, this holds out the same samples
+    config = EncoderModel(name="", learning_rate=0.003, validation_fraction=split)
+    history = fit(wrapped, VectorInputs(features), loss, config, seed=seed)
+    probe.copy_to(layer)
+    vars(layer)["needs_probe"] = wrapped is not probe  # a loss on hints alone ignores the head
+    return history.best_epoch > 0
+
+
+def layer_inputs(classifier: Classifier, inputs: Inputs, layer: torch.nn.Linear) -> Float32Array:
+    """Return the features that a classifier passes to ``layer``, shape (num_samples, dim)."""
+    vectors = np.empty((len(inputs), layer.in_features), np.float32)
+    with evaluating(classifier) as size, autocast(classifier), capture_inputs(layer) as features:
+        batches = list(eval_batches(np.arange(len(inputs)), inputs.lengths, size))
+        for batch in track(batches, "Embedding texts"):
+            classifier.logits(inputs, batch)
+            vectors[batch] = pool_features(features.pop(), inputs, batch).float().cpu().numpy()
+    return vectors
 
 
 @dataclass
@@ -137,22 +156,30 @@ class _TrainingLoop:
 
     def __post_init__(self) -> None:
         settings, module = self.settings, self.classifier.module
-        self.timer, precision = StepTimer(), _option(self.classifier, "precision")
+        self.seconds: list[Float64Array] = []
+        precision = _option(self.classifier, "precision")
         for weight in module.parameters():
             if precision and weight.requires_grad:  # small updates vanish in half precision
                 weight.data = weight.data.float()
+        rate, config, scales = settings.learning_rate, settings.step_config, {}
+        if config.head_learning_rate and (head := output_layer(_option(self.classifier, "module"))):
+            scales = dict.fromkeys(head.parameters(), config.head_learning_rate / rate)
         self.optimizer = Optimizer(
-            module, settings.learning_rate, settings.weight_decay, scale_loss=precision == "float16"
+            module, rate, settings.weight_decay, scale_loss=precision == "float16", lr_scales=scales
         )
         self.epoch_steps = math.ceil(len(self.indices) / settings.batch_size)
-        self.steps = settings.max_steps or settings.epochs * self.epoch_steps
+        self.min_epochs = math.ceil(config.min_steps / self.epoch_steps)
+        self.steps = settings.max_steps or max(settings.epochs, self.min_epochs) * self.epoch_steps
 
     def run(
         self, evaluate: Callable[[], float], seed: int, title: str | None
     ) -> tuple[list[float], int]:
         """Train, and return the validation losses and the index of the kept weights' loss."""
         settings, module, losses = self.settings, self.classifier.module, [evaluate()]
-        _check_initial_loss(losses[0])
+        min_epochs = self.min_epochs
+        if not math.isfinite(losses[0]):
+            message = "The loss is $value before training. Check the targets for NaN or infinity."
+            raise ModelError(message, value=losses[0], code="non_finite_loss")
         rng, lengths = make_rng(seed, "", 0, "batches"), self.inputs.lengths
         checkpoint = Checkpoint((title, settings, seed, len(self.inputs)), module, self.optimizer)
         step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
@@ -160,7 +187,7 @@ class _TrainingLoop:
         )
         with Progress(title, self.steps) as bar, self._replicate() as take_step:
             bar.advance(step)
-            while step < self.steps and len(losses) - best <= settings.patience:
+            while step < self.steps and len(losses) <= max(best + settings.patience, min_epochs):
                 module.train()
                 status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
                 batches = training_batches(self.indices, lengths, settings.batch_size, rng)
@@ -191,7 +218,7 @@ class _TrainingLoop:
         if config.warmup_ratio is not None and not settings.max_steps:
             self.optimizer.scale_lr(config.lr_scale(index, self.steps))
         arguments = self.classifier, self.inputs, self.loss, batch, self.optimizer
-        training_step(*arguments, step_config=config, timer=self.timer, accelerator=accelerator)
+        self.seconds.append(training_step(*arguments, step_config=config, accelerator=accelerator))
         if settings.cosine_decay or settings.max_steps:
             self.optimizer.cosine_anneal(index + 1, self.steps)
 
@@ -243,7 +270,9 @@ def train_val_split(
     The validation set has at least ``min(8, num_samples // 4)`` samples. With fewer than four
     samples, both sets contain all of them.
     """
-    _check_not_empty(num_samples)
+    if not num_samples:
+        hint = "Use more data or fewer clients."
+        raise ModelError("There are no samples to train on.", code="no_samples", hint=hint)
     min_size = min(MIN_VALIDATION_SAMPLES, num_samples // 4)
     size = min(max(round(num_samples * validation_fraction), min_size), num_samples - 1)
     order = make_rng(seed, "", 0, "held-out rows").permutation(num_samples)
@@ -280,31 +309,29 @@ def training_step(
     optimizer: Optimizer,
     *,
     step_config: StepConfig = DEFAULT_STEP_CONFIG,
-    timer: StepTimer | None = None,
     accelerator: Any = None,
-) -> None:
-    """Take one optimizer step on a batch, with optional gradient accumulation and clipping.
+) -> Float64Array:
+    """Take one optimizer step on a batch, and return the seconds spent in each of ``PHASES``.
 
     With an ``accelerate.Accelerator``, its processes split the batch and sum their gradients.
     """
-    timer = timer or StepTimer()
-    timer.start()
+    times = [time.perf_counter()]
     optimizer.zero_grad()
     own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
     for micro in filter(len, np.array_split(own, step_config.num_microbatches)):
         with autocast(classifier):
             logits = classifier.logits(inputs, micro)
-        timer.lap("forward")
+        times.append(time.perf_counter())
         scaled_loss = loss(logits.float(), torch.from_numpy(micro)) * (len(micro) / len(indices))
-        timer.lap("loss")
+        times.append(time.perf_counter())
         torch.autograd.backward(optimizer.scaler.scale(scaled_loss))
-        timer.lap("backward")
+        times.append(time.perf_counter())
     if accelerator is not None:
         optimizer.sum_gradients(accelerator)
     if step_config.max_grad_norm is not None:
         optimizer.clip_grad_norm(step_config.max_grad_norm)
     optimizer.step()
-    timer.lap("step")
+    return np.append(np.diff(times).reshape(-1, 3).sum(axis=0), time.perf_counter() - times[-1])
 
 
 def autocast(classifier: Classifier) -> AbstractContextManager[object]:
@@ -326,15 +353,3 @@ def _option(classifier: Classifier, name: str) -> Any:
 
 def _device(module: torch.nn.Module) -> torch.device:
     return next(module.parameters()).device
-
-
-def _check_not_empty(count: int) -> None:
-    if not count:
-        hint = "Use more data or fewer clients."
-        raise ModelError("There are no samples to train on.", code="no_samples", hint=hint)
-
-
-def _check_initial_loss(loss: float) -> None:
-    if not math.isfinite(loss):
-        message = "The loss is $value before training. Check the targets for NaN or infinity."
-        raise ModelError(message, value=loss, code="non_finite_loss")

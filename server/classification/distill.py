@@ -166,9 +166,9 @@ class StudentTrainer:
             probs = predict_proba(student, self._featurize(student, "test", self.test))
         student.save(folder, self.class_names)
         self._log_history(method, folder, history, temperature)
-        for warning in targets.warnings:
+        for warning in (*targets.warnings, *history.warnings):
             self.folder.warn(Notice(f"{method.key}: {warning}", code=getattr(warning, "code", "")))
-        if not history.best_epoch and self.init_from is None:
+        if not (history.best_epoch or history.head_fitted) and self.init_from is None:
             message = (
                 f"The {method.key} student is untrained: no epoch improved the validation loss. "
                 "The soft labels may be too few, uniform or noisy. Try a larger transfer set."

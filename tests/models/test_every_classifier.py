@@ -162,7 +162,7 @@ def test_fit_handles_tiny_single_class_dataset(model: TrainableModel, count: int
     texts, labels = TEXTS[:count], np.zeros(count, np.int64)
     built = make(model, texts)
     history = trainer.fit(built, texts, trainer.hard_label_loss(labels), model, seed=0)
-    assert bool(history.warnings) == (count < 4)
+    assert any(w.code == "no_validation_set" for w in history.warnings) == (count < 4)
     probs = trainer.predict_proba(built, ["a text unlike any other", "", "!?"])
     assert np.isfinite(probs).all()
 

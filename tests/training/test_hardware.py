@@ -166,7 +166,7 @@ def test_two_gloo_workers_match_one(tiny_bert):
         return label_loss(logits, indices)
 
     (one, losses), (two, _) = train(tiny_bert), train(tiny_bert, loss, num_devices=2)
-    assert min(losses) < losses[0] - 0.01 and max(sizes) == 4
+    assert min(losses) < losses[0] - 0.01 and max(sizes[-14:]) == 4  # two epochs, after the probe
     probs = [trainer.predict_proba(student, TEXTS) for student in (one, two)]
     np.testing.assert_allclose(*probs, atol=1e-4)
     assert not torch.distributed.is_initialized()

@@ -23,6 +23,7 @@ from fedkd.models.base import (
     TrainableModel,
 )
 from fedkd.models.determinism import fork_rng
+from fedkd.models.head import output_layer
 from fedkd.models.hf import transformer_network
 from fedkd.models.hf.hub import model_files, resolve_model_dir
 from fedkd.models.hf.loading import import_transformers, load_config, load_tokenizer, token_limit
@@ -39,11 +40,17 @@ class Transformer(TrainableModel):
     relative_cost = 2
 
     model: Literal["transformer"] = "transformer"
-    epochs: Epochs = Field(30, description="Maximum training epochs (default 10 if fine-tuning).")
+    epochs: Epochs = Field(30, description="Maximum training epochs (default 4 if fine-tuning).")
     learning_rate: LearningRate = Field(
-        5e-4, description="Learning rate of the AdamW optimizer (default 5e-5 if fine-tuning)."
+        5e-4, description="Learning rate of the body or LoRA (default 5e-5 for full fine-tuning)."
     )
-    batch_size: BatchSize = 32
+    head_learning_rate: PositiveFloat | None = Field(
+        None, description="Separate rate of the output layer (default 5e-4 if fine-tuning)."
+    )
+    min_steps: int = Field(
+        0, ge=0, description="Minimum training steps (default 100 if fine-tuning without `epochs`)."
+    )
+    batch_size: BatchSize = Field(32, description="Samples per step (default 16 if fine-tuning).")
     patience: Patience = Field(
         5, description="Early stopping patience in epochs (default 2 if fine-tuning)."
     )
@@ -83,13 +90,16 @@ class Transformer(TrainableModel):
         None, description="Clip the gradient to this L2 norm. By default it is not clipped."
     )
     warmup_ratio: Annotated[float, Field(ge=0, lt=1)] | None = Field(
-        None, description="Fraction of steps for learning rate warmup, followed by linear decay."
+        None, description="Fraction of warmup steps before linear decay (0.1 if fine-tuning)."
     )
 
     @model_validator(mode="before")
     @classmethod
     def _fine_tuning_defaults(cls, settings: dict[str, Any]) -> dict[str, Any]:
-        defaults = {"epochs": 10, "learning_rate": 5e-5, "patience": 2}
+        defaults = {"epochs": 4, "batch_size": 16, "patience": 2, "validation_fraction": 0.05}
+        defaults |= {"head_learning_rate": 5e-4, "warmup_ratio": 0.1}
+        defaults["learning_rate"] = 5e-4 if settings.get("lora_rank") else 5e-5
+        defaults["min_steps"] = 0 if "epochs" in settings else 100
         return defaults | settings if settings.get("name") is not None else settings
 
     @model_validator(mode="after")
@@ -107,9 +117,7 @@ class Transformer(TrainableModel):
     @property
     def step_config(self) -> StepConfig:
         """Gradient accumulation, clipping and warmup settings."""
-        return StepConfig(
-            self.num_microbatches, self.max_grad_norm, self.warmup_ratio, self.num_devices
-        )
+        return StepConfig(**self.model_dump(include=set(vars(StepConfig()))))
 
     @property
     def feature_dim(self) -> int | None:
@@ -147,8 +155,14 @@ class Transformer(TrainableModel):
             config.pad_token_id = tokenizer.pad_token_id
             tokenizer.model_max_length = token_limit(tokenizer, config, self.max_length)
             dtype = getattr(torch, self.dtype if self.lora_rank and self.dtype else "float32")
+            load: Any = transformer_network.load_with_new_head
+            # sentence-transformers would apply a chat template, and use only the encoder of a T5.
+            is_generative = tokenizer.chat_template or config.is_encoder_decoder
+            if (folder / transformer_network.POOLING_DIR).is_dir() and not is_generative:
+                load = transformer_network.PooledNetwork
             with fork_rng(seed):
-                module = transformer_network.load_with_new_head(folder, self.name, config, dtype)
+                module = load(folder, self.name, config, dtype)
+            vars(output_layer(module))["needs_probe"] = True  # see trainer.fit
         else:
             tokenizer = train_tokenizer(public_texts, self.vocab_size, self.max_length or 128)
             config = import_transformers().BertConfig(
@@ -165,7 +179,7 @@ class Transformer(TrainableModel):
             with fork_rng(seed):
                 module = import_transformers().BertForSequenceClassification(config)
         module = transformer_network.prepare_module(module, recompute=self.gradient_checkpointing)
-        kind, count = module.device.type, self.num_devices
+        kind, count = next(module.parameters()).device.type, self.num_devices
         if kind in ("cuda", "mps") and count > getattr(torch, kind).device_count():
             message = "$key is $value, but fewer GPUs are visible. Lower it."
             raise ModelError(message, key="model.num_devices", value=count)

@@ -1,0 +1,76 @@
+"""The output layer of a classifier, its input features, and a linear probe on them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedkd._utils.arrays import Int64Array
+from fedkd.models.inputs import Inputs, as_indices
+
+
+def output_layer(module: nn.Module) -> nn.Linear | None:
+    """Return the last linear layer outside a Transformers backbone, which may follow its head."""
+    prefix = f"{getattr(module, 'base_model_prefix', '')}."
+    named = getattr(module, "get_base_model", lambda: module)().named_modules()  # unwraps PEFT
+    layers = [m for name, m in named if isinstance(m, nn.Linear) and not name.startswith(prefix)]
+    return layers[-1] if layers else None
+
+
+@contextmanager
+def capture_inputs(layer: nn.Module) -> Iterator[list[Tensor]]:
+    """Record the input of ``layer`` on each forward pass while the context is active."""
+    captured: list[Tensor] = []
+    handle = layer.register_forward_pre_hook(lambda _, inputs: captured.append(inputs[0]))
+    try:
+        yield captured
+    finally:
+        handle.remove()
+
+
+def pool_features(features: Tensor, inputs: Inputs, indices: Tensor | Int64Array) -> Tensor:
+    """Reduce the captured inputs of an output layer to shape (batch_size, dim).
+
+    Causal models apply their head to every token, so the last non-padding token is selected.
+    """
+    if features.ndim == 2 or inputs.lengths is None:
+        return features
+    last = torch.from_numpy(np.maximum(inputs.lengths[as_indices(indices)], 1) - 1)
+    return features[torch.arange(len(features)), last.to(features.device)]
+
+
+class LinearProbe(nn.Linear):
+    """A stand-in for ``layer`` that standardizes its ``features``, shape (num_samples, dim).
+
+    Pretrained features differ little between texts, so a plain layer would learn very slowly.
+    """
+
+    module = property(lambda self: self)
+
+    def __init__(self, layer: nn.Linear, features: Tensor) -> None:
+        super().__init__(layer.in_features, layer.out_features, layer.bias is not None)
+        self.num_classes, device = layer.out_features, layer.weight.device
+        mean = features.mean(dim=0) * (layer.bias is not None)  # only a bias can absorb the mean
+        std = (features - mean).square().mean(dim=0).sqrt()
+        floor = 0.1 * features.abs().mean() + 1e-6  # or half-precision rounding would be amplified
+        self.mean, self.std = mean.to(device), ((std + std.mean()) / 2 + floor).to(device)
+        for weight in self.to(device).parameters():
+            weight.data *= 0.01  # not zero, which would keep the subclasses of a class identical
+
+    def forward(self, features: Tensor) -> Tensor:
+        """Map raw features to logits, shape (batch_size, num_classes)."""
+        return super().forward((features - self.mean) / self.std)
+
+    def logits(self, inputs: Inputs, indices: Int64Array) -> Tensor:
+        """Return the logits of the feature vectors at ``indices``."""
+        return torch.as_tensor(self(inputs.batch(indices)["vectors"].to(self.mean.device)))
+
+    def copy_to(self, layer: nn.Linear) -> None:
+        """Make ``layer`` compute the same logits, by folding in the standardization."""
+        layer.weight.data = self.weight.data / self.std
+        if layer.bias is not None:
+            layer.bias.data = self.bias.data - layer.weight.data @ self.mean
