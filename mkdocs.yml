@@ -42,6 +42,7 @@ nav:
       - Fine-tuning and LoRA: fine-tuning.md
       - Hardware, memory and checkpoints: hardware.md
       - Pretrained teachers: teachers.md
+      - Language model teachers: language-models.md
       - Multi-round co-distillation: rounds.md
       - Differential privacy: privacy.md
       - Auditing and secure aggregation: audit.md

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from threading import Thread
+from threading import Lock, Thread
 from typing import Any, BinaryIO
 
 Reply = tuple[int, dict[str, str], Any]
@@ -57,7 +57,7 @@ class RecordingStream:
 @contextmanager
 def serve(respond: Callable[[str, int], Reply]) -> Iterator[FakeEndpoint]:
     """Run the server on a free local port for the duration of the context."""
-    endpoint = FakeEndpoint(respond)
+    endpoint, lock = FakeEndpoint(respond), Lock()
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
@@ -69,8 +69,12 @@ def serve(respond: Callable[[str, int], Reply]) -> Iterator[FakeEndpoint]:
         def do_POST(self) -> None:
             request = json.loads(self.rfile.read(int(self.headers["content-length"])))
             endpoint.requests.append(request | {"key": self.headers["authorization"]})
-            endpoint.prompts.append(request["prompt"])
-            status, headers, content = respond(request["prompt"], len(endpoint.prompts))
+            chat = self.path.endswith("/chat/completions")
+            prompt = request["messages"][0]["content"] if chat else request["prompt"]
+            with lock:
+                endpoint.prompts.append(prompt)
+                number = len(endpoint.prompts)
+            status, headers, content = respond(prompt, number)
             data = content if isinstance(content, bytes) else json.dumps(content).encode()
             self.send_response(status)
             for name, value in (headers | {"Content-Length": str(len(data))}).items():

@@ -7,18 +7,19 @@ from pathlib import Path
 
 import gguf
 import numpy as np
-from transformers import LlamaForCausalLM
+from transformers import AutoTokenizer, LlamaForCausalLM
 
 
-def write_gguf(folder: str, file: Path, kind: str = "F32") -> str:
+def write_gguf(folder: str, file: Path, kind: str = "F32", pre_tokenizer: str = "gpt-2") -> str:
     """Write a model and its tokenizer to a GGUF file and return the path.
 
     Args:
         folder: Directory of a Llama model with a byte-level BPE tokenizer.
         file: Output path.
         kind: Quantization type of the weight matrices, such as Q8_0.
+        pre_tokenizer: llama.cpp's name for the tokenizer's splitting rules.
     """
-    model = LlamaForCausalLM.from_pretrained(folder)
+    model = LlamaForCausalLM.from_pretrained(folder, dtype="float32")
     config, writer = model.config, gguf.GGUFWriter(file, "llama")
     writer.add_name("tiny")
     writer.add_context_length(config.max_position_embeddings)
@@ -34,12 +35,21 @@ def write_gguf(folder: str, file: Path, kind: str = "F32") -> str:
     vocabulary = tokenizer["model"]["vocab"]
     special = {token["content"] for token in tokenizer["added_tokens"]}
     writer.add_tokenizer_model("gpt2")
-    writer.add_tokenizer_pre("gpt-2")
+    writer.add_tokenizer_pre(pre_tokenizer)
+    writer.add_rope_freq_base(config.rope_parameters["rope_theta"])
+    loaded = AutoTokenizer.from_pretrained(folder)
+    added = loaded.encode("")
+    writer.add_add_bos_token(bool(added))
+    writer.add_bos_token_id(added[0] if added else config.bos_token_id)
+    writer.add_eos_token_id(config.eos_token_id)
+    if loaded.chat_template:
+        writer.add_chat_template(loaded.chat_template)
     writer.add_token_list(sorted(vocabulary, key=vocabulary.__getitem__))
     writer.add_token_types(
         [3 if t in special else 1 for t in sorted(vocabulary, key=vocabulary.__getitem__)]
     )
-    writer.add_token_merges([" ".join(pair) for pair in tokenizer["model"]["merges"]])
+    merges = tokenizer["model"]["merges"]
+    writer.add_token_merges([pair if isinstance(pair, str) else " ".join(pair) for pair in merges])
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, config.num_hidden_layers)
     for name, tensor in model.state_dict().items():
         values = tensor.numpy()

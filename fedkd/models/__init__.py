@@ -40,6 +40,7 @@ MODELS = Registry(
         "endpoint": "fedkd.teachers.endpoint:EndpointTeacher",
         "frozen": "fedkd.teachers.frozen:FrozenTeacher",
         "mlp": "fedkd.models.mlp.config:MLP",
+        "nli": "fedkd.teachers.nli:NLITeacher",
         "prompt": "fedkd.teachers.prompt:CausalLMTeacher",
         "static": "fedkd.models.hf.static:StaticEmbeddingModel",
         "transformer": "fedkd.models.hf.transformer:Transformer",

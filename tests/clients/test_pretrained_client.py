@@ -101,7 +101,7 @@ def test_endpoint_teacher_resumes_after_outage_without_repeating_requests(
 
     with serve(respond) as server:
         set_teacher(model="endpoint", url=server.url, name="m", calibrate=False, max_retries=0)
-        for _ in down:
+        while len(server.prompts) < down[-1]:
             assert_refused(send_request("query.predict"), ModelError, code="endpoint_failed")
         assert read_refusal(send_request("query.predict")) is None
     assert len(served) == len(set(served)) == 150

@@ -24,6 +24,7 @@ from fedkd.task import get_task
 from fedkd.teachers.callable import CallableTeacher
 from fedkd.teachers.endpoint import EndpointTeacher
 from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.teachers.nli import NLITeacher
 from fedkd.teachers.predictions_file import PredictionsFileTeacher
 from fedkd.teachers.prompt import CausalLMTeacher
 from fedkd.training import trainer
@@ -41,6 +42,7 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         "endpoint": EndpointTeacher,
         "frozen": FrozenTeacher,
         "mlp": MLP,
+        "nli": NLITeacher,
         "prompt": CausalLMTeacher,
         "static": StaticEmbeddingModel,
         "transformer": Transformer,

@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
-import torch
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError
@@ -17,8 +16,9 @@ from fedkd.models.hf.loading import InferenceConfig
 from fedkd.teachers import prompt
 from fedkd.teachers.base import TeacherContext, query_teacher, sample_few_shot
 from fedkd.teachers.prompt import CausalLMTeacher
-from tests.errors import raises
+from tests.errors import codes, raises
 from tests.models.conftest import LABELS, sentences
+from tests.teachers.test_language_models import probability
 from tests.tiny_gguf import write_gguf
 from tests.tiny_llama import write_tiny_llama
 
@@ -54,12 +54,11 @@ def test_prompt_teacher_matches_forward_pass_on_full_prompt(folder: str) -> None
     assert sorted(label for _, label in shots) == [0, 0, 1, 1, 2, 2]
     examples = "".join(f"Text: {text}\nLabel: {LABELS[label]}\n\n" for text, label in shots)
     prefix = f"Choose the label of each text: {', '.join(LABELS)}.\n\n{examples}"
-    words = [lm.encode(f" {label}")[0] for label in LABELS]
     for text, probs in zip(TEXTS, predictions, strict=False):
-        ids = torch.tensor([lm.encode(prefix) + lm.encode(f"Text: {text}\nLabel:")])
-        with torch.inference_mode():
-            logits = lm.module(ids).logits[0, -1, words]
-        np.testing.assert_allclose(probs, torch.softmax(logits.double(), 0), atol=1e-5)
+        ids = lm.tokenizer.encode(f"{prefix}Text: {text}\nLabel:")
+        ids = ids[:-1] if ids[-1] in lm.tokenizer.all_special_ids else ids
+        mass = np.array([probability(lm.module, ids, lm.encode(f" {word}")) for word in LABELS])
+        np.testing.assert_allclose(probs, mass / mass.sum(), atol=1e-5)
 
 
 def test_contextual_calibration_divides_by_content_free_prediction(folder: str) -> None:
@@ -82,6 +81,7 @@ def test_few_shot_examples_affect_predictions(folder: str) -> None:
 @pytest.mark.parametrize(
     ("settings", "fields"),
     [
+        ({"chat": True}, {"key": "teacher.chat"}),
         ({"max_length": 250}, {"code": "prompt_too_long"}),
         ({"verbalizer": {"fine": "good"}}, {"key": "teacher.verbalizer"}),
         ({"verbalizer": {"great": "x"}}, {"key": "teacher.verbalizer", "value": "great"}),
@@ -98,11 +98,20 @@ def test_prompt_teacher_check_rejects_invalid_settings(
 def test_few_shot_prompting_requires_private_samples(folder: str) -> None:
     with raises(ModelError, key="teacher.shots_per_class", value=1):
         teacher(folder).check(TEXTS, TeacherContext(LABELS))
-    assert teacher(folder, shots_per_class=0).check(TEXTS, TeacherContext(LABELS)) == ()
+    warnings = teacher(folder, shots_per_class=0).check(TEXTS, TeacherContext(LABELS))
+    assert codes(warnings) == ["low_label_mass"]  # the weights are random
+
+
+def test_long_texts_and_examples_are_cut_to_fit_with_a_warning(folder: str) -> None:
+    long = " ".join(TEXTS * 2)
+    context = TeacherContext(LABELS, ((long, 0), (long, 1)))
+    mass, warnings = teacher(folder).score([long, long + " more", "awful " + long], context)
+    assert codes(warnings) == ["truncated_prompt"]
+    assert np.allclose(mass[0], mass[1], atol=0) and not np.allclose(mass[0], mass[2], atol=0)
 
 
 @pytest.mark.parametrize(
-    ("kind", "architecture"), [("t5", "T5ForConditionalGeneration"), ("bert", "BertForMaskedLM")]
+    ("kind", "architecture"), [("t5", "T5EncoderModel"), ("bert", "BertForMaskedLM")]
 )
 def test_prompt_teacher_rejects_non_causal_model(
     kind: str, architecture: str, folder: str, tmp_path: Path

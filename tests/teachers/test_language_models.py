@@ -1,0 +1,121 @@
+"""Parity of language model and NLI teachers with plain Transformers."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+import transformers as hf
+from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors
+
+from fedkd.errors import ModelError
+from fedkd.models.determinism import fork_rng
+from fedkd.teachers.base import TeacherContext
+from fedkd.teachers.nli import NLITeacher
+from fedkd.teachers.prompt import CausalLMTeacher
+from tests.errors import raises
+
+WORDS = ["text", "label", "very", "not", "bad", "good", "day"]
+TEXTS = ["good", "very very bad day not good", "bad day"]
+SIZES = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
+SIZES |= {"num_key_value_heads": 2, "head_dim": 8, "intermediate_size": 16, "pad_token_id": 0}
+ARCHITECTURES = {
+    "llama": {},
+    "gpt2": {},
+    "gemma2": {"sliding_window": 3},
+    "mamba": {},
+    "lfm2": {"layer_types": ["conv", "full_attention"]},
+    "jamba": {"attn_layer_period": 2, "attn_layer_offset": 1, "use_mamba_kernels": False},
+    "qwen3_5_text": {
+        "layer_types": ["linear_attention", "full_attention"],
+        "linear_num_key_heads": 1,
+        "linear_num_value_heads": 1,
+    },
+    "t5": {"decoder_start_token_id": 0, "d_ff": 16, "num_decoder_layers": 1},
+    "bart": {"decoder_layers": 1, "encoder_ffn_dim": 16, "decoder_ffn_dim": 16, "init_std": 0.3},
+}
+
+
+def save(folder, kind, auto_class, **settings):
+    """Save a random model whose tokenizer adds <s> and </s> and splits a space from digits."""
+    tokens = ["<pad>", "<s>", "</s>", "<unk>", *"▁:012", *WORDS, *(f"▁{word}" for word in WORDS)]
+    core = Tokenizer(models.Unigram([(token, -1.0) for token in tokens], 3))
+    core.normalizer, core.pre_tokenizer = normalizers.Lowercase(), pre_tokenizers.Metaspace()
+    core.post_processor = processors.TemplateProcessing(
+        "<s> $A </s>", "<s> $A </s> $B </s>", [("<s>", 1), ("</s>", 2)]
+    )
+    tokenizer = hf.PreTrainedTokenizerFast(
+        tokenizer_object=core, pad_token="<pad>", bos_token="<s>", unk_token="<unk>"
+    )
+    tokenizer.chat_template = "<s>{% for m in messages %}{{ m.content }} 2:{% endfor %}"
+    tokenizer.save_pretrained(folder)
+    config = hf.AutoConfig.for_model(
+        kind, vocab_size=len(tokens), initializer_range=0.3, **SIZES, **settings
+    )
+    with fork_rng(0):
+        model = auto_class.from_config(config).eval()
+    model.save_pretrained(folder)
+    return model, tokenizer
+
+
+@torch.inference_mode()
+def probability(model, prompt, answer):
+    """Return p(answer | prompt) from one pass without padding or a cache."""
+    if model.config.is_encoder_decoder:
+        logits = model(torch.tensor([prompt]), labels=torch.tensor([answer])).logits[0]
+    else:
+        logits = model(torch.tensor([prompt + answer]), use_cache=False).logits[
+            0, len(prompt) - 1 :
+        ]
+    return float(logits.double().softmax(-1)[range(len(answer)), answer].prod())
+
+
+@pytest.mark.parametrize("kind", ARCHITECTURES)
+def test_whole_labels_match_uncached_forward_passes(kind, tmp_path):
+    """Cases 73 (labels that begin alike), 77 (BOS token) and 78 (digits)."""
+    seq2seq = kind in ("t5", "bart")
+    auto_class = hf.AutoModelForSeq2SeqLM if seq2seq else hf.AutoModelForCausalLM
+    model, tokenizer = save(tmp_path, kind, auto_class, **ARCHITECTURES[kind])
+    teacher = CausalLMTeacher(name=str(tmp_path), instruction="", batch_size=2)
+    labels = ("0", "1", "very bad", "very good", "not very bad", "good")
+    answers = tokenizer(list(labels), add_special_tokens=False).input_ids
+    prompts = tokenizer([f"Text: day\nLabel: 1\n\nText: {t}\nLabel:" for t in TEXTS]).input_ids
+    expected = [[probability(model, p if seq2seq else p[:-1], a) for a in answers] for p in prompts]
+    for count in (2, 6):  # batches of texts, and one cache per text
+        mass, _ = teacher.score(TEXTS, TeacherContext(labels[:count], (("day", 1),)))
+        np.testing.assert_allclose(mass, np.array(expected)[:, :count], rtol=1e-4)
+
+
+def test_chat_template_and_nested_labels(tmp_path):
+    model, tokenizer = save(tmp_path, "llama", hf.AutoModelForCausalLM)
+    teacher, context = CausalLMTeacher(name=str(tmp_path), chat=True), TeacherContext(("1", "10"))
+    message = {"role": "user", "content": teacher.format_prompts(["day"], context)[0]}
+    prompt = tokenizer.apply_chat_template([message], add_generation_prompt=True)["input_ids"]
+    answer = tokenizer.convert_tokens_to_ids(["1", "0"])
+    one, ten = probability(model, prompt, answer[:1]), probability(model, prompt, answer)
+    np.testing.assert_allclose(teacher.score(["day"], context)[0], [[one - ten, ten]], rtol=1e-4)
+    with raises(ModelError, key="teacher.verbalizer", value="joy"):
+        teacher.score(["day"], TeacherContext(("bad", "joy")))
+
+
+@pytest.mark.parametrize("kind", ["bert", "bart"])
+def test_nli_teacher_matches_pipeline(kind, tmp_path):
+    names = {0: "neutral", 1: "ENTAILMENT", 2: "contradiction"}
+    settings = {"id2label": names, "label2id": {name: i for i, name in names.items()}}
+    settings |= ARCHITECTURES.get(kind, {}) | {"max_position_embeddings": 32}
+    model, tokenizer = save(tmp_path, kind, hf.AutoModelForSequenceClassification, **settings)
+    tokenizer.model_max_length = 32
+    texts, labels = [*TEXTS, "good day " * 40], ["good", "very bad", "bad"]
+    pipeline = hf.pipeline("zero-shot-classification", model, tokenizer=tokenizer, device="cpu")
+    results = pipeline(texts, labels, hypothesis_template="{} day")
+    expected = [[r["scores"][r["labels"].index(label)] for label in labels] for r in results]
+    teacher = NLITeacher(name=str(tmp_path), hypothesis_template="{} day", verbalizer={"+": "good"})
+    probs = teacher.predict_proba(texts, TeacherContext(("+", "very bad", "bad")))
+    np.testing.assert_allclose(probs, expected, atol=1e-5)
+    assert np.ptp(probs, axis=0).min() > 1e-3
+
+
+def test_nli_teacher_requires_entailment_class(tmp_path):
+    save(tmp_path, "bert", hf.AutoModelForSequenceClassification)
+    with raises(ModelError, key="teacher.name", mentions="entailment"):
+        NLITeacher(name=str(tmp_path)).check(TEXTS, TeacherContext(("bad", "good")))
