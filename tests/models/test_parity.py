@@ -237,7 +237,7 @@ def test_onnx_export_includes_the_encoders_preprocessing(case, tmp_path):
 
 
 @SOAK
-@pytest.mark.parametrize("family", sorted(ARCHITECTURES.keys() - {"fnet", "convbert", "qwen2"}))
+@pytest.mark.parametrize("family", sorted(ARCHITECTURES.keys() - {"fnet", "convbert"}))
 def test_encoder_architecture_matches_sentence_transformers(family, tmp_path):
     """FNet and ConvBERT depend on the padding in the library too."""
     save_classifier(tmp_path / "model", family)
