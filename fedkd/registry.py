@@ -164,22 +164,24 @@ def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> Co
         raise translate_errors(error.errors(), kind, path) from error
 
 
-def load_plugins(files: Iterable[str | Path]) -> tuple[str, ...]:
-    """Import each plugin file once per process and return the absolute paths.
+def load_plugins(files: Iterable[str | Path], copies: Mapping[str, str] = {}) -> tuple[str, ...]:
+    """Import each plugin file, or its entry in ``copies``, once and return the absolute paths.
 
     Raises:
         ScenarioError: If a file is missing or cannot be imported.
     """
     paths = tuple(Path(file).resolve() for file in files)
     for path in paths:
+        source = fetch_input(copies.get(str(path), str(path)))
         if path not in _plugins:
-            _plugins[path] = _import_file(path)
+            _plugins[path] = _import_file(path, source)
+        _plugins[path].module.__file__ = str(source)  # A Ray worker outlives a run's copies.
     return tuple(str(path) for path in paths)
 
 
-def loaded_plugins() -> list[str]:
-    """Return the plugin files that this process has imported."""
-    return list(map(str, _plugins))
+def loaded_plugins() -> dict[str, str]:
+    """Map the plugin files that this process has imported to their copies on this node."""
+    return {str(path): str(plugin.module.__file__) for path, plugin in _plugins.items()}
 
 
 def plugin_hash(file: str | Path) -> str | None:
@@ -205,10 +207,9 @@ def patching_plugins() -> list[ModuleType]:
     ]
 
 
-def _import_file(path: Path) -> Plugin:
+def _import_file(original: Path, path: Path) -> Plugin:
     """Import a file under a unique module name, so that it cannot shadow another module."""
-    name = f"fedkd_plugin_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
-    path = fetch_input(str(path))
+    name = f"fedkd_plugin_{path.stem}_{hashlib.sha256(str(original).encode()).hexdigest()[:8]}"
     spec = importlib.util.spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not path.is_file():
         hint = "Paths in a scenario file are relative to that file."

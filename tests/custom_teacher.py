@@ -14,3 +14,8 @@ def guess_moods(texts: list[str]) -> list[dict[str, float]]:
             {mood: n / max(sum(counts), 1) for mood, n in zip(MOODS, counts, strict=True)}
         )
     return predictions
+
+
+def guess_sentiment(texts: list[str]) -> list[dict[str, float]]:
+    """Consider longer texts more positive."""
+    return [{"neg": 20 / (20 + len(text)), "pos": len(text) / (20 + len(text))} for text in texts]

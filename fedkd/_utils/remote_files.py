@@ -1,23 +1,167 @@
-"""Access to the driver's files from a Ray worker that does not share its disk.
+"""Copy files between the driver and Ray workers on other nodes, through the object store.
 
-Such a worker keeps copies in a scratch directory. Everywhere else, files are used in place.
+The driver's disk holds the only durable state, so losing a worker only loses unpublished changes.
 """
 
 from __future__ import annotations
 
+import os
+import time
+import uuid
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Any, TypeVar, cast
+
+T = TypeVar("T")
+CHUNK_BYTES = 64 * 2**20
+_MAX_INLINE_BYTES = 100_000  # Smaller files are not worth an object of their own.
+Version = tuple[int, int]  # modification time in nanoseconds, and size
+Changes = dict[str, tuple[os.stat_result, list[Any] | Path] | None]  # chunks, link or deletion
 
 
-class Mirror(Protocol):
-    """A worker's copy of the driver's files."""
+def list_versions(root: Path) -> dict[str, Version]:
+    """Return the version of each file and internal link at or below ``root``, by relative path."""
+    files, versions = [root], {}
+    for file in files:
+        with suppress(FileNotFoundError, NotADirectoryError):
+            if not (is_link := _is_internal_link(file, root)) and file.is_dir():
+                files += file.iterdir()
+            elif file.suffix not in (".lock", ".partial"):
+                stat = file.stat(follow_symlinks=not is_link)
+                versions[str(file.relative_to(root))] = stat.st_mtime_ns, stat.st_size
+    return versions
+
+
+def _is_internal_link(path: Path, root: Path) -> bool:
+    """Tell whether a link stays valid in a copy. Others, as in the Hub's cache, are followed."""
+    return path != root and path.is_symlink() and {"/", ".."}.isdisjoint(path.readlink().parts)
+
+
+def read_changes(root: Path, known: Mapping[str, Version]) -> Changes:
+    """Return the files at or below ``root`` that differ from the ``known`` versions."""
+    import ray  # noqa: PLC0415  # only needed on a cluster
+
+    current = list_versions(root)
+    changes: Changes = dict.fromkeys(known.keys() - current.keys())
+    # Oldest first, since the file that marks a stage as complete is written last.
+    for name in sorted((n for n in current if current[n] != known.get(n)), key=current.__getitem__):
+        if _is_internal_link(root / name, root):
+            changes[name] = (root / name).lstat(), (root / name).readlink()
+        else:
+            with suppress(FileNotFoundError), (root / name).open("rb") as file:
+                chunks = []
+                while data := file.read(CHUNK_BYTES):
+                    chunks.append(data if len(data) < _MAX_INLINE_BYTES else ray.put(data))
+                changes[name] = os.fstat(file.fileno()), chunks
+    return changes
+
+
+def apply_changes(root: Path, changes: Changes) -> None:
+    """Apply the output of :func:`read_changes`. Nothing changes if the sender dies midway."""
+    staged = {n: (root / n).with_name(f".{uuid.uuid4().hex}.partial") for n in changes}
+    try:
+        for name, change in changes.items():
+            if change is not None:
+                _write(staged[name], *change)
+        for name, change in changes.items():
+            if change is None:
+                (root / name).unlink(missing_ok=True)
+            else:
+                staged[name].replace(root / name)
+    finally:
+        for file in staged.values():
+            file.unlink(missing_ok=True)
+
+
+def _write(path: Path, stat: os.stat_result, content: list[Any] | Path) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if isinstance(content, Path):
+        path.symlink_to(content)
+    else:
+        path.touch(stat.st_mode & 0o777 | 0o200)
+        with path.open("wb") as file:
+            file.writelines(c if isinstance(c, bytes) else _get(c) for c in content)
+    os.utime(path, ns=(stat.st_atime_ns, stat.st_mtime_ns), follow_symlinks=False)
+
+
+def _get(ref: Any) -> Any:
+    """Wait for an object. ``ray.get`` would release the task's CPUs, oversubscribing the node."""
+    return ref.future().result()
+
+
+class DriverService:
+    """The Ray actor on the driver's node that serves its files and collects heartbeats."""
+
+    def __init__(self) -> None:
+        self._heartbeats: dict[str, tuple[str, str, float, float]] = {}
+
+    def call(self, function: Callable[..., Any], *arguments: object) -> Any:
+        """Call a function on this node."""
+        return function(*arguments)
+
+    def beat(self, task: str, node: str, progress: str, idle: float) -> None:
+        """Record a task's heartbeat."""
+        self._heartbeats[task] = node, progress, idle, time.monotonic()
+
+    def heartbeats(self, tasks: list[str]) -> dict[str, tuple[str, str, float, float]]:
+        """Return the node, progress, idle time and arrival time of each task's last heartbeat."""
+        return {task: self._heartbeats[task] for task in tasks if task in self._heartbeats}
+
+
+@dataclass
+class Mirror:
+    """One task's copy of the driver's files. The driver's ``/a/b`` is kept at ``root/a/b``.
+
+    Attributes:
+        root: Scratch directory. Up-to-date files from earlier tasks are not transferred again.
+        service: Handle of the :class:`DriverService`.
+        working_dir: The driver's working directory.
+        home: The driver's home directory.
+    """
+
+    root: Path
+    service: Any
+    working_dir: Path
+    home: Path
+    _fetched: set[Path] = field(default_factory=set)
+    _synced: dict[Path, Version] = field(default_factory=dict)
+
+    def to_driver(self, path: Path) -> Path:
+        """Return the absolute path on the driver of a local copy or a driver's path."""
+        if path.is_relative_to(self.root):
+            path = "/" / path.relative_to(self.root)
+        elif path.is_relative_to("~"):
+            path = self.home / path.relative_to("~")
+        return Path(os.path.normpath(self.working_dir / path))
+
+    def to_local(self, path: Path) -> Path:
+        """Return the location of a path's local copy."""
+        return self.root / self.to_driver(path).relative_to("/")
+
+    def call(self, function: Callable[..., Any], path: Path, *arguments: object) -> Any:
+        """Call a function on the driver's node, with the original of ``path``."""
+        return _get(self.service.call.remote(function, self.to_driver(path), *arguments))
 
     def fetch(self, path: Path) -> Path:
-        """Update the copy of ``path`` and return its location."""
+        """Update the copy of ``path``, once per task, and return its location."""
+        local = self.to_local(path)
+        if self._fetched.isdisjoint([local, *local.parents]):
+            apply_changes(local, self.call(read_changes, local, list_versions(local)))
+            self._synced |= {local / name: v for name, v in list_versions(local).items()}
+            self._fetched.add(local)
+        return local
 
     def publish(self, path: Path) -> None:
-        """Send the changes below ``path`` to the driver."""
+        """Send this task's changes at or below ``path`` to the driver."""
+        local = self.to_local(path)
+        below = [file for file in self._synced if file.is_relative_to(local)]
+        known = {str(file.relative_to(local)): self._synced.pop(file) for file in below}
+        if changes := read_changes(local, known):
+            self.call(apply_changes, local, changes)
+        self._synced |= {local / name: v for name, v in list_versions(local).items()}
 
 
 MIRROR: ContextVar[Mirror | None] = ContextVar("mirror", default=None)
@@ -25,14 +169,20 @@ MIRROR: ContextVar[Mirror | None] = ContextVar("mirror", default=None)
 
 def fetch(path: str | Path) -> Path:
     """Return an up-to-date local copy of a file or directory of the driver, which may not exist."""
-    mirror = MIRROR.get()
-    return Path(path) if mirror is None else mirror.fetch(Path(path))
+    return mirror.fetch(Path(path)) if (mirror := MIRROR.get()) else Path(path)
 
 
 def publish(path: Path) -> None:
     """Apply the writes and deletions below a fetched path to the driver's disk."""
     if (mirror := MIRROR.get()) is not None:
         mirror.publish(path)
+
+
+def call_on_driver(function: Callable[..., T], path: Path, *arguments: object) -> T:
+    """Call a function on the driver's original of a file that concurrent tasks may update."""
+    if (mirror := MIRROR.get()) is None or not path.is_relative_to(mirror.root):
+        return function(path, *arguments)
+    return cast("T", mirror.call(function, path, *arguments))
 
 
 def fetch_input(name: str) -> Path:

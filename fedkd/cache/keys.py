@@ -85,6 +85,8 @@ def _describe(value: Any) -> object:
             files.append(inspect.getmodule(kind))
             names = (name for _, name in value if isinstance(name, str))
             files += map(Path, filter(os.path.isfile, names))
+        # The model opens these paths on this node, so they are not fetched from the driver.
+        files = [hash_directory(file, "") if isinstance(file, Path) else file for file in files]
         return kind.__qualname__, value.model_dump(mode="json"), files
     if is_dataclass(value):
         return fields_except(value)

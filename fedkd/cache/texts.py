@@ -14,6 +14,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, GenericArray
 from fedkd._utils.files import file_lock
+from fedkd._utils.remote_files import call_on_driver
 from fedkd.cache.keys import digest, environment_key
 from fedkd.cache.stages import refuse_in_dry_run
 
@@ -48,21 +49,26 @@ def cached_results(
     chunk_size: int,
 ) -> dict[str, bytes]:
     """Return each text's result, computing missing ones in chunks. Empty results are not stored."""
-    found = read_results(file, texts)
+    found = call_on_driver(read_results, file, texts)
     if missing := [text for text in dict.fromkeys(texts) if text not in found]:
         refuse_in_dry_run()
         with file_lock(file.with_suffix(".lock")):
-            found |= read_results(file, missing)  # another process may have been faster
+            found |= call_on_driver(read_results, file, missing)  # another process may be faster
             missing = sorted((t for t in missing if t not in found), key=len)  # for fuller batches
             for start in range(0, len(missing), chunk_size):
                 chunk = missing[start : start + chunk_size]
                 found.update(zip(chunk, compute(chunk), strict=True))
                 rows = [(_hash(t), found[t], zlib.crc32(found[t])) for t in chunk if found[t]]
-                file.touch(0o600)
-                with closing(sqlite3.connect(file, timeout=_LOCK_TIMEOUT)) as database, database:
-                    database.execute(_TABLE)
-                    database.executemany("INSERT OR REPLACE INTO results VALUES (?, ?, ?)", rows)
+                call_on_driver(_insert, file, rows)
     return found
+
+
+def _insert(file: Path, rows: list[tuple[bytes, bytes, int]]) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch(0o600)
+    with closing(sqlite3.connect(file, timeout=_LOCK_TIMEOUT)) as database, database:
+        database.execute(_TABLE)
+        database.executemany("INSERT OR REPLACE INTO results VALUES (?, ?, ?)", rows)
 
 
 def read_results(file: Path, texts: Iterable[str]) -> dict[str, bytes]:

@@ -27,10 +27,10 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.progress import log_status
+from fedkd._utils.remote_files import DriverService
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import CACHE_VARIABLE
 from fedkd.engines import ray_worker
-from fedkd.engines.mirror import DriverService
 from fedkd.engines.placement import find_shortage, ray_request, relative_cost
 from fedkd.engines.ray_cluster import connect
 from fedkd.engines.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine

@@ -23,10 +23,9 @@ from fedkd._utils.files import file_lock
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.heartbeat import ACTIVITY, heartbeats
 from fedkd._utils.progress import disable_progress
-from fedkd._utils.remote_files import MIRROR, fetch, publish
+from fedkd._utils.remote_files import MIRROR, Mirror, fetch, publish
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import CACHE_VARIABLE
-from fedkd.engines.mirror import RayMirror
 from fedkd.errors import EngineError, FedkdError
 from fedkd.registry import load_plugins
 
@@ -47,14 +46,12 @@ class _PathPickler(cloudpickle.Pickler):
     def reducer_override(self, value: object) -> Any:
         if not isinstance(value, Path):
             return super().reducer_override(value)  # type: ignore[no-untyped-call]
-        mirror = MIRROR.get()
-        path = mirror.to_driver(value) if isinstance(mirror, RayMirror) else value
+        path = mirror.to_driver(value) if (mirror := MIRROR.get()) else value
         return _load_path, (str(path),)
 
 
 def _load_path(path: str) -> Path:
-    mirror = MIRROR.get()
-    return mirror.to_local(Path(path)) if isinstance(mirror, RayMirror) else Path(path)
+    return mirror.to_local(Path(path)) if (mirror := MIRROR.get()) else Path(path)
 
 
 def serialize(value: object) -> bytes:
@@ -109,7 +106,7 @@ def _driver_files(driver: DriverInfo, node: str) -> Iterator[None]:
                 with suppress(BlockingIOError):
                     stack.enter_context(file_lock(root.with_suffix(".lock"), wait=False))
                     break
-            mirror = RayMirror(root, driver.service, driver.working_dir, driver.home)
+            mirror = Mirror(root, driver.service, driver.working_dir, driver.home)
             stack.callback(MIRROR.reset, MIRROR.set(mirror))
         yield
 

@@ -66,27 +66,33 @@ def redistill_run(
     check_execution(scenario.run)
     base, folders = scenario.folder(), [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
     with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):
-        stack.callback(_remove_if_empty, base)
+        stack.callback(_remove_if_empty, base, base.parent)
         stack.enter_context(start_workers(scenario, scenario.run.num_workers))
         for seed, source, folder in zip(scenario.seeds, sources, folders, strict=True):
-            shutil.rmtree(folder.root, ignore_errors=True)  # finished students are in the cache
+            _keep_only_checkpoints(folder.root)  # finished students are in the cache
             try:
                 _copy_releases(source, folder, excluded)
                 write_scenario(folder, scenario)
                 no_clients = InlineGrid(None, 0, {})
                 import_app_module("server.run").run_seed(no_clients, scenario, seed, folder)
             except BaseException:
-                shutil.rmtree(folder.root)
+                _keep_only_checkpoints(folder.root)
                 raise
         report = task.write_report(base)
         upload_results(base, output_dir)
         return RunResults(base, tuple(folders), report)
 
 
-def _remove_if_empty(base: Path) -> None:
+def _keep_only_checkpoints(root: Path) -> None:
+    for path in sorted({*root.rglob("*")} - {*root.glob("checkpoints/*.pt")}, reverse=True):
+        _remove_if_empty(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+    _remove_if_empty(root)
+
+
+def _remove_if_empty(*folders: Path) -> None:
     with suppress(OSError):
-        base.rmdir()
-        base.parent.rmdir()
+        for folder in folders:
+            folder.rmdir()
 
 
 def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: list[str]) -> None:

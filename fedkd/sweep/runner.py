@@ -11,6 +11,7 @@ from fedkd._utils.uploads import upload_results
 from fedkd.data.samples import format_truncated
 from fedkd.engines.tasks import coordinate
 from fedkd.errors import DataError
+from fedkd.experiment.reuse import describe_reuse
 from fedkd.experiment.runner import start_workers
 from fedkd.run_directory import lock_run_directory
 from fedkd.sweep.evaluation import TrialResult, run_trial
@@ -86,6 +87,8 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
                 if settings.space
                 else list(map(EvaluatedTrial, plan.trials, runner.run(plan.trials)))
             )
+        if reused := describe_reuse({f for item in evaluated for f in item.trial.folders}):
+            log(f"reused   {reused}")
         results = SweepResults(
             scenario=plan.scenario.name,
             folder=plan.folder,

@@ -19,7 +19,7 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.progress import Progress
-from fedkd._utils.remote_files import fetch, publish
+from fedkd._utils.remote_files import call_on_driver
 from fedkd.cache.keys import digest
 from fedkd.cache.texts import cached_results, read_results
 from fedkd.errors import ModelError, Notice
@@ -101,15 +101,15 @@ class EndpointTeacher(PromptedTeacher):
 
     def describe_usage(self, texts: Sequence[str], context: TeacherContext) -> str:
         """Describe the number of requests and tokens used for these texts."""
-        file = self._file(context)
-        cached = read_results(file, self.format_prompts(texts, context)) if file else {}
+        file, prompts = self._file(context), self.format_prompts(texts, context)
+        cached = call_on_driver(read_results, file, prompts) if file else {}
         usage = [tokens for result in cached.values() for tokens in json.loads(result)["usage"]]
         return f"{len(usage)} requests and {sum(usage)} tokens at an endpoint"
 
     def _file(self, context: TeacherContext) -> Path | None:
         answers = self.answers(context.class_names)
         key = digest([self.url, self.name, self.top_logprobs, self.chat, self.extra_body, answers])
-        return context.cache_dir and fetch(context.cache_dir / "responses" / f"{key}.sqlite")
+        return context.cache_dir and context.cache_dir / "responses" / f"{key}.sqlite"
 
     def _query_all(
         self, prompts: Sequence[str], context: TeacherContext
@@ -139,7 +139,6 @@ class EndpointTeacher(PromptedTeacher):
         ):
             if file:
                 results = cached_results(file, prompts, query_chunk, 8 * self.max_concurrency)
-                publish(file)
             else:
                 results = dict(zip(prompts, query_chunk(prompts), strict=True))
         if "endpoint_failed" in errors:

@@ -53,6 +53,7 @@ def replicate(step: Step, module: torch.nn.Module, count: int) -> Iterator[Step]
         pipes = [_start_worker(rank, count, stack) for rank in range(1, count)]
         try:
             for rank, pipe in enumerate(pipes, 1):
+                pipe.send(loaded_plugins())
                 pipe.send_bytes(cloudpickle.dumps((step, module, runtime, group | {"rank": rank})))
                 pipe.recv()  # fail now if it cannot start, instead of waiting at the rendezvous
             stack.callback(torch.set_num_threads, torch.get_num_threads())
@@ -71,7 +72,7 @@ def replicate(step: Step, module: torch.nn.Module, count: int) -> Iterator[Step]
 def _start_worker(rank: int, count: int, stack: ExitStack) -> Connection:
     ours, theirs = Pipe()
     env = os.environ | worker_environment(rank, count) | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    command = [sys.executable, "-P", "-m", __name__, str(theirs.fileno()), *loaded_plugins()]
+    command = [sys.executable, "-P", "-m", __name__, str(theirs.fileno())]
     with theirs:
         process = subprocess.Popen(command, pass_fds=[theirs.fileno()], env=env)
     stack.callback(stack.enter_context(process).kill)
@@ -93,6 +94,7 @@ def _join(device_type: str, group: dict[str, int]) -> Iterator[Accelerator]:
 
 
 def _serve(pipe: Connection) -> None:
+    load_plugins(plugins := pipe.recv(), copies=plugins)
     step, module, runtime, group = pipe.recv()
     device = next(module.train().parameters()).device
     pipe.send("ready")
@@ -104,6 +106,5 @@ def _serve(pipe: Connection) -> None:
 
 
 if __name__ == "__main__":
-    load_plugins(sys.argv[2:])
     with suppress(EOFError, KeyboardInterrupt):
         _serve(Connection(int(sys.argv[1])))

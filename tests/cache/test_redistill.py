@@ -10,6 +10,7 @@ import fedkd
 from fedkd._utils.files import hash_directory, read_json
 from fedkd.errors import DataError, ScenarioError
 from fedkd.run_directory import RunDirectory, completed_seeds
+from fedkd.training import checkpoints
 from tests.cache.tiny import GAUSSIAN, TOPICS, complete, outcome, tiny
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
@@ -61,6 +62,25 @@ def test_excluded_client_has_no_influence_on_the_student(task, tmp_path):
     assert students[0] != students[1] != students[2] == students[3]
     assert not list(results[0].folder.rglob(name))
     assert ("excluded_vocabulary" in codes(results[0].warnings)) == bool(task)
+
+
+def test_interrupted_distillation_resumes_from_its_checkpoint(source, tmp_path, monkeypatch):
+    changes, saved = {"run.output_dir": str(tmp_path), "student.epochs": 3}, []
+    save, interrupt_at = checkpoints.Checkpoint.save, None
+
+    def observe(self, variables):
+        saved.append(save(self, variables))
+        if len(saved) == interrupt_at:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(checkpoints, "MIN_INTERVAL", 0)
+    monkeypatch.setattr(checkpoints.Checkpoint, "save", observe)
+    expected = outcome(fedkd.redistill(source.root, changes).seeds[0])["hashes"]
+    num_saves, interrupt_at = len(saved), len(saved) + 1
+    with pytest.raises(KeyboardInterrupt):
+        fedkd.redistill(source.root, changes)
+    assert outcome(fedkd.redistill(source.root, changes).seeds[0])["hashes"] == expected
+    assert len(saved) == 2 * num_saves  # no epoch was repeated
 
 
 def test_client_is_removed_from_a_deployed_run(tmp_path):

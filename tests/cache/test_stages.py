@@ -102,7 +102,9 @@ def test_prune_deletes_only_selected_entries(tmp_path):
     assert list(entry.parent.iterdir()) == [own]
 
 
-def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(tmp_path, monkeypatch):
+def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
+    tmp_path, monkeypatch, capsys
+):
     titles, fit = Counter(), trainer.fit
     monkeypatch.setattr(
         trainer, "fit", lambda *a, **k: titles.update([str(k.get("progress"))]) or fit(*a, **k)
@@ -114,6 +116,7 @@ def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(tmp_
         run_cli("sweep", file, "--grid", "student.hidden_size=[0,4,8]")
     assert [count for title, count in titles.items() if title.startswith("teacher")] == [1] * 4
     assert computed(tmp_path)["students"] == 3
+    assert "10/15 teachers" in "".join(capsys.readouterr())
     assert len(server.prompts) == len(set(server.prompts)) >= 60
 
 

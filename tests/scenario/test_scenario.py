@@ -120,6 +120,7 @@ def test_overrides_index_lists_and_parse_types(tmp_path):
             {"key": "privacy.mechanism.nose_multiplier", "suggestion": "noise_multiplier"},
         ),
         ("[adversary]\nkind = 'flip'", {"key": "adversary", "suggestion": "[[adversary]]"}),
+        ("[run]\ndevice = 'gpu'", {"key": "run.device", "suggestion": "cuda"}),
         ("[run]\ntimout = 3", {"key": "run.timout", "suggestion": "timeout"}),
     ],
 )

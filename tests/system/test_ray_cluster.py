@@ -14,20 +14,24 @@ import pytest
 import ray
 
 from fedkd._utils.files import read_json
+from fedkd.cache.texts import read_results
 from fedkd.engines import ray as ray_engine
 from fedkd.engines.ray_cluster import connect
 from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import EngineError
 from fedkd.experiment.runner import open_engine, run_scenario
 from fedkd.run_directory import completed_seeds
-from fedkd.scenario.load import load_scenario
+from fedkd.scenario.load import load_scenario, parse_scenario
 from fedkd.scenario.runtime import ExecutionConfig
 from fedkd.sweep.plan import plan_sweep
 from fedkd.sweep.runner import run_sweep
 from fedkd.training.checkpoints import Checkpoint
 from tests.errors import raises
 from tests.system.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
-from tests.system.small import run, same_result, small, write_scenario
+from tests.system.small import MIXED_TEACHERS, run, same_result, small, write_scenario
+from tests.system.test_pretrained_federation import generate_reviews
+from tests.tiny_bert import write_tiny_bert
+from tests.tiny_llama import write_tiny_llama
 from tests.topics.small_run import small_topics
 
 pytestmark = pytest.mark.slow
@@ -178,6 +182,32 @@ def test_cluster_matches_inline_backend(make, out):
     expected = run_scenario(inline).seeds[0]
     with no_training_in_driver():
         assert same_result(expected, run_scenario(remote).seeds[0])
+
+
+def test_mixed_teachers_encoder_student_and_fedavg_match_inline_backend(out):
+    pytest.importorskip("skl2onnx")
+    from tests.system.pretrained_teachers import FiveClients
+
+    texts, label = generate_reviews(260)
+    llama = write_tiny_llama(out / "llama", [*texts, "Review: Sentiment: negative"], 512)
+    clients = FiveClients(out, llama, transfer=40)
+    clients.write(texts, label, num_pretrain=40, num_train=190, epochs=1)
+    values = clients.scenario("inline").model_dump(by_alias=True, exclude_unset=True)
+    function = {"model": "callable", "function": "tests.custom_teacher:guess_sentiment"}
+    extra = [MIXED_TEACHERS["override"][-1] | {"clients": [4]}, function | {"clients": [5]}]
+    values["teacher"]["override"] = [*values["teacher"]["override"], *extra]
+    values["clients"]["count"] = 6
+    values["student"] = {"model": "encoder", "name": write_tiny_bert(out / "encoder", texts)}
+    values["baseline"] = [{"name": "fedavg", "num_rounds": 2, "learning_rate": 0.1}]
+    inline, remote = (parse_scenario(values | {"run": options(out, b)}) for b in ("inline", "ray"))
+    expected = run_scenario(inline).seeds[0]
+    with no_training_in_driver():
+        actual = run_scenario(remote).seeds[0]
+    result = read_json(actual.result)
+    assert same_result(expected, actual)
+    assert len(result["clients"]) == 6 and "fedavg" in result["baselines"]
+    (embeddings,) = actual.cache.root.glob("embeddings/*.sqlite")
+    assert read_results(embeddings, texts).keys() >= set(actual.public_texts("transfer"))
 
 
 def test_concurrent_sweep_trials_train_each_teacher_once(out, monkeypatch):

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.remote_files import call_on_driver
 from fedkd.errors import ModelError
 from fedkd.models.base import DenseNetwork, ExportSpec
 from fedkd.models.determinism import fork_rng
@@ -37,7 +38,7 @@ def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> Enco
     metadata, bundled = read_metadata(folder), folder / "encoder"
     name = str(bundled) if bundled.is_dir() else str(metadata.values.get("encoder"))
     if is_copy := metadata.values.get("encoder") == MODULES_DIR:
-        name = str(folder.resolve() / MODULES_DIR)
+        name = call_on_driver(str, folder.resolve() / MODULES_DIR)  # a warm start saves this name
     encoder = load_sentence_encoder(name, metadata.get_int("max_length"))
     encoder = encoder.with_precision(metadata.values.get("dtype"))
     if not is_copy and encoder.fingerprint != metadata.values.get("encoder_fingerprint"):

@@ -1,0 +1,87 @@
+"""A Ray worker's copy of the driver's files, with the driver's service in this process."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from fedkd import registry
+from fedkd._utils import remote_files
+from fedkd._utils.remote_files import MIRROR, fetch, publish
+from fedkd.cache.keys import digest
+from fedkd.cache.texts import cached_results, read_results
+from fedkd.teachers.callable import CallableTeacher
+
+
+@pytest.fixture
+def worker(tmp_path, monkeypatch):
+    monkeypatch.setattr(remote_files, "_get", lambda result: result)
+    service = SimpleNamespace(call=SimpleNamespace(remote=remote_files.DriverService().call))
+
+    @contextmanager
+    def task(name: str):
+        token = MIRROR.set(remote_files.Mirror(tmp_path / name, service, tmp_path, tmp_path))
+        try:
+            yield
+        finally:
+            MIRROR.reset(token)
+
+    return task
+
+
+def test_link_to_the_personalized_model_moves_between_workers(worker, tmp_path):
+    (client := tmp_path / "client").mkdir()
+    (tmp_path / "blob").write_text("weights")
+    (client / "external").symlink_to("../blob")
+    for number, name in zip("123", "aba", strict=True):
+        with worker(name):
+            (teacher := fetch(client) / number).mkdir()
+            (teacher / "weights").write_text(number)
+            (link := teacher.with_name("personal")).unlink(missing_ok=True)
+            link.symlink_to(number)
+            publish(client)
+            assert link.with_name("external").read_text() == "weights"
+        assert (client / "personal").readlink() == Path(number)
+    assert [(client / number / "weights").read_text() for number in "123"] == list("123")
+
+
+def test_overlapping_workers_keep_each_others_cached_results(worker, tmp_path):
+    file = tmp_path / "cache" / "results.sqlite"
+
+    def compute(texts):
+        with worker("b"):
+            cached_results(fetch(file), ["b"], lambda _: [b"2"], 1)
+        return [b"1"]
+
+    with worker("a"):
+        cached_results(fetch(file), ["a"], compute, 1)
+    assert read_results(file, "ab") == {"a": b"1", "b": b"2"}
+
+
+def test_cache_key_covers_code_that_only_the_worker_has(worker, monkeypatch):
+    teacher = CallableTeacher(function="tests.custom_teacher:guess_moods")
+    expected = digest(teacher)
+    monkeypatch.setattr(remote_files, "read_changes", lambda *_: {})
+    with worker("a"):
+        assert digest(teacher) == expected
+
+
+def test_plugin_stays_available_to_later_runs_and_child_processes(worker, tmp_path, monkeypatch):
+    monkeypatch.setattr(registry, "_plugins", {})
+    (plugin := tmp_path / "plugin.py").write_text("VALUE = 1")
+    with worker("a"):
+        (module,) = registry.plugin_modules(registry.load_plugins([plugin]))
+        expected = digest(module)
+    shutil.rmtree(tmp_path / "a")
+    with worker("b"):
+        registry.load_plugins([plugin])
+        assert digest(module) == expected
+    copies = registry.loaded_plugins()
+    plugin.unlink()
+    registry._plugins.clear()
+    (child,) = registry.plugin_modules(registry.load_plugins(copies, copies))
+    assert child.__name__ == module.__name__
