@@ -45,7 +45,7 @@ def measure_text_loss(
     truncated, dropped = fmean(map(bool, cut)), sum(cut) / max(1, sum(map(len, rows)))
     unknown, hint = fmean(fmean(row or [True]) for row in rows), ""
     if max(truncated, dropped) > MAX_LOSS:
-        hint = f" The limit is {limit} tokens. Raise any `max_length`, or use another model."
+        hint = f" Only {limit} text tokens fit. Raise any `max_length`, or use another model."
     if unknown > (MAX_BOW_LOSS if limit is None else MAX_LOSS):
         hint += f" Try an encoder that knows this language, such as {MULTILINGUAL!r}."
     text = (
