@@ -14,7 +14,7 @@ from flwr.app import RecordDict
 
 from fedkd._flower.serde import content_bytes, encode_content
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import file_lock, write_text
+from fedkd._utils.files import file_lock, read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.privacy import laplace_threshold
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_pld, epsilon_rdp, threshold_delta
@@ -24,6 +24,7 @@ from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.ledger import LedgerEntry, metrics_entry, release_entry
 from fedkd.privacy.mechanisms import Mechanism, get_mechanism
 from fedkd.privacy.policy import check_policy, permissive_policy, read_policy
+from fedkd.protocol.client_config import FORECAST_FILE
 from fedkd.protocol.encoding import describe_encoding, encode, prediction_mask
 from fedkd.protocol.messages import (
     Fields,
@@ -129,26 +130,37 @@ class Gate:
             return replace(release, origin=origin)
         self._check_repeats(release, mechanism)
 
-        def draw(name: str, stream: NoiseStream) -> dict[str, GenericArray]:
+        def draw(name: str, purpose: str, stream: NoiseStream) -> dict[str, GenericArray]:
             if (event := self._event(release, mechanism, repeated=False)) and self.budget.run:
                 self._check_budget(event)  # Do not store what can never be sent.
+                self._reserve(purpose, len(np.atleast_2d(release.arrays[name])))
             raw = release.arrays[name]
             noisy = _protect(mechanism, np.atleast_2d(np.asarray(raw, np.float64)), stream)
-            return {name: noisy.reshape(raw.shape).astype(raw.dtype)}
+            return {name: noisy.reshape(raw.shape)}  # A later job may ask for a higher precision.
 
         arrays, origin = dict(release.arrays), release.origin
+        steps = [release.mechanism] if release.mechanism != "none" else []
         for name in _PROTECTED_ARRAYS:
             if name in arrays:
-                # Never reuse noise across different samples or mechanism settings.
+                # Never reuse noise across different samples, estimators or mechanism settings.
                 subject = (release.kind, name, release.transfer_id, release.row_range)
-                purpose = repr((*subject, mechanism.parameters))
+                purpose = repr((*subject, mechanism.parameters, *steps))
                 noisy, noise = self.client.release_once(
-                    purpose, mechanism.name, partial(draw, name)
+                    purpose, mechanism.name, partial(draw, name, purpose)
                 )
                 arrays[name], origin = noisy[name].astype(arrays[name].dtype), origin + noise
-        steps = [release.mechanism] if release.mechanism != "none" else []
         processing = "; ".join([*steps, mechanism.name])
         return replace(release, arrays=arrays, mechanism=processing, origin=origin)
+
+    def _reserve(self, purpose: str, count: int) -> None:
+        """Count new noisy predictions against those that the teacher's review forecast."""
+        if forecast := read_json_or_none(file := self.client.teacher_dir / FORECAST_FILE):
+            forecast["drawn"][f"{self.client.round} {purpose}"] = count
+            if sum(forecast["drawn"].values()) > forecast["approved"]:
+                message = "This request exceeds the $value predictions approved for the teacher."
+                hint = "Keep the [release] settings of the earlier jobs, or use another seed."
+                raise BudgetError(message, value=forecast["approved"], code="unplanned", hint=hint)
+            write_json(file, forecast)
 
     def _encode(self, release: Release) -> Release:
         if release.kind != "probabilities":

@@ -128,7 +128,7 @@ def rotate_key(
 
 @app.command()
 def check(folder: Folder) -> None:
-    """Validate the settings and data without starting, approving or sending anything."""
+    """Validate the settings and find their files. Data rows are checked by `review`."""
     for warning in deploy.certificates.check_expiry(folder):
         typer.echo(warning)
     if deploy.settings.is_server(folder):

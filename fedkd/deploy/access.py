@@ -71,8 +71,8 @@ class AccessControl:
             await JSONResponse(body, status)(scope, receive, send)
 
     def _authorize(self, scope: Scope, headers: Headers) -> None:
-        path = scope["path"]
-        if path == "/health" or (path.startswith(RUNTIME_PREFIX) and _is_local(scope)):
+        path, reads = scope["path"], scope.get("method") in ("GET", "HEAD")
+        if (reads and path == "/health") or (path.startswith(RUNTIME_PREFIX) and _is_local(scope)):
             return  # Flower authenticates the executor with a separate secret.
         if path.startswith((FLEET_PREFIX, MEMBER_PATH)):
             scope["user"] = self._identify(headers)

@@ -13,10 +13,11 @@ from pydantic import BaseModel, Field
 
 from fedkd._flower.node import ClientConnection
 from fedkd._flower.serde import content_bytes
-from fedkd._utils.files import read_text_or_none
+from fedkd._utils.files import read_json_or_none, read_text_or_none, write_json
 from fedkd.deploy.probe import diagnose, raise_for_refusal
 from fedkd.deploy.settings import (
     MEMBER_PATH,
+    OPEN_JOBS_FILE,
     PROTOCOL_HEADER,
     PROTOCOL_VERSION,
     STATE_DIR,
@@ -111,6 +112,7 @@ class ClientService:
     def update_jobs(self) -> None:
         """Download new jobs for review, and look up the operator's decisions."""
         inputs = [read_text_or_none(self.folder / name) for name in _APPROVAL_INPUTS]
+        inputs.append(str(self.monitor.is_full))  # Retry refused jobs once there is space.
         known = self._state.jobs if inputs == self._inputs else {}
         jobs = {job: known.get(job) or self._download(job) for job in self._server.jobs}
         for job, text in jobs.items():
@@ -118,6 +120,8 @@ class ClientService:
                 jobs[job] = APPROVED if is_approved(self.folder / STATE_DIR, job) else PENDING
             if jobs[job] != self._state.jobs.get(job):
                 logger.info("job %s: %s", job, jobs[job])
+        if self.monitor.status.ready and read_json_or_none(self.folder / OPEN_JOBS_FILE) != [*jobs]:
+            write_json(self.folder / OPEN_JOBS_FILE, [*jobs])
         self._state.jobs, self._inputs = jobs, inputs
 
     def _download(self, job: str) -> str:

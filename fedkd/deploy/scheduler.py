@@ -120,7 +120,6 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
     if not (clients := list(read_roster(folder).active)):
         hint = "Enroll them with `fedkd deploy invite`."
         raise DeployError("The roster has no clients.", code="no_clients", hint=hint)
-    values.setdefault("clients", {}).setdefault("count", len(clients))
     scenario = parse_scenario(values)
     job = create_job(folder, scenario)
     return JobStatus(

@@ -22,6 +22,7 @@ SERVER_FILE = "server.toml"
 CLIENT_FILE = "client.toml"
 STATE_DIR = "state"  # Jobs, teachers and ledgers.
 WORK_DIR = "work"  # The server's results.
+OPEN_JOBS_FILE = f"{STATE_DIR}/open-jobs.json"  # What a client last heard from the server.
 TOKEN_FILE = "control.token"  # Authorizes submitting and canceling jobs.
 SettingsT = TypeVar("SettingsT", bound=BaseConfig)
 
@@ -93,7 +94,7 @@ def is_server(folder: Path) -> bool:
 
 def split_address(address: str) -> tuple[str, int]:
     """Split ``HOST:PORT`` or ``[IPV6]:PORT``. Raise :class:`DeployError` if it is malformed."""
-    match = re.fullmatch(r"\[([0-9A-Fa-f:.]+)\]:(\d+)|([A-Za-z0-9._-]+):(\d+)", address)
+    match = re.fullmatch(r"\[([0-9A-Fa-f:.]+)\]:(\d{1,5})|([A-Za-z0-9._-]+):(\d{1,5})", address)
     port = int(match[2] or match[4]) if match else 0
     if match is None or not 0 < port < 65536:
         raise DeployError("$key must be HOST:PORT, but got $value.", key="server", value=address)

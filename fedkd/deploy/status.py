@@ -123,10 +123,15 @@ class Monitor:
                 self.status.certificate_days = min(map(days_until_expiry, certificates), default=0)
             write_text(self.folder / STATUS_FILE, self.status.model_dump_json())
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the disk quota is used up."""
+        return self.status.disk_bytes > self._settings.max_disk_mb * 10**6
+
     def reserve(self, num_bytes: int) -> None:
         """Count incoming bytes until the next measurement; raise if the disk quota is used up."""
         # The size of this request is left out, or a server could measure the disk use by bisection.
-        if self.status.disk_bytes > self._settings.max_disk_mb * 10**6:
+        if self.is_full:
             hint = "Its operator can delete finished jobs or raise the limit."
             raise DeployError("This machine has reached $key.", key="max_disk_mb", hint=hint)
         self.status.disk_bytes += num_bytes

@@ -23,6 +23,7 @@ CLIENT_CONFIG_FILE = "client.json"
 TOPIC_CONFIG_FILE = "topics.json"
 LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the public texts
 AGREEMENT_FILE = "agreement.json"
+FORECAST_FILE = "forecast.json"  # a deployed teacher's noisy predictions: approved and drawn
 MIN_TRANSFER_SAMPLES = 50  # deployed clients refuse smaller transfer sets
 REFUSALS_FILE = "refusals.jsonl"  # refusals with a withheld reason, pending operator review
 

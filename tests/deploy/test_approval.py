@@ -9,7 +9,7 @@ import pytest
 
 from fedkd._utils.files import hash_directory, read_json, read_jsonl
 from fedkd.deploy.approval.decisions import check_client, pending_jobs, receive_job, review_job
-from fedkd.errors import BudgetError, DataError, DeployError, ScenarioError
+from fedkd.errors import BudgetError, DataError, DeployError, ModelError, ScenarioError
 from fedkd.privacy.accountant import epsilon_rdp
 from fedkd.privacy.budget import open_budget
 from fedkd.privacy.ledger import read_ledger
@@ -63,6 +63,8 @@ def test_review_lists_releases_and_changes_and_only_approval_enables_a_job(root,
     assert job.id in capsys.readouterr().out and hash_directory(client, "state") == before
     run_cli("deploy", "approve", client, job.id)
     assert receive_job(client, job.to_bytes()) and not pending_jobs(client)
+    (client / "policy.toml").write_text("max_queries = 9999")
+    assert job.id in pending_jobs(client), "the edit withdrew its approval"
     tampered = job.to_bytes().replace(b"lamp", b"gout", 1)
     assert not receive_job(client, tampered)
     with raises(DeployError, code="malformed_job"):
@@ -92,7 +94,8 @@ def test_second_student_is_free_and_refresh_redoes_only_that_client(root, policy
     assert 0.99 < epsilon <= 1
     changes = "student.epochs=1", "clients.quorum=1", "aggregation.instance_weights=none"
     assert releases(run_job(root, submit(root, "method.0.name=knot", *changes))) == first
-    run_job(root, submit(root, "release.encoding=uint8"))
+    for encoding in ("uint8", "float32"):
+        run_job(root, submit(root, f"release.encoding={encoding}"))
     assert spent(client) == epsilon
 
     write_csv(client / "private.csv", reviews(45, "a"))
@@ -127,6 +130,9 @@ def keyword_teacher(texts):
 def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root):
     client = deploy_reviews(root, "allow_student_evaluation = true", list("abc"))
     teacher = {"model": "callable", "function": f"{__name__}:keyword_teacher"}
+    configure(client, data={}, teacher={"model": "frozen", "name": "./missing.onnx"})
+    with raises(ModelError, key="teacher.name"):
+        check_client(client)
     configure(client, data={}, teacher=teacher | {"class_names": ["bad", "good"]})
     make_plan(read_scenario(root / "server/scenario.toml", ["run.backend=remote"]))
     with raises(ScenarioError, key="labels.keep"):

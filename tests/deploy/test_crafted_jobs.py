@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from fedkd.deploy.approval.decisions import receive_job, review_job
-from fedkd.errors import DeployError, PolicyError, ReleaseError
+from fedkd.errors import BudgetError, DeployError, PolicyError, ReleaseError
 from fedkd.methods.feature_distillation import FULL_EMBEDDINGS
 from fedkd.protocol.job import Job
-from fedkd.protocol.messages import ROUND, parse_description, read_refusal
+from fedkd.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.protocol.release import fingerprint
 from fedkd.subclass.query import encode_membership, query_name
 from tests.deploy.jobs import approve, submit
@@ -41,9 +41,11 @@ def test_automatic_approval_does_not_reveal_whether_a_file_exists(tmp_path, fold
     assert [receive_job(client, job.to_bytes()) for job in jobs] == [False, False]
 
 
-def test_model_is_only_downloaded_after_the_operator_approved_it_once(tmp_path):
+@pytest.mark.parametrize(
+    "student", [{"model": "encoder", "name": "stranger/huge"}, {"hidden_size": 10**9}]
+)
+def test_model_is_only_loaded_after_the_operator_approved_it_once(tmp_path, student):
     client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow_student_evaluation = true")
-    student = {"model": "encoder", "name": "stranger/huge"}
     first, second = (forge(submit(tmp_path / "d"), student=student) for _ in range(2))
     assert not receive_job(client, first.to_bytes())
     approve(client, first)
@@ -151,3 +153,28 @@ def test_noise_cannot_lift_rare_words_over_the_vocabulary_threshold(topic_deploy
     job = submit(topic_deployment, "topics.vocabulary={epsilon=0.01, delta=0.001}")
     with raises(PolicyError, key="topics.vocabulary.delta"):
         approve(topic_deployment / "clients/client-0", job)
+
+
+@pytest.mark.parametrize(("count", "is_routine"), [(10, True), (10**5, False)])
+def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
+    client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow_codistillation = true")
+    dp = {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 9, "steps": count}}}
+    for tables in (dp, ROUNDS | {"rounds": {"digest_epochs": count}}):
+        job = forge(submit(tmp_path / "d"), **tables)
+        assert receive_job(client, job.to_bytes()) == is_routine
+        approve(client, job)
+
+
+def test_only_identical_releases_are_replayed_and_new_ones_stay_within_the_forecast(tmp_path):
+    client = deploy_reviews(tmp_path / "d", "mechanism = { name = 'gaussian', noise_scale = 0.01 }")
+
+    def query(kind, estimator="mean", **fields):
+        settings = "method=[{name='knot', weights='bias'}]", f"release.bias_estimator={estimator}"
+        run, public_id = offer(client, PUBLIC, *settings)
+        return ask(client, run, f"query.{kind}", transfer_id=public_id, **fields)
+
+    mean, argmax, again = (query("bias", e)[ARRAYS]["bias"] for e in ("mean", "argmax", "mean"))
+    assert mean.data == again.data != argmax.data
+    assert not read_refusal(query("predict", stop=99))
+    assert_refused(query("predict", stop=98), BudgetError, code="unplanned")
+    assert not read_refusal(query("predict", stop=99))

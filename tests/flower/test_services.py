@@ -24,7 +24,9 @@ from flwr.server.superlink.linkstate import InMemoryLinkState
 from fedkd._flower import superlink
 from fedkd._flower.executor import open_run
 from fedkd._flower.serde import encode_content
+from fedkd._utils.files import write_text
 from fedkd.deploy import enrollment, node
+from fedkd.deploy.approval.decisions import pending_jobs
 from fedkd.deploy.server import ServerService
 from fedkd.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, PROTOCOL_VERSION
 from fedkd.deploy.submit import JobClient
@@ -132,8 +134,21 @@ def test_client_refuses_bad_requests_logs_them_and_keeps_serving(server, client,
     assert_refused(exchange(server, client, SMALL), DeployError, key="max_disk_mb")
 
 
+def test_job_waits_for_review_once_there_is_space_and_until_it_is_canceled(client, monkeypatch):
+    job, status = "0" * 16, client.monitor.status
+    file = client.folder / "state" / job / "job.json"
+    monkeypatch.setattr(node, "Task", lambda *_: Mock(result=lambda: write_text(file, "")))
+    response = httpx.Response(200, request=httpx.Request("GET", "/"))
+    monkeypatch.setattr(client.connection.http, "get", lambda _: response)
+    for size, listed, pending in ((10**9, [job], []), (0, [job], [job]), (0, [], [])):
+        status.disk_bytes, client._server.jobs = size, listed
+        client.update_jobs()
+        assert pending_jobs(client.folder) == pending
+
+
 def test_server_refuses_oversized_and_incompatible_requests(client):
     post = client.connection.http.post
+    assert post("/health").status_code == 403
     for body in (bytes(6_000_001), iter([b"unknown length"])):
         assert post(MEMBER_PATH, content=body).json()["reason"] == "message_too_large"
     client.connection.http.headers[PROTOCOL_HEADER] = "0"

@@ -9,6 +9,7 @@ from pathlib import Path
 from fedkd._utils.files import (
     append_jsonl,
     file_lock,
+    read_json_or_none,
     read_jsonl,
     read_text_or_none,
     write_text,
@@ -16,20 +17,22 @@ from fedkd._utils.files import (
 from fedkd.deploy.approval.data_version import current_version, load_settings
 from fedkd.deploy.approval.plan import JobPlan, parse_job
 from fedkd.deploy.approval.review import describe_changes, describe_plan
-from fedkd.deploy.settings import STATE_DIR, read_client_settings
+from fedkd.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
 from fedkd.errors import DeployError, Notice, PolicyError, closest
-from fedkd.models import is_pretrained
+from fedkd.models import is_pretrained, parse_teacher
 from fedkd.privacy import budget
 from fedkd.privacy.description import describe_guarantee
 from fedkd.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.protocol.client_config import REFUSALS_FILE, approved_runs, is_approved, write_agreement
 from fedkd.protocol.job import JOB_FILE, Job
 from fedkd.scenario.client import PrivateFile
+from fedkd.scenario.rounds import RoundsConfig
 from fedkd.task import get_task
 
 logger = logging.getLogger(__name__)
 
 DECISIONS_FILE = "approvals.jsonl"
+MAX_ROUTINE_EPOCHS, MAX_ROUTINE_STEPS = 1000, 10_000  # Per job, over all seeds and rounds.
 
 
 def receive_job(folder: Path, data: bytes) -> bool:
@@ -40,27 +43,26 @@ def receive_job(folder: Path, data: bytes) -> bool:
     Raises:
         DeployError: If the job is malformed.
     """
-    job = Job.from_bytes(data)
-    file = folder / STATE_DIR / job.id / JOB_FILE
+    job, state = Job.from_bytes(data), folder / STATE_DIR
+    file = state / job.id / JOB_FILE
     if not file.is_file():  # Never replace what the operator may have reviewed.
         write_text(file, job.to_bytes().decode())
     try:
-        is_open = not is_approved(folder / STATE_DIR, job.id) and _decisions(folder).get(
-            job.id, True
-        )
+        is_open = _decisions(folder).get(job.id, True) and not is_approved(state, job.id)
         load_settings(folder)  # Imports the plugins that the policy may name.
         if is_open and read_client_policy(folder).approval.automatic:
             approve_job(folder, job.id, automatic=True)
     except Exception as error:  # A crafted job must not stop the node.
         logger.warning("Job %s is not approved: %r", job.id, error)
-    return is_approved(folder / STATE_DIR, job.id)
+    return is_approved(state, job.id)
 
 
 def pending_jobs(folder: Path) -> list[str]:
-    """Return the IDs of the received jobs that have no decision yet, oldest first."""
+    """Return the IDs of the open jobs that are neither approved nor rejected, oldest first."""
     read_client_settings(folder)  # A mistyped directory must not look like an empty queue.
-    decided = _decisions(folder)
-    return [job_id for job_id in _received(folder) if job_id not in decided]
+    decided, listed = _decisions(folder), read_json_or_none(folder / OPEN_JOBS_FILE)
+    jobs = (job for job in _received(folder) if listed is None or job in listed)
+    return [j for j in jobs if decided.get(j, True) and not is_approved(folder / STATE_DIR, j)]
 
 
 def review_job(folder: Path, job_id: str) -> list[str]:
@@ -111,6 +113,7 @@ def check_client(folder: Path) -> list[str]:
     settings, policy = load_settings(folder), read_client_policy(folder)
     if settings.data.path or not is_pretrained(settings.teacher.model):
         PrivateFile.find(folder, "data.path", settings.data.path)
+    parse_teacher(settings.teacher, "teacher").check_files()
     (folder / STATE_DIR / REFUSALS_FILE).unlink(missing_ok=True)
     return [
         f"client {settings.name}, data version {current_version(folder, settings)[0]}",
@@ -156,6 +159,12 @@ def _check_routine(plan: JobPlan) -> None:
     for model in set(plan.models).difference(*latest.values()):
         message = "The job loads the model $value, which needs explicit approval once."
         raise PolicyError(message, value=model, code="new_model")
+    rounds, seeds = plan.scenario.rounds or RoundsConfig(count=1), len(plan.seeds)
+    epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
+    steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)
+    if epochs > MAX_ROUTINE_EPOCHS or steps > MAX_ROUTINE_STEPS:
+        message = f"{epochs:,} extra epochs and {steps:,} DP-SGD steps need explicit approval."
+        raise PolicyError(message, code="expensive_job")
     sums = {path.parent.name for path in plan.state.glob("*/secure")} - {plan.job.id}
     if plan.seeds[0].config.secure_aggregation and sums:
         message = "Secure sums can be subtracted, so a second one needs explicit approval."

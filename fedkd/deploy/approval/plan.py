@@ -30,11 +30,17 @@ from fedkd.deploy.settings import STATE_DIR, check_model_section
 from fedkd.errors import DataError, DeployError, Notice, PolicyError
 from fedkd.experiment.prepare import build_client_config, needs_ground_cost
 from fedkd.models import is_pretrained
+from fedkd.models.base import TrainableModel
 from fedkd.privacy import policy as policies
 from fedkd.privacy.budget import open_budget
 from fedkd.privacy.forecast import plan_spending
 from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.protocol.client_config import CLIENT_CONFIG_FILE, ClientConfig, check_transfer_size
+from fedkd.protocol.client_config import (
+    CLIENT_CONFIG_FILE,
+    FORECAST_FILE,
+    ClientConfig,
+    check_transfer_size,
+)
 from fedkd.protocol.job import Job
 from fedkd.protocol.release import fingerprint
 from fedkd.protocol.signatures import PEERS_DIR
@@ -112,12 +118,13 @@ class JobPlan:
 
     @property
     def models(self) -> list[str]:
-        """Hub IDs and paths of the models that the job makes this client load."""
+        """Hub IDs, paths and custom sizes of the models that the job makes this client load."""
         student, topics = self.seeds[0].config.student, self.scenario.topics
         if topics:
             return [] if re.fullmatch(r"lsa:\d+", topics.encoder) else [topics.encoder]
-        name = student and self.policy.allow_student_evaluation and student.settings.get("name")
-        return [str(name)] if name else []
+        values = student.settings if student and self.policy.allow_student_evaluation else {}
+        keys = sorted(values.keys() - TrainableModel.model_fields.keys())
+        return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
 
     def write(self) -> None:
         """Validate the teacher and write each seed's directory. Hold the client's lock."""
@@ -133,6 +140,8 @@ class JobPlan:
             file = seed.teacher_dir / MECHANISM_FILE
             if not seed.is_trained:
                 write_json(file, self.mechanism.spec.model_dump())
+                forecast = {"approved": seed.setup.num_queries, "drawn": {}}
+                write_json(seed.teacher_dir / FORECAST_FILE, forecast)
             update = {"mechanism": MechanismSpec(**read_json(file))}
             policies.write_policy(run_dir, self.policy.model_copy(update=update))
             config.write(run_dir)
@@ -147,7 +156,7 @@ class JobPlan:
         if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
             message = "The client's policy requires $key, which the job does not enable."
             raise PolicyError(message, key="privacy.secure_aggregation", value=False)
-        count = len(list((self.folder / PEERS_DIR).glob("*.pub")))
+        count = len({f.stem for f in (self.folder / PEERS_DIR).glob("*.pub")} & {*self.job.clients})
         if secure and count < len(self.job.clients):
             message = f"Secure aggregation needs {len(self.job.clients)} peer keys, not $value."
             hint = "Accept the current roster on this client."
