@@ -92,7 +92,7 @@ class PromptedTeacher(VerbalizedTeacher):
         bias = _normalize(_normalize(neutral).sum(axis=0))
         probs = _normalize(mass / (bias + PROB_FLOOR) if bias.all() else mass)
         # Long labels are improbable, but their ratios are still a prediction.
-        return probs * np.clip(mass.sum(axis=1, keepdims=True), 2 * MIN_MASS, 1)
+        return np.asarray(probs * np.clip(mass.sum(axis=1, keepdims=True), 2 * MIN_MASS, 1))
 
     def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
         """Score the shortest, median and longest text, and warn if the model ignores the labels."""

@@ -226,7 +226,7 @@ class CausalLM:
             cache.batch_repeat_interleave(len(rows))
         ids = [[*prompt[start:], *stem] for prompt, stem in rows]
         spans = [torch.arange(len(stem) + 1) + len(prompt) - start - 1 for prompt, stem in rows]
-        keep = torch.cat(spans).unique()
+        keep = torch.unique(torch.cat(spans))
         logits = self._forward(ids, cache, use_cache=start > 0, logits_to_keep=keep).logits
         logits = logits if logits.shape[1] == len(keep) else logits[:, keep]
         return [logits[i, torch.searchsorted(keep, span)] for i, span in enumerate(spans)]

@@ -30,7 +30,7 @@ SENTIMENT = ("very negative", "negative", "neutral", "positive", "very positive"
 def url(tmp_path_factory):
     """Start a server. The teacher's retries wait until it has loaded the model."""
     file = tmp_path_factory.mktemp("gguf") / "model.gguf"
-    write_gguf(str(resolve_model_dir(from_hub(SMOLLM2))), file, "F16", "smollm")
+    write_gguf(str(resolve_model_dir(from_hub(SMOLLM2))), file, "F32", "smollm")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     command = ["llama-server", "-m", file, "-c", "512", "-t", "1", "-np", "1", "--port", str(port)]
@@ -51,11 +51,16 @@ def url(tmp_path_factory):
     ids=["sentiment", "digits", "chinese", "chat"],
 )
 def test_endpoint_agrees_with_local_model(labels, texts, chat, url):
-    remote = EndpointTeacher(url=url, name="model", chat=chat)
     local = CausalLMTeacher(name=SMOLLM2, shots_per_class=0, chat=chat)
-    expected, probs = (query_teacher(t, texts, TeacherContext(labels))[0] for t in (local, remote))
-    print(f"Largest difference: {np.abs(probs - expected).max():.4f}")
-    np.testing.assert_allclose(probs, expected, atol=0.02)
+    expected = query_teacher(local, texts, TeacherContext(labels))[0]
+    # With the default of 20 tokens, unlikely labels are not listed and have to be estimated.
+    # In a chat, so do answers of several tokens that the model did not generate.
+    for top, tolerance in ((20, 0.04), (200, 0.02 if chat else 0.01)):
+        remote = EndpointTeacher(url=url, name="m", chat=chat, top_logprobs=top, max_concurrency=1)
+        probs = query_teacher(remote, texts, TeacherContext(labels))[0]
+        print(f"Largest difference with {top} tokens: {np.abs(probs - expected).max():.4f}")
+        np.testing.assert_allclose(probs, expected, atol=tolerance)
+        assert (probs.argmax(axis=1) == expected.argmax(axis=1)).all()
     assert np.ptp(expected, axis=0).max() > 0.04
 
 
