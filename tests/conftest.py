@@ -31,10 +31,24 @@ os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 tune_gc()
 
+LONGEST_FILES = (
+    "tests/system/test_remote.py",
+    "tests/system/test_ray_cluster.py",
+    "tests/flower/test_example_app.py",
+    "tests/system/test_ray.py",
+    "tests/test_wheel.py",
+    "tests/test_docs.py",
+    "tests/audit/test_audit_run.py",
+    "tests/models/test_onnx_export.py",
+    "tests/sweep/test_run.py",
+    "tests/system/",
+    "tests/topics/",
+)
+
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Schedule deployment tests first: they mostly wait, so other tests can run in parallel."""
-    items.sort(key=lambda item: "test_remote" not in item.nodeid)
+    """Schedule the longest files first, so that parallel workers finish at about the same time."""
+    items.sort(key=lambda item: [not item.nodeid.startswith(path) for path in LONGEST_FILES])
 
 
 @pytest.fixture(scope="session")

@@ -261,6 +261,7 @@ def test_library_imports_no_federation_code():
     code = """
 import importlib, pkgutil, sys
 from fedkd import aggregation, losses, transport
+from fedkd.losses import *
 from fedkd.metrics import semantic_distance
 for package in (aggregation, losses, transport):
     for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):

@@ -39,8 +39,11 @@ MIXED_TEACHERS = {
 }
 
 
-def small(out: Path, **changes: Any) -> Scenario:
-    """Return a four-client scenario on generated data. ``changes`` replace entire tables."""
+def small(out: Path, *, chunk_size: int = 500, **changes: Any) -> Scenario:
+    """Return a four-client scenario on generated data. ``changes`` replace entire tables.
+
+    It has 150 transfer and 1,000 test samples. Smaller chunks make a run several times slower.
+    """
     values: dict[str, Any] = {
         "name": "small",
         "seeds": [0],
@@ -55,7 +58,7 @@ def small(out: Path, **changes: Any) -> Scenario:
         "teacher": {"model": "bow", "epochs": 4},
         "student": {"model": "bow", "epochs": 4},
         "method": [{"name": "knot"}, {"name": "cross-entropy"}],
-        "run": {"output_dir": str(out), "chunk_size": 64},
+        "run": {"output_dir": str(out), "chunk_size": chunk_size},
     }
     return parse_scenario(values | changes)
 

@@ -12,21 +12,20 @@ from fedkd._utils.files import read_json
 from fedkd.engines.apps import client_app, server_app
 from fedkd.engines.inline import InlineGrid
 from fedkd.scenario.load import dump_scenario
-from tests.system.small import run, small
+from tests.system.small import small
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_flwr_run_config_gives_same_result_as_fedkd_run(tmp_path):
+def test_flwr_run_config_gives_same_result_as_fedkd_run(completed_run, tmp_path):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    scenario = small(tmp_path / "named")
+    scenario = small(tmp_path / "named", student={"model": "bow", "epochs": 2})
     (tmp_path / "small.toml").write_text(dump_scenario(scenario))
     config = project["tool"]["flwr"]["app"]["config"] | {
         "scenario": str(tmp_path / "small.toml"),
-        "overrides": json.dumps(["student.epochs=2"]),
+        "overrides": json.dumps(["student.epochs=4"]),
     }
     grid = InlineGrid(client_app(), 5, config)  # Flower may start more nodes than clients.
     server_app()(grid, Context(1, 1, {}, RecordDict(), config))
     (result,) = (tmp_path / "named").rglob("result.json")
-    expected = run(small(tmp_path / "own", student={"model": "bow", "epochs": 2}))
-    assert read_json(result)["hashes"] == read_json(expected.result)["hashes"]
+    assert read_json(result)["hashes"] == read_json(completed_run.result)["hashes"]

@@ -20,13 +20,15 @@ def count_prediction_messages(folder: RunDirectory) -> int:
     return sum(record.get("kind") == "query.predict" for record in folder.records("wire"))
 
 
-# Crash points in the description, training, prediction and evaluation stages.
-SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (5, 12, 17, 60)]
+# Eight messages each: description, training, every transfer and test chunk, and evaluation.
+SLOW = [pytest.param(message, 500, marks=pytest.mark.slow) for message in (5, 12, 17, 36)]
 
 
-@pytest.mark.parametrize("message", [0, 25, 90, *SLOW])
-def test_run_resumes_after_server_crash_between_messages(message, completed_run, tmp_path):
-    scenario = small(tmp_path)
+@pytest.mark.parametrize(("message", "chunk_size"), [(0, 500), (25, 128), (44, 500), *SLOW])
+def test_run_resumes_after_server_crash_between_messages(
+    message, chunk_size, completed_run, tmp_path
+):
+    scenario = small(tmp_path, chunk_size=chunk_size)
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(message))
     assert not RunDirectory(scenario.folder(0)).done
@@ -56,9 +58,9 @@ def test_resumed_run_does_not_request_stored_predictions_again(
 def test_run_resumes_after_sigkill(completed_run, tmp_path):
     code = (
         "import sys; from pathlib import Path; from tests.system.small import run, small\n"
-        "run(small(Path(sys.argv[1])))"
+        "run(small(Path(sys.argv[1]), chunk_size=64))"
     )
-    scenario = small(tmp_path)
+    scenario = small(tmp_path, chunk_size=64)
     folder = RunDirectory(scenario.folder(0))
     process = subprocess.Popen(
         [sys.executable, "-c", code, str(tmp_path)], cwd=Path(__file__).parents[2]

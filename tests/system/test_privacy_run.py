@@ -42,6 +42,7 @@ def budget_scenario(out: Path) -> Scenario:
     noise = calibrate_noise(lambda s: PrivacyEvent("gaussian", s / 2**0.5, 100), BUDGET, DELTA)
     return small(
         out,
+        chunk_size=64,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 3},
         teacher=QUICK,
         student=QUICK,
@@ -179,7 +180,7 @@ def test_check_command_prints_guarantees_and_rejects_large_delta(tmp_path):
         "mechanism": {"name": "gaussian"},
         "override": [{"clients": [1], "epsilon": 1}],
     }
-    scenario = small(tmp_path, privacy=privacy)
+    scenario = small(tmp_path, chunk_size=64, privacy=privacy)
     file = write_scenario(tmp_path / "noisy.toml", scenario)
     printed = CliRunner().invoke(app, ["check", str(file)])
     assert printed.exit_code == 0

@@ -30,7 +30,7 @@ RAY_PROCESS_NAMES = ("raylet", "gcs_server", "ray::")
 
 def ray_scenario(out: Path, **changes: object) -> Scenario:
     resources = {"address": "local", "num_cpus": detect_resources().cores}  # one worker
-    run = {"output_dir": str(out), "chunk_size": 64, "backend": "ray", "resources": resources}
+    run = {"output_dir": str(out), "chunk_size": 500, "backend": "ray", "resources": resources}
     return small(out, run=run, **changes)
 
 

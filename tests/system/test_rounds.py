@@ -28,8 +28,7 @@ METHODS = [{"name": "cross-entropy"}]
 
 
 def rounds_scenario(out, rounds: dict[str, Any], **changes: Any):
-    run_ = {"output_dir": str(out), "chunk_size": 150}
-    return small(out, method=METHODS, rounds=rounds, run=run_, **changes)
+    return small(out, method=METHODS, rounds=rounds, **changes)
 
 
 def round_history(folder: RunDirectory) -> list[Any]:
@@ -93,11 +92,15 @@ def test_codistillation_replies_contain_only_sample_count(three_rounds):
 
 
 # Crash points in round 1, and during co-distillation and prediction in rounds 2 and 3.
-@pytest.mark.parametrize("message", [12, 42, pytest.param(55, marks=pytest.mark.slow), 78, 100])
-def test_run_resumes_identically_after_crash_in_any_round(message, three_rounds, tmp_path):
+@pytest.mark.parametrize(
+    ("index", "offset"),
+    [(0, 12), (1, 12), pytest.param(1, 21, marks=pytest.mark.slow), (2, 11), (2, 36)],
+)
+def test_run_resumes_identically_after_crash_in_any_round(index, offset, three_rounds, tmp_path):
+    messages_per_round = sum("direction" in entry for entry in three_rounds.records("wire")) // 3
     scenario = rounds_scenario(tmp_path, {"count": 3})
     with pytest.raises(PowerCutError):
-        run(scenario, tap=power_cut(message))
+        run(scenario, tap=power_cut(index * messages_per_round + offset))
     assert not RunDirectory(scenario.folder(0)).done
     assert same_history(three_rounds, run(scenario))
 

@@ -35,7 +35,7 @@ def scenario(out: Path) -> Scenario:
         out,
         clients={"count": 4, "partition": {"by": "domain"}, "quorum": 1},
         method=[{"name": "knot", "weights": "bias"}],
-        run={"output_dir": str(out), "chunk_size": 64, "backoff": 0.0},
+        run={"output_dir": str(out), "chunk_size": 128, "backoff": 0.0},
         release={"num_bias_inputs": 50},
     )
 

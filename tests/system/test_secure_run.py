@@ -56,7 +56,7 @@ class DropoutClients:
         return client_app(message, context)
 
 
-def ten_clients(out: Path, **changes):
+def ten_clients(out: Path, chunk_size: int = 500, **changes):
     transfer = {"from": "train", "max_samples": 150, "num_augmented": 0}
     values = {
         "data": {"source": "generated:moods", "transfer": transfer, "max_samples": 550},
@@ -66,7 +66,7 @@ def ten_clients(out: Path, **changes):
         "method": METHODS,
         # Tuning the correction on the aggregate would differ from tuning it without masking.
         "aggregation": {"prior_correction": "none", "instance_weights": "none"},
-        "run": {"output_dir": str(out), "chunk_size": 64, "max_retries": 0},
+        "run": {"output_dir": str(out), "chunk_size": chunk_size, "max_retries": 0},
     }
     return small(out, **values | changes)
 
@@ -155,7 +155,8 @@ def test_secure_aggregate_is_correct_after_client_dropout(
     plain, tmp_path, reply_limits, num_dropped
 ):
     app = DropoutClients(reply_limits | {(0, "query.none"): 0})
-    folder = run(ten_clients(tmp_path, privacy=SECURE), client_app=app)
+    chunk_size = 74 if any(reply_limits.values()) else 500
+    folder = run(ten_clients(tmp_path, chunk_size, privacy=SECURE), client_app=app)
     survivors = secagg_event(folder)["clients"]
     assert len(survivors) == 10 - num_dropped
     lost = {index for (index, kind) in reply_limits if kind != "query.secagg_unmask"}
@@ -240,7 +241,7 @@ def test_secure_aggregation_is_idempotent_and_rejects_changed_weights_or_partici
         client.reveal_shares(unmask | {"sealed": json.dumps(sealed)})
 
 
-def test_run_stops_below_reconstruction_threshold_and_resumes(plain, tmp_path):
+def test_run_stops_below_reconstruction_threshold_and_resumes(plain, secure, tmp_path):
     scenario = ten_clients(tmp_path, privacy=SECURE)
     reply_limits = {(index, "query.secagg_unmask"): 0 for index in range(5)}
     with raises(QuorumError, code="too_few_shares", value=5):
@@ -249,12 +250,12 @@ def test_run_stops_below_reconstruction_threshold_and_resumes(plain, tmp_path):
     names = sorted(read_json(plain.result)["clients"])
     error = secagg_event(folder)["max_quantization_error"] + 1e-7
     assert np.abs(load_aggregate(folder) - mixture_of(plain, names)).max() <= error
-    fresh = run(ten_clients(tmp_path / "again", privacy=SECURE))
+    fresh, *_ = secure
     # The result is independent of the random keys and of the interruption.
     assert read_json(fresh.result)["hashes"] == read_json(folder.result)["hashes"]
     app = DropoutClients({(index, "query.secagg_masked"): 1 for index in range(5)})
     with raises(QuorumError, key="clients.quorum", value=5):
-        run_scenario(ten_clients(tmp_path / "few", privacy=SECURE), client_app=app)
+        run_scenario(ten_clients(tmp_path / "few", 64, privacy=SECURE), client_app=app)
     assert all(kind != "query.secagg_unmask" for _, kind in app.seen)
 
 
@@ -262,7 +263,7 @@ def test_transient_faults_do_not_change_secure_aggregate(secure, tmp_path):
     folder, *_ = secure
     faults = {"rate": 0.3, "seed": 3, "stages": ["predict"], "delay": 0.0}
     faults["kinds"] = ["drop", "crash-before", "crash-after", "corrupt", "nan", "oversize"]
-    settings = {"output_dir": str(tmp_path), "chunk_size": 64, "max_retries": 6, "backoff": 0}
+    settings = {"output_dir": str(tmp_path), "chunk_size": 128, "max_retries": 6, "backoff": 0}
     faulty = run(ten_clients(tmp_path, privacy=SECURE, faults=faults, run=settings))
     assert len(events(faulty, event="unusable reply")) > 20
     assert read_json(faulty.result)["hashes"] == read_json(folder.result)["hashes"]

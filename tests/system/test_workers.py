@@ -18,14 +18,14 @@ def test_results_are_independent_of_worker_count(tmp_path):
                 teacher=MIXED_TEACHERS,
                 run={
                     "output_dir": str(tmp_path / str(workers)),
-                    "chunk_size": 64,
+                    "chunk_size": 500,
                     "num_workers": workers,
                 },
             )
         ).seeds[0]
-        for workers in (1, 2, 4)
+        for workers in (1, 3)  # One of the three workers serves two clients.
     ]
-    assert all(same_result(folders[0], other) for other in folders[1:])
+    assert same_result(*folders)
     ledgers = {(folder.root / "ledger.jsonl").read_bytes() for folder in folders}
     assert len(ledgers) == 1
     assert read_json(folders[0].result)["baselines"].keys() >= {"teachers-mean", "centralized"}
