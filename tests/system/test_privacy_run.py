@@ -143,12 +143,15 @@ def test_clients_send_only_predictions_and_metrics_under_every_mechanism(mechani
     )
     folder = finished.seeds[0]
     up = [(kind, decode_content(data)) for direction, kind, data in messages if direction == "up"]
+    mechanism_of = {client_name(folder, i): spec["name"] for i, spec in enumerate(mechanisms)}
     used = set()
     for kind, content in up:
         if kind == "query.predict" and "refusal" not in content:
             identifier = str(content.config_records["release.metadata"]["request_id"])
             release = parse_release(content, identifier)
-            assert set(release.arrays) == {"probs"}
+            unprotected = mechanism_of[identifier.split("/")[2]] == "none"
+            weights = {"log_odds", "class_prior"} if unprotected else set()
+            assert set(release.arrays) == {"probs", *weights}
             used.add(release.mechanism)
         else:
             assert list(content.keys()) in (["metrics"], ["description"], ["refusal"])

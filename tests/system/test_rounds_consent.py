@@ -15,7 +15,7 @@ from tests.system.small import run, small
 pytestmark = pytest.mark.slow
 
 
-def three_rounds(out: Path, **run_options: object) -> Scenario:
+def three_rounds(out: Path) -> Scenario:
     """Return a three-round scenario in which the last client opts out of co-distillation.
 
     All clients pretrain on the server's data and evaluate the final student.
@@ -32,7 +32,7 @@ def three_rounds(out: Path, **run_options: object) -> Scenario:
             "pretrain_teachers": True,
         },
         privacy={"override": [{"clients": ["work"], "allow_codistillation": False}]},
-        run={"output_dir": str(out), "chunk_size": 100} | run_options,
+        chunk_size=128,  # The consensus is sent in two chunks.
     )
 
 
