@@ -117,4 +117,6 @@ def test_hostile_replies_are_logged_and_equivalent_to_dropout(
         assert failure["reason"].isprintable() and len(failure["reason"]) < 1100, name
     second = list(read_json(attacked.root / "federation.json")["clients"])[1]
     faults = {"rate": 1.0, "kinds": ["drop"], "stages": ["predict"], "clients": [second]}
-    assert same_result(attacked, run(scenario(tmp_path / "silenced", faults=faults)))
+    silenced = scenario(tmp_path / "silenced", faults=faults)
+    no_retries = silenced.run.model_copy(update={"max_retries": 0})
+    assert same_result(attacked, run(silenced.model_copy(update={"run": no_retries})))
