@@ -21,14 +21,12 @@ def count_prediction_messages(folder: RunDirectory) -> int:
 
 
 # Eight messages each: description, training, every transfer and test chunk, and evaluation.
-SLOW = [pytest.param(message, 500, marks=pytest.mark.slow) for message in (5, 12, 17, 36)]
+SLOW = [pytest.param(message, marks=pytest.mark.slow) for message in (5, 12, 17, 36)]
 
 
-@pytest.mark.parametrize(("message", "chunk_size"), [(0, 500), (25, 128), (44, 500), *SLOW])
-def test_run_resumes_after_server_crash_between_messages(
-    message, chunk_size, completed_run, tmp_path
-):
-    scenario = small(tmp_path, chunk_size=chunk_size)
+@pytest.mark.parametrize("message", [0, 44, *SLOW])
+def test_run_resumes_after_server_crash_between_messages(message, completed_run, tmp_path):
+    scenario = small(tmp_path)
     with pytest.raises(PowerCutError):
         run(scenario, tap=power_cut(message))
     assert not RunDirectory(scenario.folder(0)).done
@@ -54,8 +52,20 @@ def test_resumed_run_does_not_request_stored_predictions_again(
     assert count_prediction_messages(folder) == before > 0
 
 
+@pytest.fixture(scope="module")
+def chunked_run(tmp_path_factory) -> RunDirectory:
+    return run(small(tmp_path_factory.mktemp("chunked"), chunk_size=64))
+
+
+def test_run_resumes_after_server_crash_between_transfer_chunks(chunked_run, tmp_path):
+    scenario = small(tmp_path, chunk_size=64)
+    with pytest.raises(PowerCutError):
+        run(scenario, tap=power_cut(25))
+    assert same_result(chunked_run, run(scenario))
+
+
 @pytest.mark.slow
-def test_run_resumes_after_sigkill(completed_run, tmp_path):
+def test_run_resumes_after_sigkill(chunked_run, tmp_path):
     code = (
         "import sys; from pathlib import Path; from tests.system.small import run, small\n"
         "run(small(Path(sys.argv[1]), chunk_size=64))"
@@ -73,7 +83,7 @@ def test_run_resumes_after_sigkill(completed_run, tmp_path):
     process.kill()
     assert process.wait() == -signal.SIGKILL, "the run exited before SIGKILL"
     assert not folder.done and not folder.checkpoint.is_file(), "killed after the prediction stage"
-    assert same_result(completed_run, run(scenario))
+    assert same_result(chunked_run, run(scenario))
 
 
 def test_full_disk_raises_and_run_resumes(completed_run, tmp_path, monkeypatch):
