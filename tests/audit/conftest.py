@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +16,15 @@ from tests.system.small import small
 Run = Callable[..., RunDirectory]
 
 
+def run_small(out: Path, **changes: Any) -> RunDirectory:
+    """Run one seed of a small scenario, with tables replaced by keyword."""
+    defaults = {"student": {"model": "bow", "epochs": 1}, "method": [{"name": "cross-entropy"}]}
+    scenario = small(out, **defaults | changes)
+    with open_engine(scenario) as grid_for:
+        return run_seed(scenario, 0, grid_for)
+
+
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
-    """Return a function that runs one seed of a small scenario, with tables replaced by keyword."""
-
-    def run_small(**changes: Any) -> RunDirectory:
-        defaults = {"student": {"model": "bow", "epochs": 1}, "method": [{"name": "cross-entropy"}]}
-        scenario = small(tmp_path, **defaults | changes)
-        with open_engine(scenario) as grid_for:
-            return run_seed(scenario, 0, grid_for)
-
-    return run_small
+    """Return ``run_small`` for the test's directory."""
+    return partial(run_small, tmp_path)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedkd.audit.run import AuditResult, audit_seed
-from tests.audit.conftest import Run
+from tests.audit.conftest import Run, run_small
 
 SKEWED = {
     "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
@@ -18,9 +18,15 @@ def mean(result: AuditResult, key: str) -> float:
     return float(np.mean([metrics[key] for metrics in result.label_inference.values()]))
 
 
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory: pytest.TempPathFactory) -> AuditResult:
+    return audit_seed(run_small(tmp_path_factory.mktemp("plain"), **SKEWED), 100)
+
+
 @pytest.mark.slow
-def test_known_softmax_temperature_does_not_weaken_privacy_attacks(run: Run) -> None:
-    plain = audit_seed(run(**SKEWED), 100)
+def test_known_softmax_temperature_does_not_weaken_privacy_attacks(
+    run: Run, plain: AuditResult
+) -> None:
     mechanism = {"name": "temperature", "temperature": 4}
     soft = audit_seed(run(**SKEWED, privacy={"mechanism": mechanism}), 100)
     assert mean(soft, "tv") > mean(soft, "tv_inverted") + 0.02
@@ -29,12 +35,13 @@ def test_known_softmax_temperature_does_not_weaken_privacy_attacks(run: Run) -> 
 
 
 @pytest.mark.slow
-def test_dp_sgd_teachers_pass_audit(run: Run) -> None:
+def test_dp_sgd_teachers_pass_audit(run: Run, plain: AuditResult) -> None:
     privacy = {"epsilon": 3, "mechanism": {"name": "dp-sgd"}}
     result = audit_seed(run(**SKEWED, privacy=privacy), 100)
     assert len(result.epsilon) == 3 and not result.violations
     assert all(bounds.upper is not None and bounds.upper <= 3 for bounds in result.epsilon.values())
-    assert result.pooled["confidence"].low < 0.55
+    # The best attack on a Gaussian mechanism with epsilon = 3 and delta = 1e-5 has an AUC of 0.69.
+    assert result.pooled["confidence"].high < 0.69 < plain.pooled["confidence"].auc
 
 
 def test_privacy_mechanism_is_applied_to_predictions_queried_by_the_audit(run: Run) -> None:
