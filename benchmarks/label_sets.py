@@ -24,9 +24,10 @@ from fedkd.transport.ground_cost import LabelSpace
 RESULTS = Path(__file__).parent / "results" / "label_sets.json"
 SEEDS = range(3)
 CASES = ("sst5/minilm", "amazon_stars/minilm", "amazon_stars/bow")
+ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 MODELS = {
     "bow": {"model": "bow"},
-    "minilm": {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"},
+    "minilm": {"model": "encoder", "name": ENCODER, "max_length": 128},
 }
 SCALES = {  # the three-class and the two-class scale
     "sst5": (

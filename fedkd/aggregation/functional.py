@@ -29,7 +29,7 @@ from fedkd.aggregation.chunks import chunk_slices, iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.label_sets import as_groups, maximize_likelihood
 from fedkd.aggregation.means import mixture, weighted_geometric_mean
-from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
+from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS, fit_instance_weights, known_samples
 from fedkd.aggregation.priors import fit_ensemble, tune_prior_strength
 from fedkd.aggregation.robust import RobustEstimator, RobustRule, robust_aggregate
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
@@ -111,6 +111,12 @@ def prepare_teachers(
     ensemble = _with_odds(_ensemble(probs, sizes, weighting, bias), odds, class_counts)
     corrected, weights = _load(_fit(ensemble, prior_strength, robust, max_client_weight), weighting)
     return _like(probs, corrected), _like(probs, weights)
+
+
+def known_indices(probs: AnyArray, odds: ArrayLike, class_counts: ArrayLike | None) -> AnyArray:
+    """Return the indices of the samples to train on, given the arguments of :func:`soft_labels`."""
+    ensemble = fit_instance_weights(_with_odds(_ensemble(probs), odds, class_counts))
+    return np.flatnonzero(known_samples(ensemble))
 
 
 def merge_label_sets(probs: ArrayT, groups: ArrayLike, weights: ArrayLike | None = None) -> ArrayT:

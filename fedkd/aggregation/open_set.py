@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import BoolArray, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.label_sets import split_groups
@@ -38,6 +38,15 @@ def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
     total, priors = mass.sum(axis=1, keepdims=True), reported_priors(predictions)
     ratios = np.where(priors.any(axis=1, keepdims=True), priors * total / mass, 1.0)
     return apply_class_scales(predictions, np.maximum(ratios, MIN_CLASS_SCALE) / total)
+
+
+def known_samples(predictions: Ensemble) -> BoolArray:
+    """Mask out the samples on which all teachers have the minimum weight, shape (num_samples,)."""
+    known = np.ones(predictions.num_samples, bool)
+    if predictions.instance_weights is not None:
+        known = predictions.instance_weights.max(axis=0) > np.float32(MIN_WEIGHT)
+    # If most are unknown, the transfer set is off-domain and the student needs all of it.
+    return known if known.mean() > 0.5 else np.ones_like(known)
 
 
 def reported_priors(predictions: Ensemble) -> Float64Array:

@@ -16,6 +16,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.chunks import iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import Ensemble
+from fedkd.aggregation.open_set import known_samples
 from fedkd.data.augmentation import augment_texts, domain_auc, select_per_class
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import TextDataset, concat_datasets, normalize_text
@@ -62,7 +63,7 @@ class StudentSamples:
     def split(self, predictions: Ensemble) -> tuple[Int64Array, Int64Array]:
         """Return the indices to fit on and those reserved for validation, all with predictions."""
         usable = predictions.read_mask(slice(0, predictions.num_samples)).any(axis=0)
-        indices = np.setdiff1d(np.flatnonzero(usable), self.held_out)
+        indices = np.setdiff1d(np.flatnonzero(usable & known_samples(predictions)), self.held_out)
         train, val = indices[indices >= self.num_val], indices[indices < self.num_val]
         if self.num_selected is not None:
             chunks = iter_chunks(predictions, "size", normalize=False)

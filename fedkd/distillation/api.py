@@ -20,7 +20,7 @@ from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.progress import disable_progress, track
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.aggregation.functional import soft_labels
+from fedkd.aggregation.functional import known_indices, soft_labels
 from fedkd.aggregation.robust import check_variation
 from fedkd.distillation.inputs import read_inputs
 from fedkd.distillation.students import (
@@ -49,7 +49,7 @@ from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, OutputLayout
 from fedkd.student import Prediction
 from fedkd.training.open_set import fit_open_set, open_set_config, predict_odds
-from fedkd.training.trainer import History, LossFunction, fit
+from fedkd.training.trainer import History, LossFunction, fit, reindex
 from fedkd.validation import suggest
 
 MethodName = Literal["knot", "cross-entropy", "kd", "lelp"]
@@ -202,7 +202,12 @@ def distill(
         else:
             loss = _kd_loss(targets, temperature)
         num_outputs = layout.num_outputs(len(classes))
-        model, history = _train(config, inputs, loss, num_outputs, seed=seed, device=device)
+        known: Any = inputs
+        if (odds := aggregation.get("odds")) is not None:
+            rows = known_indices(probs, odds, aggregation.get("class_counts"))
+            known = known[rows] if hasattr(known, "shape") else [known[row] for row in rows]
+            loss = reindex(loss, rows)
+        model, history = _train(config, known, loss, num_outputs, seed=seed, device=device)
     if method == "lelp":
         model = MarginalizedClassifier(len(classes), model, layout)
     trained = TrainedClassifier(model, classes, column)
@@ -357,7 +362,7 @@ def _train(
     model = config.build(width, seed=seed, public_texts=inputs, fit_texts=inputs)
     model.module.to(device=device)
     with torch.enable_grad():
-        history = fit(model, inputs, loss, config, seed=seed, progress="student")
+        history = fit(model, inputs, loss, config, seed=seed, progress="student", retry=True)
     if config.model == "mlp":
         cast(MLPNetwork, model.module).fold_input_scale(torch.from_numpy(ranges))
     return model, history

@@ -68,6 +68,7 @@ def fit(
     seed: int,
     progress: str | None = None,
     val_loss_fn: Callable[[], float] | None = None,
+    retry: bool = False,
 ) -> History:
     """Train a classifier in place with early stopping and restore its best checkpoint.
 
@@ -84,6 +85,8 @@ def fit(
         seed: Seed for the validation split, shuffling and dropout.
         progress: Title of the progress bar, or None to hide it.
         val_loss_fn: Computes the loss on external validation data, replacing the validation split.
+        retry: If no epoch beats the initial weights, start over with lower learning rates.
+            Steps are normalized, so they can overshoot soft labels that are close to uniform.
 
     Raises:
         ModelError: If there are no samples, the initial loss is not finite or memory runs out.
@@ -100,6 +103,11 @@ def fit(
         probed = _fit_new_head(classifier, inputs, loss, settings, seed)
         loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
         losses, best = loop.run(val_loss_fn, seed, progress)
+        for scale in (0.1, 0.01):
+            if best or probed or not retry:
+                break
+            slower = settings.model_copy(update={"learning_rate": settings.learning_rate * scale})
+            losses, best = replace(loop, settings=slower).run(val_loss_fn, seed, progress)
     classifier.module.eval()
     warnings: tuple[str, ...] = ()
     if np.array_equal(indices, val_indices):
@@ -255,6 +263,12 @@ def hard_label_loss(label: Int64Array) -> LossFunction:
     return lambda logits, indices: functional.cross_entropy(
         logits, y_true[indices].to(logits.device)
     )
+
+
+def reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
+    """Adapt a loss on the transfer set to its subset at ``indices``."""
+    index = torch.from_numpy(indices)
+    return lambda outputs, batch: loss(outputs, index[batch])
 
 
 def as_inputs(classifier: Classifier, texts: Inputs | Sequence[str]) -> Inputs:

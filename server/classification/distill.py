@@ -41,6 +41,7 @@ from fedkd.training.trainer import (
     fit,
     mean_loss,
     predict_proba,
+    reindex,
     train_val_split,
 )
 from fedkd.transport.ground_cost import LabelSpace
@@ -244,10 +245,10 @@ class StudentTrainer:
                 title: str,
                 val_loss_fn: Callable[[], float] | None = val_loss_fn,
             ) -> History:
-                loss_fn = _reindex(loss, train)
+                loss_fn = reindex(loss, train)
                 if val_loss_fn is None and len(val):
                     inputs, rows = self._transfer_inputs(student, val), np.arange(len(val))
-                    val_loss_fn = partial(mean_loss, trained, inputs, _reindex(loss, val), rows)
+                    val_loss_fn = partial(mean_loss, trained, inputs, reindex(loss, val), rows)
                 return fit(
                     trained,
                     data,
@@ -255,6 +256,7 @@ class StudentTrainer:
                     self.model,
                     seed=self.student_seed,
                     progress=title,
+                    retry=self.init_from is None,
                     val_loss_fn=val_loss_fn,
                 )
 
@@ -311,6 +313,7 @@ class StudentTrainer:
                 self.model,
                 seed=self.student_seed,
                 progress=f"tuning {method.key}",
+                retry=self.init_from is None,
                 val_loss_fn=val_loss_fn,
             )
             if val_loss_fn is not None:
@@ -359,12 +362,6 @@ class StudentTrainer:
         self.folder.log("events", seconds)
         for epoch, loss in enumerate(losses):
             self.folder.log("metrics", {"student": method.key, "epoch": epoch, "val_loss": loss})
-
-
-def _reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
-    """Adapt a loss on the transfer set to its subset at ``indices``."""
-    index = torch.from_numpy(indices)
-    return lambda outputs, batch: loss(outputs, index[batch])
 
 
 def distill_student(

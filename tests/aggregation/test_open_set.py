@@ -15,6 +15,7 @@ from fedkd._utils.files import read_json, write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import MAX_WEIGHT, fit_instance_weights
+from fedkd.classification.transfer import StudentSamples
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.experiment.prepare import prepare_run
 from fedkd.privacy.policy import merge_policies
@@ -49,6 +50,22 @@ def test_sample_unknown_to_all_teachers_falls_back_to_size_weights():
     odds = EXACT["odds"] * (np.arange(200) > 0)[:, None]
     _, weights = prepare_teachers(PROBS, **EXACT | {"odds": odds})
     np.testing.assert_allclose(weights[0], EXACT["sizes"] / JOINT.sum(), rtol=1e-5)
+
+
+@pytest.mark.parametrize(("num_unknown", "first_kept"), [(20, 20), (150, 0)])
+def test_unknown_samples_are_skipped_unless_they_are_the_majority(num_unknown, first_kept):
+    odds = np.full((3, 200), 1e-9)
+    odds[0, num_unknown:] = odds[1:, -1] = 1
+    ensemble = fit_instance_weights(ArrayEnsemble(200, 4, np.ones(3), odds=odds, probs=PROBS))
+    assert StudentSamples().split(ensemble)[0].tolist() == list(range(first_kept, 200))
+
+
+def test_student_does_not_learn_the_labels_of_unknown_samples():
+    texts, counts = ["great noise", "great", "awful"], [20, 30, 30]
+    probs, odds = np.repeat(np.eye(2)[[1, 0, 1]], counts, 0), np.repeat([[0], [1], [1]], counts, 0)
+    for options, expected in (({}, [1, 0, 1]), ({"odds": odds}, [0, 0, 1])):
+        student = fedkd.distill([probs], np.repeat(texts, counts).tolist(), **options)
+        assert student.predict(texts).probabilities.argmax(axis=1).tolist() == expected
 
 
 def test_total_and_per_sample_weights_are_bounded():

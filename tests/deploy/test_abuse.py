@@ -16,15 +16,14 @@ def test_client_cannot_take_over_the_student_by_overstating_its_size(tmp_path):
     attacker = deploy_reviews(root := tmp_path / "site", names="abcd")
     for client in attacker.parent.iterdir():
         configure(client, teacher={"model": "bow"})
-        write_csv(client / "private.csv", reviews(200, client.name))
-    flipped = [(text, "good" if label == "bad" else "bad") for text, label in reviews(200, "a")]
+    flipped = [(text, "good" if label == "bad" else "bad") for text, label in reviews(40, "a")]
     write_csv(attacker / "private.csv", flipped)
     configure(attacker, data={"path": "private.csv", "num_samples": 10**9})
-    write_csv(root / "server" / "public.csv", reviews(800, "public"))
+    write_csv(root / "server" / "public.csv", reviews(300, "public"))
 
     def accuracy(agreed_size):
         admit(root / "server", attacker / "application.json", agreed_size)
-        job = submit(root, "data.labeled=true", "student.epochs=9", "data.transfer.max_samples=500")
+        job = submit(root, "data.labeled=true", "student.epochs=30", "data.transfer.max_samples=99")
         return read_json(run_job(root, job).result)["methods"]["cross-entropy"]["accuracy"]
 
     assert accuracy(10**9) < 0.3, "without a cap, the attack must work"

@@ -66,6 +66,17 @@ def test_early_stopping_restores_initial_weights_if_validation_never_improves():
     assert np.array_equal(trainer.predict_proba(built, TEXTS), before)
 
 
+@pytest.mark.parametrize("retry", [False, True])
+def test_retry_recovers_from_overshooting_nearly_uniform_soft_labels(retry):
+    targets, model = torch.eye(3)[Y_TRUE] * 0.04 + 0.32, BagOfWords(epochs=30)
+
+    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        return torch.nn.functional.cross_entropy(logits, targets[indices])
+
+    trainer.fit(built := make(model, TEXTS), TEXTS, loss, model, seed=0, retry=retry)
+    assert (np.mean(trainer.predict_proba(built, TEXTS).argmax(axis=1) == Y_TRUE) > 0.8) == retry
+
+
 def test_fit_restores_best_weights_after_nan_loss():
     calls = 0
 
