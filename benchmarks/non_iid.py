@@ -35,6 +35,7 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
     "default": {},
     "before": {},
     "audit": {"data.transfer.num_augmented": 0},
+    "augmented": {"data.transfer.num_augmented": 3000},
     "ablation": {
         "method": [
             KNOT | {"display_name": "weights", "ce_weight": 0},

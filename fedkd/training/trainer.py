@@ -103,11 +103,10 @@ def fit(
         probed = _fit_new_head(classifier, inputs, loss, settings, seed)
         loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
         losses, best = loop.run(val_loss_fn, seed, progress)
-        for scale in (0.1, 0.01):
-            if best or probed or not retry:
-                break
+        for scale in (0.1, 0.01) if retry and not (best or probed) else ():
             slower = settings.model_copy(update={"learning_rate": settings.learning_rate * scale})
-            losses, best = replace(loop, settings=slower).run(val_loss_fn, seed, progress)
+            more, epoch = replace(loop, settings=slower).run(val_loss_fn, seed, progress)
+            losses, best = losses[:best] + more, best + epoch  # continues from the best weights
     classifier.module.eval()
     warnings: tuple[str, ...] = ()
     if np.array_equal(indices, val_indices):
