@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from pydantic import Field
 
-from fedkd._utils.arrays import Float64Array, softmax
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch_input
@@ -124,7 +124,8 @@ def _open_transformer(folder: Path, name: str, teacher: FrozenTeacher) -> Predic
                 logits[rows] = module(**inputs).logits.float().cpu().numpy()
         if config.problem_type == "multi_label_classification":
             logits = -np.logaddexp(0, -logits)  # The softmax then normalizes the sigmoids.
-        return tuple(str(config.id2label[i]) for i in range(config.num_labels)), softmax(logits)
+        names = tuple(str(config.id2label[i]) for i in range(config.num_labels))
+        return names, torch.from_numpy(logits).softmax(dim=1).numpy()
 
     return predict
 
