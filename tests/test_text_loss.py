@@ -8,6 +8,7 @@ from transformers import BertConfig, BertForSequenceClassification, BertTokenize
 
 import fedkd
 from fedkd.classification.deployment import server_setup
+from fedkd.errors import ModelError
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder import EncoderModel
@@ -20,7 +21,7 @@ from fedkd.teachers.frozen import FrozenTeacher
 from fedkd.text_loss import MULTILINGUAL, measure_text_loss
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.model.text_encoder import check_encoder
-from tests.errors import codes
+from tests.errors import codes, raises
 from tests.test_text import FOOD, SPORT, random_texts
 
 TEXTS = ["a " * 400, "a " * 300, "a ข้าว", "a b"]
@@ -58,6 +59,12 @@ def test_bag_of_words_learns_other_scripts(tmp_path, classes, separator):
     student = fedkd.load_student(next(tmp_path.glob("a/*/0/students/cross-entropy")))
     for label, words in enumerate(classes):
         assert set(student.predict(words).labels) == {str(label)}
+
+
+def test_check_names_the_key_of_a_teacher_that_cannot_be_loaded(tmp_path):
+    teacher = {"model": "frozen", "name": str(tmp_path)}
+    with raises(ModelError, key="teacher.name", code="missing_file"):
+        make_plan(scenario(tmp_path, (FOOD, SPORT), "", teacher=teacher))
 
 
 def test_frozen_teacher_reads_up_to_its_own_limit(bert):

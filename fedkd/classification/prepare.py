@@ -326,7 +326,7 @@ def check_pretrained_teacher(
         )
     indices = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
     examples = tuple((private.text[i], int(private.label[i])) for i in indices)
-    with model_errors(teacher):
+    with rescope_error_key("model", "teacher"), model_errors(teacher):
         return teacher.check(
             transfer, TeacherContext(class_names, examples, cache_dir).relabel(label_set)
         )

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from rich.cells import cell_len
+
 from fedkd.classification.baselines import CENTRALIZED_BASELINE, add_baselines, check_baselines
 from fedkd.classification.deployment import ClassifierClientSetup, server_setup
 from fedkd.classification.label_sets import check_label_sets
@@ -23,7 +25,7 @@ from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import check_model_specs, classifier, parse_model
 from fedkd.models.safe_load import check_portable
 from fedkd.models.serialization import read_metadata
-from fedkd.report.formatting import sanitize
+from fedkd.report.formatting import pad, sanitize
 from fedkd.report.results import load_results, read_result
 from fedkd.report.summary import Summary, summarize
 from fedkd.report.summary_text import headline, print_results
@@ -114,13 +116,9 @@ class ClassificationTask:
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
         """Return ``label  probability  text`` for each text."""
         prediction = self.load_student(student).predict(texts)
-        width = max(len(label) for label in prediction.labels)
-        return [
-            f"{label:<{width}}  {row.max():.3f}  {sanitize(text)}"
-            for label, row, text in zip(
-                prediction.labels, prediction.probabilities, texts, strict=True
-            )
-        ]
+        width = max(map(cell_len, prediction.labels))
+        rows = zip(prediction.labels, prediction.probabilities, texts, strict=True)
+        return [f"{pad(label, width)}  {p.max():.3f}  {sanitize(text)}" for label, p, text in rows]
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a classifier as an ONNX graph that outputs class probabilities."""

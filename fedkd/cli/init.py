@@ -49,7 +49,7 @@ def init(
     ] = None,
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or prompted for."""
-    from fedkd._utils.files import slugify
+    from fedkd._utils.files import slugify, truncate_name
     from fedkd.experiment.profile import (
         ColumnRoles,
         infer_column_roles,
@@ -67,7 +67,7 @@ def init(
     domain = domain or (_NO_COLUMN if len(sources) > 1 else domain)
     given = ColumnRoles(text, label, "" if domain == _NO_COLUMN else domain)
     roles = infer_column_roles(columns, given)
-    name = slugify(target.stem) or "mine"
+    name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     if teacher:
         if label or order or clients or given.domain:
             message = "$key cannot be combined with --label, --order, --domain or --clients."
@@ -107,7 +107,7 @@ def _find_paths(
     data: Path | None, files: list[Path], *, can_ask: bool
 ) -> tuple[Path, tuple[ResolvedSource, ...], Path]:
     """Return the location of the data, its sources and the scenario file to write."""
-    from fedkd._utils.files import check_writable, slugify, suggest_path
+    from fedkd._utils.files import check_writable, suggest_path
     from fedkd.data.readers.sources import find_client_files, resolve_sources
 
     if data is None:
@@ -120,7 +120,7 @@ def _find_paths(
         paths = find_client_files(data) or paths
     else:
         data = data.parent
-    target = file or Path(f"{slugify(data.stem) or 'mine'}.toml")
+    target = file or Path(f"{data.stem.replace(' ', '-').lstrip('.-') or 'mine'}.toml")
     if target.exists():
         hint = f"Choose another name: `fedkd init {data} OTHER.toml`."
         raise ScenarioError("$value already exists.", key="scenario", value=str(target), hint=hint)

@@ -17,9 +17,7 @@ from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
-from fedkd.models.base import (
-    MaxLength,
-)
+from fedkd.models.base import MaxLength
 from fedkd.models.hf import transformer_network
 from fedkd.models.hf.hub import companion_files, resolve_model_dir
 from fedkd.models.hf.loading import InferenceConfig, load_config, load_tokenizer, token_limit

@@ -110,6 +110,13 @@ def test_init_applies_options_and_does_not_overwrite_a_scenario(tmp_path):
         assert [load_scenario(name).name for name in ("two.toml", "other.toml")] == ["two", "other"]
 
 
+@pytest.mark.parametrize("stem", ["客服_工单", "طلبات_2026"])
+def test_init_names_the_file_after_data_in_any_script(tmp_path, stem):
+    data = write_csv(tmp_path / f"{stem}.csv", ("text", "label"), [*map(review, range(90))])
+    init_scenario(data)
+    assert data.with_suffix(".toml").is_file()
+
+
 def test_interactive_init_prompts_again_after_an_unknown_column(tmp_path, monkeypatch, capsys):
     rows = [(review(n)[0], review(n)[1], "ab"[n % 2]) for n in range(90)]
     data = write_csv(tmp_path / "three.csv", ("words", "mood", "shop"), rows)

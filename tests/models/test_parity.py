@@ -176,6 +176,9 @@ def test_adapter_is_loaded_on_a_headless_base_model(tmp_path):
     save_file({k: v.clone() for k, v in weights.items() if "lora_B" not in k}, file)
     with raises(ModelError, value=str(folder), mentions="lora_B"):
         teacher.predict_raw(TEXTS)
+    save_file({f"_orig_mod.{key}": torch.zeros(1) for key in weights}, file)
+    with raises(ModelError, value=str(folder), code="weights_mismatch", mentions="wrapper."):
+        teacher.predict_raw(TEXTS)
     shutil.rmtree(base)
     with raises(ModelError, code="missing_directory", value="./base"):
         teacher.predict_raw(TEXTS)

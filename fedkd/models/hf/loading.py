@@ -32,6 +32,7 @@ from fedkd.scenario.base import BaseConfig, PositiveInt
 
 NO_TOKEN_LIMIT = 2**30
 GGUF_SUFFIX = ".gguf"
+_UNWRAP = "Remove wrappers (Opacus, torch.compile, DDP) before `save_pretrained`."
 # An adapter does not save its model's configuration, so these sizes are read from its weights.
 _ADAPTER_SIZES = {
     "num_labels": r"(classifier|score|logits_proj|classifi\w+\.out_proj)\.weight",
@@ -114,6 +115,9 @@ def _adapter_weights(folder: Path, name: str) -> dict[str, torch.Tensor]:
     peft = import_optional("peft", "lora")
     with wrap_load_errors(name, "adapter_model.safetensors"):
         weights = peft.load_peft_weights(str(folder.absolute()), "cpu")
+    if any(key.startswith(("_orig_mod.", "_module.", "module.")) for key in weights):
+        message = f"The adapter $value given by $key was saved through a wrapper. {_UNWRAP}"
+        raise ModelError(message, key="model.name", value=name, code="weights_mismatch")
     return {re.sub(r"^base_model\.(model\.)?|\.base_layer", "", k): v for k, v in weights.items()}
 
 
@@ -136,8 +140,7 @@ def _check_weights(
             key="model.name",
             value=name,
             code="weights_mismatch",
-            hint="Remove wrappers (Opacus, torch.compile, DDP) before `save_pretrained`. "
-            "An adapter must list all new layers in `modules_to_save`.",
+            hint=f"{_UNWRAP} An adapter must list all new layers in `modules_to_save`.",
         )
 
 
