@@ -263,7 +263,7 @@ def test_transient_faults_do_not_change_secure_aggregate(secure, tmp_path):
     folder, *_ = secure
     faults = {"rate": 0.3, "seed": 3, "stages": ["predict"], "delay": 0.0}
     faults["kinds"] = ["drop", "crash-before", "crash-after", "corrupt", "nan", "oversize"]
-    settings = {"output_dir": str(tmp_path), "chunk_size": 128, "max_retries": 6, "backoff": 0}
+    settings = {"output_dir": str(tmp_path), "chunk_size": 500, "max_retries": 6, "backoff": 0}
     faulty = run(ten_clients(tmp_path, privacy=SECURE, faults=faults, run=settings))
     assert len(events(faulty, event="unusable reply")) > 20
     assert read_json(faulty.result)["hashes"] == read_json(folder.result)["hashes"]
