@@ -181,7 +181,7 @@ def distill(
     sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
     _check_option_names(aggregation)
     # Trial calls reject invalid options before any slow or paid teacher is queried.
-    width = np.shape(aggregation.get("class_counts", aggregation.get("bias", ())))[-1:] or (2,)
+    width = np.shape(aggregation.get("class_counts", aggregation.get("bias", 0)))[-1:] or (2,)
     shape = (len(inputs) if "odds" in aggregation else 2, len(teachers), *width)
     soft_labels(np.broadcast_to(1 / width[0], shape), sizes=sizes, **aggregation)
     kd_loss(torch.zeros(1, 2), [0], temperature=temperature)
