@@ -175,6 +175,8 @@ def test_sweep_prints_the_warnings_of_its_best_trial(tmp_path):
         "--set",
         "data.transfer.max_samples=5",
         "--set",
+        "student.learning_rate=1e-30",  # leaves the student untrained
+        "--set",
         "data.max_samples=100",
     )
     result = fedkd("sweep", "tiny.toml", "--grid", "student.epochs=[1]", *changes, cwd=tmp_path)

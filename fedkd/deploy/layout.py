@@ -49,7 +49,7 @@ def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
         message = "$key contains the indices $value, but deployed clients are identified by name."
         raise DeployError(message, key="privacy.override.clients", value=indices)
     if overrides and scenario.privacy and scenario.privacy.secure_aggregation:
-        message = "$key could silence all but one member of a secure sum, and expose that one."
+        message = "$key could silence all clients but one, defeating secure aggregation."
         raise DeployError(message, key="privacy.override", hint="Use each client's policy.toml.")
 
 

@@ -44,7 +44,7 @@ JobId = Annotated[str, Field(pattern="^[0-9a-f]{16}$")]
 
 
 class Heartbeat(BaseModel):
-    """What a client tells the server. A job is ``APPROVED``, ``PENDING`` or has a refusal text."""
+    """The status sent to the server. A job is ``APPROVED``, ``PENDING`` or has a refusal text."""
 
     busy: bool = False
     jobs: dict[JobId, str] = Field({}, max_length=MAX_OPEN_JOBS)
@@ -59,7 +59,7 @@ class HeartbeatReply(BaseModel):
 
 
 class ClientService:
-    """Sends heartbeats, downloads jobs and answers requests, each in a thread of its own."""
+    """Sends heartbeats, downloads jobs and handles requests, each in a thread of its own."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.settings = folder, read_client_settings(folder)
@@ -82,7 +82,7 @@ class ClientService:
     def run(self) -> None:
         """Serve until the process is terminated, reconnecting after every outage."""
         repeat(self.update_jobs, 0.5)
-        repeat(self.answer_request, 0)
+        repeat(self.handle_request, 0)
         try:
             repeat(self.send_heartbeat, HEARTBEAT_SECONDS).join()
         finally:
@@ -132,11 +132,11 @@ class ClientService:
             return str(error)
         try:
             Task("clients", _receive_job, self.folder, data).result()
-        except FedkdError as error:  # It may concern private data, so the server is not told.
+        except FedkdError as error:  # It may concern private data, so it stays on the client.
             logger.warning("job %s: %s", job, printable(str(error)))
         return PENDING
 
-    def answer_request(self) -> None:
+    def handle_request(self) -> None:
         """Wait for the next request and send the reply or a refusal."""
         if not self.monitor.status.ready:
             time.sleep(0.1)

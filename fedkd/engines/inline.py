@@ -118,7 +118,7 @@ class InlineGrid(Grid):
     def _deliver(
         self, messages: list[Message], timeout: float
     ) -> Iterator[tuple[Message, Message]]:
-        """Yield each message that is answered in time with its reply, in order."""
+        """Yield each message whose reply arrives in time, with that reply, in order."""
         light = all(message.metadata.message_type in _LIGHT_REQUESTS for message in messages)
         options = None if light else self._task_options
 

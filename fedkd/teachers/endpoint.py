@@ -236,7 +236,7 @@ def search_answers(
     """Score whole answers by a best-first search over the tokens that can spell them.
 
     Args:
-        next_tokens: Maps the start of a reply to the probabilities of its likeliest next tokens.
+        next_tokens: Maps the start of a reply to the probabilities of its most likely next tokens.
             If it returns None, the classes with this start get at least an equal share of it.
         spellings: The class index of each answer.
 

@@ -19,7 +19,7 @@ from fedkd.errors import ModelError, rescope_error_key
 from fedkd.models import classifier
 from fedkd.models.base import MaxLength
 from fedkd.models.hf import transformer_network
-from fedkd.models.hf.hub import companion_files, resolve_model_dir
+from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
 from fedkd.models.hf.loading import InferenceConfig, load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.runtime import default_device, num_threads, use_hardware
@@ -51,7 +51,7 @@ class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
     def files(self) -> Iterable[Path]:
         """Return the model's files, with any base model, tokenizer and external weights."""
         path = _locate(self.name)
-        return (path, *companion_files(path))
+        return (path, *auxiliary_files(path))
 
     def predict_raw(self, texts: Sequence[str]) -> NamedProbs:
         """Return the model's class names and its probabilities for each text."""

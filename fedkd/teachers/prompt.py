@@ -23,7 +23,7 @@ from fedkd._utils.progress import track
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError, Notice
 from fedkd.models.base import MaxLength
-from fedkd.models.hf.hub import companion_files, resolve_model_dir
+from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
 from fedkd.models.hf.loading import (
     GGUF_SUFFIX,
     InferenceConfig,
@@ -65,7 +65,7 @@ class CausalLMTeacher(InferenceConfig, PromptedTeacher):
 
     def files(self) -> Iterable[Path]:
         """Return the model's GGUF file or directory, and an adapter's base model."""
-        return (path := _locate(self.name), *companion_files(path))
+        return (path := _locate(self.name), *auxiliary_files(path))
 
     def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
         """Raise :class:`ModelError` if few-shot examples are missing or prediction fails."""

@@ -96,7 +96,7 @@ def test_invitation_admits_one_unaltered_application_before_it_expires(folders, 
 
 
 def test_coordinator_cannot_substitute_its_own_key_for_a_peer(folders, tmp_path):
-    """With the peers' keys, it could unmask a client's share of a secure sum."""
+    """With the peers' keys, it could unmask a client's input to secure aggregation."""
     server, victim, peer, _ = folders
     forged = admit(server, apply(server, "b", tmp_path / "puppet"), 10)
     with raises(DeployError, key="--fingerprint"):

@@ -193,7 +193,7 @@ def rounds_transcript(client: Path, job: Job) -> list[Any]:
 
 
 def secure_transcript(client: Path, job: Job) -> list[Any]:
-    """Observe a complete secure sum. Of the random keys and shares, only sizes are compared."""
+    """Observe secure aggregation. Of the random keys and shares, only sizes are compared."""
     public_id, names = fingerprint(job.public[0].transfer), json.dumps(job.clients)
     observed, seen = [], []
 

@@ -184,7 +184,7 @@ def test_private_texts_are_tokenized_like_the_public_corpus(tmp_path: Path) -> N
     set_data(client, "local.csv")
     notes = approve(client)
     assert notice_counts(notes, "short_documents") == [1]
-    texts = ["cafes zeppelin", "zeppelin loud", "loud"]
+    texts = ["cafés zeppelin", "zeppelin loud", "loud"]
     assert read_rows(seed_dir(client) / "private.jsonl")["text"] == texts
 
 

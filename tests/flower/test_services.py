@@ -79,14 +79,14 @@ def requesting(server, client, content, kind="query", *, timeout=30, protocol=PR
         yield threads.submit(grid.send_and_receive, [message], timeout=timeout)
 
 
-def answer(client):
+def handle_next(client):
     counts = dict(client.monitor.status.requests)
-    wait_for(lambda: client.answer_request() or client.monitor.status.requests != counts, 30)
+    wait_for(lambda: client.handle_request() or client.monitor.status.requests != counts, 30)
 
 
 def exchange(server, client, content, **options):
     with requesting(server, client, content, **options) as replies:
-        answer(client)
+        handle_next(client)
     return replies.result()[0].content
 
 
@@ -102,7 +102,7 @@ def test_request_is_delivered_again_after_a_crash_or_outage(
             client.connection.close()
             wait_for(lambda: not server.link.state.message_ins_store)
             client.send_heartbeat()
-        answer(client)
+        handle_next(client)
     assert encode_content(replies.result()[0].content) == encode_content(content)
 
 
@@ -116,7 +116,7 @@ def test_only_online_training_may_exceed_the_timeout(server, client, kind, onlin
             client.connection.close()
         if waits:
             time.sleep(2.5)
-            answer(client)
+            handle_next(client)
     assert len(replies.result()) == waits
     server.link.stop_runs()
     assert not server.link.state.message_ins_store
@@ -168,7 +168,7 @@ def test_client_can_only_push_replies_under_its_node_id(server, client):
             with pytest.raises(httpx.HTTPStatusError) as refusal:
                 client.connection._client.PushMessages(push)
             assert refusal.value.response.status_code == 403
-        answer(client)
+        handle_next(client)
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ class SeedPlan:
 
 
 class JobPlan:
-    """What a client would do for a job. Creating a plan changes nothing.
+    """A client's planned releases for a job. Creating a plan changes nothing.
 
     Attributes:
         policy: The stricter of the client's and the job's policy, limited to the job's requests.

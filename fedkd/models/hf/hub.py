@@ -26,7 +26,7 @@ TOKENIZER_FILES = ("tokenizer.json", "vocab.txt", "vocab.json", "*.model")
 SAFETENSORS_FILES = ("model.safetensors", "model.safetensors.index.json")
 WEIGHTS = (*SAFETENSORS_FILES, "pytorch_model.bin", "pytorch_model.bin.index.json")
 LARGE_DOWNLOAD_BYTES = 10_000_000  # larger downloads are announced to the user
-_ONNX_COMPANIONS = (
+_ONNX_AUXILIARY_FILES = (
     *("config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"),
     *("added_tokens.json", "vocab.txt", "vocab.json", "merges.txt", "spiece.model", "spm.model"),
     *("tokenizer.model", "sentencepiece.bpe.model"),
@@ -51,15 +51,15 @@ def resolve_model_dir(name: str) -> Path:
 def model_files(name: str) -> tuple[Path, ...]:
     """Return the directories that determine a model's output, including an adapter's base model."""
     folder = resolve_model_dir(name)
-    return (folder, *companion_files(folder))
+    return (folder, *auxiliary_files(folder))
 
 
-def companion_files(path: Path) -> list[Path]:
+def auxiliary_files(path: Path) -> list[Path]:
     """List what a model reads outside its path: a base model, tokenizer or external ONNX data."""
     if path.suffix != ".onnx" or not path.is_file():
         return [base] if (base := find_base_model(path)) else []
     homes = path.parents[: 2 if path.parent.name == "onnx" else 1]  # as in Hub repositories
-    files = [home / name for home in homes for name in _ONNX_COMPANIONS]
+    files = [home / name for home in homes for name in _ONNX_AUXILIARY_FILES]
     files += _external_data(path, path.stat().st_mtime_ns)
     return [file for file in (fetch_input(str(file)) for file in files) if file.is_file()]
 
@@ -75,11 +75,11 @@ def _external_data(file: Path, mtime: int) -> list[Path]:
 
 
 def local_model_files(names: Iterable[str | None]) -> dict[str, Path]:
-    """List the files of those ``names`` that are local paths, with their companion files."""
+    """List the files of those ``names`` that are local paths, with their auxiliary files."""
     paths = [Path(name) for name in names if name]
     for path in tuple(paths):
         with suppress(ModelError):  # reported when the model is checked
-            paths += companion_files(path)
+            paths += auxiliary_files(path)
     return list_files(paths)
 
 
