@@ -42,10 +42,8 @@ def pretrain(client: Client) -> Path | None:
     config, folder = client.config, client.folder / PRETRAINED_DIR
     uses_dp = get_mechanism(client.policy).trains_teacher
     excluded = {normalize_text(text) for text in ([] if uses_dp else client.texts("own-test"))}
-    columns, public = (
-        read_rows(client.public_folder / LABELED_FILE),
-        client.public_texts("transfer"),
-    )
+    columns = read_rows(client.public_folder / LABELED_FILE)
+    public = client.public_texts("transfer")
     indices = [i for i, text in enumerate(columns["text"]) if normalize_text(text) not in excluded]
     if not indices:
         return None

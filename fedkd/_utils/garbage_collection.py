@@ -2,8 +2,10 @@
 
 import atexit
 import gc
+from functools import cache
 
 
+@cache  # A Ray worker calls this for every task.
 def tune_gc() -> None:
     """Collect garbage less often. Call this in entry points only, before importing PyTorch.
 

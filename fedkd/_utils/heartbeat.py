@@ -29,11 +29,15 @@ class Activity:
     @property
     def max_idle(self) -> float:
         """The longest idle period of the task so far, in seconds."""
-        return max(self._longest, 0.0 if self._busy else _idle_clock() - self._last)
+        return self._max_idle_at(_idle_clock())
+
+    def _max_idle_at(self, now: float) -> float:
+        return max(self._longest, 0.0 if self._busy else now - self._last)
 
     def report(self, progress: str = "") -> None:
         """Record that the task has advanced."""
-        self._longest, self._last = self.max_idle, _idle_clock()
+        now = _idle_clock()  # a system call, made at every training step
+        self._longest, self._last = self._max_idle_at(now), now
         self.progress = progress or self.progress
 
     @contextmanager

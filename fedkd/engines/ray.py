@@ -254,4 +254,4 @@ def _on_node(target: Any, node: str, **options: Any) -> Any:
 
 
 def _live_nodes() -> dict[str, dict[str, float]]:
-    return {n["NodeID"]: n["Resources"] for n in ray.nodes() if n["Alive"]}  # type: ignore[no-untyped-call]
+    return {n["NodeID"]: n["Resources"] for n in ray.nodes() if n["Alive"]}  # type: ignore[no-untyped-call]  # untyped in Ray

@@ -45,7 +45,7 @@ class DriverInfo:
 class _PathPickler(cloudpickle.Pickler):
     def reducer_override(self, value: object) -> Any:
         if not isinstance(value, Path):
-            return super().reducer_override(value)  # type: ignore[no-untyped-call]
+            return super().reducer_override(value)  # type: ignore[no-untyped-call]  # untyped in Ray
         path = mirror.to_driver(value) if (mirror := MIRROR.get()) else value
         return _load_path, (str(path),)
 
@@ -57,7 +57,7 @@ def _load_path(path: str) -> Path:
 def serialize(value: object) -> bytes:
     """Pickle a value so that each ``Path`` in it points to the receiver's copy of the file."""
     buffer = io.BytesIO()
-    _PathPickler(buffer).dump(value)  # type: ignore[no-untyped-call]
+    _PathPickler(buffer).dump(value)  # type: ignore[no-untyped-call]  # untyped in Ray
     return buffer.getvalue()
 
 

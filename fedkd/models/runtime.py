@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-import joblib  # type: ignore[import-untyped]
+import joblib
 import torch
 
 from fedkd.cache.stages import USED_DEVICES

@@ -74,7 +74,7 @@ def test_diverged_teacher_cannot_be_detected_without_paying_for_it(tmp_path):
     assert outcomes[:2] == outcomes[2:] and outcomes[1] is None, outcomes
 
 
-def test_job_cannot_silence_the_other_members_of_a_secure_sum(tmp_path):
+def test_job_cannot_silence_the_other_clients_in_secure_aggregation(tmp_path):
     """If b and c send known values, the sum reveals the predictions of a."""
     client = deploy_reviews(tmp_path / "d", AUTOMATIC, "abc")
     job = forge(submit(tmp_path / "d"), **SECURE)

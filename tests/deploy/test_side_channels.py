@@ -222,7 +222,7 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
 @pytest.mark.parametrize(
     ("tables", "record"), [(ROUNDS, rounds_transcript), (SECURE, secure_transcript)]
 )
-def test_neighboring_datasets_give_the_same_transcript_in_rounds_and_secure_sums(
+def test_neighboring_datasets_give_the_same_transcript_in_rounds_and_secure_aggregation(
     tmp_path, policy, tables, record
 ):
     first, second = neighbors(tmp_path, f"{policy}allow_codistillation = true", "abc")

@@ -167,7 +167,7 @@ def _check_routine(plan: JobPlan) -> None:
         raise PolicyError(message, code="expensive_job")
     sums = {path.parent.name for path in plan.state.glob("*/secure")} - {plan.job.id}
     if plan.seeds[0].config.secure_aggregation and sums:
-        message = "Secure sums can be subtracted, so a second one needs explicit approval."
+        message = "Secure aggregates can be subtracted, so a second one needs explicit approval."
         raise PolicyError(message, code="repeated_sum")
 
 
