@@ -77,7 +77,7 @@ def make_predictions(folder: Path, label: Int64Array, num_classes: int) -> Teach
 def measure(name: str, spaces: Sequence[LabelSpace]) -> list[dict[str, Any]]:
     texts, label, names = read_texts(name)
     model = BagOfWords(epochs=EPOCHS, patience=EPOCHS)
-    student = model.build(len(names), seed=0, public_texts=texts, fit_texts=texts)
+    student = model.build(len(names), seed=0, public_inputs=texts, fit_inputs=texts)
     inputs = student.featurize(texts)
     initial_state = {key: value.clone() for key, value in student.module.state_dict().items()}
 

@@ -41,7 +41,7 @@ def measure(
         for name, count in (("train", size), (split, 1000))
     )
     texts, num_classes = list(train.text), len(read_json(folder / "labels.json"))
-    classifier = model.build(num_classes, seed=seed, public_texts=(), fit_texts=texts)
+    classifier = model.build(num_classes, seed=seed, public_inputs=(), fit_inputs=texts)
     history = fit(classifier, texts, hard_label_loss(train.label.to_numpy()), model, seed=seed)
     correct = predict_proba(classifier, list(scored.text)).argmax(axis=1) == scored.label
     return {

@@ -33,7 +33,7 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.data.corpus import load_corpus
 from fedkd.data.label_space import build_label_space
 from fedkd.data.partition import partition
-from fedkd.data.samples import TextDataset, hash_order
+from fedkd.data.samples import Samples, hash_order
 from fedkd.data.transfer import split_transfer_set
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.base import Method, Targets
@@ -44,7 +44,7 @@ from fedkd.models import TrainableModel
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
-from fedkd.models.inputs import Inputs, VectorInputs
+from fedkd.models.inputs import ModelInputs, VectorInputs
 from fedkd.report.formatting import format_interval
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import ClientsConfig
@@ -106,9 +106,9 @@ class DataSplits:
     """Class names, public transfer pool, test set and private training data of one dataset."""
 
     labels: tuple[str, ...]
-    transfer: TextDataset
-    test: TextDataset
-    private: TextDataset
+    transfer: Samples
+    test: Samples
+    private: Samples
 
 
 @dataclass(frozen=True)
@@ -151,8 +151,8 @@ def train_teachers(
         teacher = model.build(
             len(splits.labels),
             seed=seed,
-            public_texts=splits.transfer.text,
-            fit_texts=local_data.text,
+            public_inputs=splits.transfer.text,
+            fit_inputs=local_data.text,
         )
         trainer.fit(
             teacher, local_data.text, trainer.hard_label_loss(local_data.label), model, seed=seed
@@ -180,9 +180,9 @@ def train_student(
     """Train a student on the selected transfer samples and return its test scores."""
     texts = splits.transfer.select(indices).text
     classifier = student.model.build(
-        len(splits.labels), seed=seed, public_texts=texts, fit_texts=texts
+        len(splits.labels), seed=seed, public_inputs=texts, fit_inputs=texts
     )
-    inputs: Inputs = (
+    inputs: ModelInputs = (
         classifier.featurize(texts)
         if student.transfer is None
         else VectorInputs(student.transfer.values[indices])

@@ -82,7 +82,7 @@ def train_and_predict(device: Any, **settings: Any) -> np.ndarray:
         **SMALL | {"hidden_size": 64}, max_steps=50, learning_rate=0.003, **settings
     )
     with use_runtime(RuntimeConfig(device=device, deterministic=device != "mps")):
-        built = model.build(4, seed=0, public_texts=samples, fit_texts=samples)
+        built = model.build(4, seed=0, public_inputs=samples, fit_inputs=samples)
         for layer in built.module.modules():
             if isinstance(layer, torch.nn.Dropout):
                 layer.p = 0.0
@@ -125,7 +125,7 @@ def throughput(transformer: Metrics, num_samples: int) -> Metrics:
         model = Transformer(**transformer, epochs=1, dtype=precision)
 
         def fresh(model: Transformer = model) -> Classifier:
-            return model.build(4, seed=0, public_texts=public, fit_texts=public)
+            return model.build(4, seed=0, public_inputs=public, fit_inputs=public)
 
         teacher, student = fresh(), fresh()
         inputs = trainer.as_inputs(teacher, public)

@@ -188,7 +188,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
                     np.save(folder / client / f"{query.name}.npy", values)
             targets = method.build_targets(store, space)
             outputs = targets.layout.num_outputs(2)
-            student = model.build(outputs, seed=0, public_texts=texts, fit_texts=texts)
+            student = model.build(outputs, seed=0, public_inputs=texts, fit_inputs=texts)
             optimizer = Optimizer(student.module, model.learning_rate, model.weight_decay)
             runs[key] = (method, targets, student, student.featurize(texts), optimizer)
     results: dict[str, list[float]] = {key: [] for key in runs}

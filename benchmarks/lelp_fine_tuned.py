@@ -42,7 +42,7 @@ def save_teacher_outputs(index: int, encoder: str, train: dict[str, AnyArray], f
     model = Transformer(name=encoder, epochs=2, batch_size=16, learning_rate=1e-4, max_length=32)
     shard = slice(POOL + index * NUM_TRAIN, POOL + (index + 1) * NUM_TRAIN)
     texts, label = train["text"][shard].tolist(), (train["y"][shard] == LABELS[1]).astype(np.int64)
-    teacher = model.build(len(LABELS), seed=index, public_texts=[], fit_texts=texts)
+    teacher = model.build(len(LABELS), seed=index, public_inputs=[], fit_inputs=texts)
     fit(teacher, texts, hard_label_loss(label), model, seed=index)
     pool = teacher.featurize(train["text"][:POOL].tolist())
     predictions = {"probs": predict_proba(teacher, pool), "embeddings": embed(teacher, pool)}

@@ -156,7 +156,7 @@ def make_teachers(folder: Path) -> None:
     text, label = read_split(source / "validation.csv")
     model = EncoderModel(name=MINILM)
     with single_thread():
-        classifier = model.build(len(LABELS), seed=0, public_texts=text, fit_texts=text)
+        classifier = model.build(len(LABELS), seed=0, public_inputs=text, fit_inputs=text)
         trainer.fit(classifier, text, trainer.hard_label_loss(label), model, seed=0)
     classifier.save(folder / "classifier", LABELS)
     pipeline = make_pipeline(TfidfVectorizer(), LogisticRegression(C=10)).fit(text, label)

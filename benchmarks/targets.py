@@ -40,13 +40,13 @@ from fedkd.aggregation.priors import mean_predictions, prior_correction_factors,
 from fedkd.data.corpus import load_corpus
 from fedkd.data.label_space import build_label_space
 from fedkd.data.partition import partition
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.data.transfer import split_transfer_set
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.models import TrainableModel, parse_model
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import Inputs, Subset
+from fedkd.models.inputs import ModelInputs, Subset
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.config import ClientsConfig, ModelSpec
@@ -130,7 +130,7 @@ class Trial:
     model: TrainableModel
     labels: tuple[str, ...]
     texts: Sequence[str]
-    inputs: Inputs | None
+    inputs: ModelInputs | None
     transfer: tuple[Int64Array, Int64Array]
     test: tuple[Int64Array, Int64Array]
     seed: int
@@ -141,7 +141,7 @@ class Trial:
         """Train a model on the given samples and return its transfer and test predictions."""
         texts = [self.texts[row] for row in indices]
         classifier = self.model.build(
-            len(self.labels), seed=seed, public_texts=texts, fit_texts=texts
+            len(self.labels), seed=seed, public_inputs=texts, fit_inputs=texts
         )
         trainer.fit(classifier, self._featurized(indices), loss, self.model, seed=seed)
         transfer, test = (
@@ -165,7 +165,7 @@ class Trial:
         seed = derive_seed(self.seed, "server", 0, "student")
         return scores(self.fit_predict(self.transfer[0], loss, seed)[1], self.test[1])
 
-    def _featurized(self, indices: Int64Array) -> Inputs | list[str]:
+    def _featurized(self, indices: Int64Array) -> ModelInputs | list[str]:
         if self.inputs is None:
             return [self.texts[row] for row in indices]
         return Subset(self.inputs, indices)
@@ -230,7 +230,7 @@ def _split_data(
     index_of = {text: row for row, text in enumerate(texts)}
     inputs = None
     if model.model == "encoder":
-        head = model.build(1, seed=0, public_texts=(), fit_texts=(), cache_dir=cache)
+        head = model.build(1, seed=0, public_inputs=(), fit_inputs=(), cache_dir=cache)
         inputs = head.featurize(texts)
     transfer, tested, *clients = (
         (np.array([index_of[text] for text in dataset.text]), dataset.label)
@@ -239,7 +239,7 @@ def _split_data(
     return Trial(model, corpus.class_names, texts, inputs, transfer, tested, seed), clients
 
 
-def _subsample(dataset: TextDataset, limit: int) -> TextDataset:
+def _subsample(dataset: Samples, limit: int) -> Samples:
     return dataset.select(np.sort(np.random.default_rng(0).permutation(len(dataset))[:limit]))
 
 

@@ -14,7 +14,7 @@ from statistics import median
 
 from fedkd._utils.files import write_json
 from fedkd.data.corpus import load_corpus
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.runtime import use_runtime
@@ -26,11 +26,11 @@ MODEL = Transformer(name="sentence-transformers/all-MiniLM-L6-v2", epochs=1)
 REPEATS = 3
 
 
-def time_epoch(data: TextDataset, num_samples: int, threads: int) -> float:
+def time_epoch(data: Samples, num_samples: int, threads: int) -> float:
     """Return the wall time of one epoch and its validation, as a client runs it."""
     texts, loss = data.text[:num_samples], trainer.hard_label_loss(data.label[:num_samples])
     with use_runtime(RuntimeConfig(device="cpu", threads=threads)), single_thread():
-        model = MODEL.build(77, seed=0, public_texts=texts, fit_texts=texts)
+        model = MODEL.build(77, seed=0, public_inputs=texts, fit_inputs=texts)
         start = time.perf_counter()
         trainer.fit(model, texts, loss, MODEL, seed=0)
         return time.perf_counter() - start

@@ -36,7 +36,7 @@ from fedkd.protocol.release import RowRange, fingerprint
 from fedkd.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.scenario.privacy import PrivacyPolicy
 
-from .public_sets import PUBLIC_SETS, public_fingerprint, public_texts
+from .public_sets import PUBLIC_SETS, public_fingerprint, public_inputs
 
 RELEASES_DIR = "releases"
 
@@ -240,14 +240,14 @@ class Client:
             return columns | {"label": [own.groups[label] for label in columns["label"]]}
         return columns
 
-    def public_texts(self, name: str) -> list[str]:
+    def public_inputs(self, name: str) -> list[str]:
         """Return the texts of a public set, "transfer" or "test"."""
-        return public_texts(self.folder, self.config, name)
+        return public_inputs(self.folder, self.config, name)
 
     def texts(self, name: str) -> list[str]:
         """Return the client's training ("private") or test ("own-test") texts, or a public set."""
         if name in PUBLIC_SETS:
-            return self.public_texts(name)
+            return self.public_inputs(name)
         columns = self.load_private_data("test" if name == "own-test" else name)
         return columns.get("text", [])
 
@@ -261,7 +261,7 @@ class Client:
         self, name: str, public_id: str, row_range: RowRange | None = None
     ) -> list[str]:
         """Return the public texts that a request names, after checking its hash and index range."""
-        texts = self.public_texts(name)
+        texts = self.public_inputs(name)
         if public_fingerprint(self.folder, self.config, name) != public_id:
             message = f"$key is $value, which does not match this client's {name} set."
             raise ReleaseError(message, key="transfer_id", value=public_id)

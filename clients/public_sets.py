@@ -16,7 +16,7 @@ from fedkd.protocol.release import RowRange, fingerprint
 PUBLIC_SETS = ("transfer", "test")
 
 
-def public_texts(folder: Path, config: ClientConfig, name: str) -> list[str]:
+def public_inputs(folder: Path, config: ClientConfig, name: str) -> list[str]:
     """Return the public "transfer" or "test" texts."""
     return _texts(*_cache_key(folder, config, name))
 

@@ -202,7 +202,7 @@ class RunDirectory:
         """Read the manifest of a prepared run."""
         return Manifest(**read_json(self.manifest))
 
-    def public_texts(self, name: str) -> list[str]:
+    def public_inputs(self, name: str) -> list[str]:
         """Read the texts of the "transfer" or "test" set."""
         return read_rows(self.public / f"{name}.jsonl")["text"]
 

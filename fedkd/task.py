@@ -13,7 +13,7 @@ from typing import Protocol
 from fedkd._utils.files import read_json
 from fedkd._utils.uploads import check_output_dir
 from fedkd.data.federation import Federation, PublicSets
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.errors import DataError
 from fedkd.models.runtime import default_device, use_runtime
 from fedkd.protocol.client_config import ClientConfig, check_transfer_size
@@ -55,7 +55,7 @@ class ClientSetup(Protocol):
     def teacher_inputs(self) -> object:
         """JSON values outside of the client's configuration that the teacher depends on."""
 
-    def read_private(self, file: PrivateFile) -> tuple[TextDataset, Sequence[str]]:
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Load a private dataset and data quality warnings, or raise ``DataError``."""
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
@@ -65,7 +65,7 @@ class ClientSetup(Protocol):
         """Describe the arrays that each kind of request returns. "" means that it returns none."""
 
     def write(
-        self, folder: Path, config: ClientConfig, private: TextDataset, test: TextDataset
+        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
         """Validate the teacher, write the task's files to ``folder`` and return any warnings."""
 

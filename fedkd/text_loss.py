@@ -64,7 +64,7 @@ def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
     if model.model not in ("transformer", "frozen", "prompt", "nli"):
         return None
     if (path := next(iter(model.files()), None)) is None:  # trained from scratch
-        built = model.build(2, seed=0, public_texts=texts, fit_texts=texts)
+        built = model.build(2, seed=0, public_inputs=texts, fit_inputs=texts)
     elif (path / METADATA_FILE).is_file() and model.model == "frozen":
         built = load_classifier(path)
         built = getattr(inner := getattr(built, "inner", built), "encoder", inner)

@@ -32,8 +32,8 @@ class RunContext:
         self.quorum = scenario.clients.quorum or scenario.clients.count
         # A single round always uses every client and the whole transfer set.
         self.rounds = rounds if rounds and rounds.count > 1 else RoundsConfig(count=1)
-        self.transfer = PublicSet("transfer", folder.public_texts("transfer"), run.chunk_size)
-        test = folder.public_texts("test") if scenario.data.has_test_set else []
+        self.transfer = PublicSet("transfer", folder.public_inputs("transfer"), run.chunk_size)
+        test = folder.public_inputs("test") if scenario.data.has_test_set else []
         self.test = PublicSet("test", test, run.chunk_size)
         self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout, run.backoff)
 

@@ -26,6 +26,7 @@ _utils
 validation requests student
 format_version
 registry
+inputs
 cache
 run_directory
 _flower

@@ -62,7 +62,7 @@ def test_no_visible_character_is_lost():
 
 
 def test_onnx_graph_and_snippet_reproduce_the_features():
-    model = BagOfWords().build(2, seed=0, public_texts=MIXED, fit_texts=MIXED * 2)
+    model = BagOfWords().build(2, seed=0, public_inputs=MIXED, fit_inputs=MIXED * 2)
     spec, names = model.export_spec(), {"np": np}
     exec(spec.snippet.replace('["a text"]', repr(MIXED)), names)
     (actual,) = InferenceSession(spec.preprocessor().SerializeToString()).run(None, names["inputs"])

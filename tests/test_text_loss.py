@@ -85,7 +85,7 @@ def test_fractions_at_the_default_limit(bert, kind):
 
 
 def test_saved_student_and_topic_encoder_are_measured(bert, tmp_path):
-    EncoderModel(name=bert).build(2, seed=0, public_texts=(), fit_texts=()).save(tmp_path, "xy")
+    EncoderModel(name=bert).build(2, seed=0, public_inputs=(), fit_inputs=()).save(tmp_path, "xy")
     assert next(measure_text_loss("", FrozenTeacher(name=str(tmp_path)), (), TEXTS)).details == LOSS
     assert check_encoder(bert, TEXTS)[0].details == LOSS | {"role": "encoder"}
 

@@ -198,7 +198,7 @@ class ClassifierClient:
 
         The prior is always estimated as the mean prediction on the transfer set.
         """
-        texts = self.client.public_texts("transfer")
+        texts = self.client.public_inputs("transfer")
         probs = self._probabilities(f"transfer-{fingerprint(texts)[:16]}", texts)
         smoothed = smooth_probs(probs[prediction_mask(probs)])
         return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
@@ -275,7 +275,7 @@ class ClassifierClient:
         if pretrained is not None:
             return prepare_pretrained(self.client, pretrained)
         client, config = self.client, self.client.config
-        data, public = client.load_private_data("private"), client.public_texts("transfer")
+        data, public = client.load_private_data("private"), client.public_inputs("transfer")
         label = np.asarray(data["label"], np.int64)
         setup, checkpoint = client.teacher_setup, pretrain(client)
         if checkpoint is not None:
@@ -288,7 +288,7 @@ class ClassifierClient:
         no_subclasses = layout == DEFAULT_LAYOUT
         with single_thread():
             teacher = (
-                setup.build(public, fit_texts=data["text"], num_outputs=num_outputs)
+                setup.build(public, fit_inputs=data["text"], num_outputs=num_outputs)
                 if setup.init_from is None
                 else load_with_extended_vocab(setup.init_from, data["text"], client.cache_dir)
             )

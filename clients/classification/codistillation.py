@@ -102,7 +102,7 @@ def train_on_consensus(
     if mechanism.trains_teacher:
         init_dir = client.round_dir / "digested"
         teacher.save(init_dir, config.class_names)
-        public = client.public_texts("transfer")
+        public = client.public_inputs("transfer")
         mechanism.fit_teacher(replace(setup, init_from=init_dir), data["text"], label, public)
         return None
     # FedMD's revisit phase. It reuses the validation split of the first training.

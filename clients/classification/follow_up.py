@@ -65,7 +65,7 @@ def store_consensus(client: Client, fields: Fields) -> int:
                 hint="Submit a new job.",
             )
     chunk = decode_membership(str(fields["membership"]), len(client.config.class_names))
-    row_range = 0, len(client.public_texts("transfer"))
+    row_range = 0, len(client.public_inputs("transfer"))
     store_array_chunk(folder, chunk, int(fields["start"]), row_range)
     return len(chunk)
 

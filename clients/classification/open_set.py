@@ -28,7 +28,7 @@ def train_open_set(client: Client) -> None:
         return
     if not (data := client.load_private_data("private")).get("text"):
         return
-    public = client.public_texts("transfer")
+    public = client.public_inputs("transfer")
     public = public[: len(public) - client.config.num_augmented]
     config = open_set_config(parse_teacher(client.config.teacher, "teacher"), public)
     label, seed, cache = np.array(data["label"]), client.teacher_setup.seed, client.cache_dir

@@ -51,7 +51,7 @@ def predict_pretrained(
 def prepare_pretrained(client: Client, teacher: PretrainedTeacher) -> Metrics:
     """Check that a pretrained teacher works on public texts, and report its training set size."""
     with single_thread():
-        teacher.check(client.public_texts("transfer"), teacher_context(client, teacher))
+        teacher.check(client.public_inputs("transfer"), teacher_context(client, teacher))
     return {"num_samples": client.num_teacher_samples or 0}
 
 

@@ -43,7 +43,7 @@ def pretrain(client: Client) -> Path | None:
     uses_dp = get_mechanism(client.policy).trains_teacher
     excluded = {normalize_text(text) for text in ([] if uses_dp else client.texts("own-test"))}
     columns = read_rows(client.public_folder / LABELED_FILE)
-    public = client.public_texts("transfer")
+    public = client.public_inputs("transfer")
     indices = [i for i, text in enumerate(columns["text"]) if normalize_text(text) not in excluded]
     if not indices:
         return None
@@ -52,7 +52,7 @@ def pretrain(client: Client) -> Path | None:
     model = parse_model(config.teacher, "teacher")
     with single_thread():
         setup = replace(client.teacher_setup, cache_dir=client.public_cache_dir)
-        teacher = setup.build(public, fit_texts=[*public, *texts])
+        teacher = setup.build(public, fit_inputs=[*public, *texts])
         trainer.fit(
             teacher,
             texts,

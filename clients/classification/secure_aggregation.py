@@ -139,7 +139,7 @@ class SecureAggregationClient:
         factors = teacher.prior_correction_factors(strength) if strength else None
         weights = np.ones(1, np.float32)
         if "log_odds" in unmasked.arrays:
-            texts = self.client.public_texts("transfer")
+            texts = self.client.public_inputs("transfer")
             rows = 0, len(texts) - self.client.config.num_augmented
             transfer = teacher.release_predictions("transfer", rows, fingerprint(texts))
             factors, weights = weigh_locally(unmasked, transfer)
@@ -247,11 +247,11 @@ class SecureAggregationClient:
 
     def _check_sets_disjoint(self) -> None:
         name = self.session.partition("-")[0]
-        texts = set(map(normalize_text, self.client.public_texts(name)))
+        texts = set(map(normalize_text, self.client.public_inputs(name)))
         for other in PUBLIC_SETS:
             if other == name or not (self.client.public_folder / f"{other}.jsonl").is_file():
                 continue
-            if any(normalize_text(text) in texts for text in self.client.public_texts(other)):
+            if any(normalize_text(text) in texts for text in self.client.public_inputs(other)):
                 raise ReleaseError(f"The {name} and {other} sets must not overlap.", key="session")
 
     def _secrets(self) -> dict[str, bytes]:

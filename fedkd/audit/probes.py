@@ -63,7 +63,7 @@ def collect_attack_inputs(
         num_classes: Number of classes.
         secure_aggregation: Whether the attacker sees only the aggregate of all clients.
     """
-    transfer, probe = folder.public_texts("transfer"), import_app_module(PROBE_MODULE)
+    transfer, probe = folder.public_inputs("transfer"), import_app_module(PROBE_MODULE)
     private = {client: read_rows(path / "private.jsonl") for client, path in client_dirs.items()}
     sizes = [len(rows["text"]) for rows in private.values()]
     sets = {

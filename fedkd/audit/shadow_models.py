@@ -57,7 +57,7 @@ def shadow_predictions(
         model_seed = derive_seed(seed, client, index, "shadow")
         with single_thread():
             shadow = model.build(
-                released.shape[1], seed=model_seed, public_texts=transfer, fit_texts=transfer
+                released.shape[1], seed=model_seed, public_inputs=transfer, fit_inputs=transfer
             )
             inputs = Subset(shadow.featurize(transfer), half)
             trainer.fit(shadow, inputs, loss, model, seed=model_seed)

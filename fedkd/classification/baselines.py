@@ -12,7 +12,7 @@ import numpy as np
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.classification.fedavg import FedAvgTrainer
-from fedkd.data.samples import TextDataset, normalize_text
+from fedkd.data.samples import Samples, normalize_text
 from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
@@ -48,7 +48,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """
     if not scenario.data.has_test_set:
         return
-    transfer = folder.public_texts("transfer")
+    transfer = folder.public_inputs("transfer")
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
         labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
     averaging: dict[str, BaselineConfig] = {config.name: config for config in scenario.baseline}
@@ -56,7 +56,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
     labels = labels[: len(labels) - folder.read_manifest().num_augmented]
     if (labels >= 0).all():
-        labeled = TextDataset(tuple(transfer[: len(labels)]), labels, ("",) * len(labels))
+        labeled = Samples(tuple(transfer[: len(labels)]), labels, ("",) * len(labels))
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
     tasks = (
         Task(
@@ -100,10 +100,10 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     replace(result, baselines=scores, per_class=per_class).write()
 
 
-def pool_private_data(folder: RunDirectory, num_clients: int) -> TextDataset:
+def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     """Pool all clients' training data, without test texts. The domain is the client index."""
     columns = [read_rows(folder.client(index) / "private.jsonl") for index in range(num_clients)]
-    test_texts = {normalize_text(text) for text in folder.public_texts("test")}
+    test_texts = {normalize_text(text) for text in folder.public_inputs("test")}
     # Sorted, so that the student does not depend on the order of the clients.
     samples = sorted(
         (text, label, str(index))
@@ -112,7 +112,7 @@ def pool_private_data(folder: RunDirectory, num_clients: int) -> TextDataset:
         if normalize_text(text) not in test_texts
     )
     texts, labels, owners = (tuple(sample[i] for sample in samples) for i in range(3))
-    return TextDataset(texts, np.array(labels, np.int64), owners)
+    return Samples(texts, np.array(labels, np.int64), owners)
 
 
 def train_baseline(  # noqa: PLR0917 (called as a task)
@@ -120,13 +120,13 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     seed: int,
     folder: RunDirectory,
     key: str,
-    data: TextDataset,
+    data: Samples,
     averaging: BaselineConfig | None = None,
 ) -> None:
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``."""
     num_classes = len(folder.read_manifest().class_names)
     student_seed = derive_seed(seed, "server", 0, "student")
-    public = folder.public_texts("transfer")
+    public = folder.public_inputs("transfer")
     model, output = parse_model(model_spec, "student"), f"baselines/{key}.npz"
 
     @single_thread()
@@ -136,16 +136,16 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
         student = model.build(
             num_classes,
             seed=student_seed,
-            public_texts=public,
-            fit_texts=data.text,
+            public_inputs=public,
+            fit_inputs=data.text,
             cache_dir=folder.cache.root,
         )
         if averaging is None:
             loss = trainer.hard_label_loss(data.label)
             trainer.fit(student, data.text, loss, model, seed=student_seed, progress=key)
-            probs = trainer.predict_proba(student, folder.public_texts("test"))
+            probs = trainer.predict_proba(student, folder.public_inputs("test"))
         else:
-            test = folder.public_texts("test"), read_arrays(folder.test_labels)["test"]
+            test = folder.public_inputs("test"), read_arrays(folder.test_labels)["test"]
             probs, history = FedAvgTrainer(student, model, data, student_seed).fit(averaging, *test)
             write_json(folder.baselines / f"{key}.json", history)
         write_arrays(folder.root / output, {"test": probs})

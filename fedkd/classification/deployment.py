@@ -22,7 +22,7 @@ from fedkd.data.corpus import load_corpus
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset, split_server_data
 from fedkd.data.transfer import split_transfer_set
 from fedkd.errors import DataError, ScenarioError
@@ -58,7 +58,7 @@ class ClassifierClientSetup:
         """Number of predictions to budget for, including a later job's class-bias estimate."""
         return count_queries(self.scenario, len(self.public.transfer)) + 1
 
-    def read_private(self, file: PrivateFile) -> tuple[TextDataset, Sequence[str]]:
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read a client's labeled data. The job only determines how the classes are numbered."""
         file.check_suffix(SUFFIXES)
         data, own = self.settings.data, self.public.label_sets.get(self.settings.name)
@@ -82,7 +82,7 @@ class ClassifierClientSetup:
         declared = data.class_names or tuple(classes)
         table, warnings = read_table(file.path, file.raw_path, columns, declared)
         label = np.array([classes[name] for name in table.label or ()], np.int64)
-        return TextDataset(table.text, label, table.domain), warnings
+        return Samples(table.text, label, table.domain), warnings
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Allow only the server requests that the job needs."""
@@ -101,7 +101,7 @@ class ClassifierClientSetup:
         }
 
     def write(
-        self, folder: Path, config: ClientConfig, private: TextDataset, test: TextDataset
+        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
         """Validate the teacher and write the allowed queries; return any teacher warnings."""
         table = config.teacher

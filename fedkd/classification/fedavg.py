@@ -19,7 +19,7 @@ from flwr.serverapp.strategy import FedAvg, FedProx
 from fedkd._flower.serde import content_bytes
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.progress import Progress
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.engines.inline import InlineGrid
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier, TrainableModel
@@ -48,7 +48,7 @@ class FedAvgTrainer:
     """Weight averaging with one client per ``data.domain``, each holding out validation data."""
 
     def __init__(
-        self, model: Classifier, settings: TrainableModel, data: TextDataset, seed: int
+        self, model: Classifier, settings: TrainableModel, data: Samples, seed: int
     ) -> None:
         self.model, self.settings, self.seed = model, settings, seed
         self.initial = deepcopy(model.module.state_dict())

@@ -22,7 +22,7 @@ from fedkd.classification.transfer import augment_transfer_set
 from fedkd.classification.unlabeled import build_unlabeled_federation
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.readers.sources import resolve_sources
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.methods import Method, needs_bias, parse_methods
@@ -272,7 +272,7 @@ def _is_linear(model: TrainableModel) -> bool:
 def _smoke_test(model: TrainableModel, texts: tuple[str, ...], num_classes: int) -> bool:
     """Run the untrained model on ``texts``; return whether it consists of linear layers."""
     with model_errors(model):
-        classifier = model.build(num_classes, seed=0, public_texts=texts, fit_texts=texts)
+        classifier = model.build(num_classes, seed=0, public_inputs=texts, fit_inputs=texts)
         trainer.predict_proba(classifier, texts)
         return isinstance(classifier, DenseClassifier)
 
@@ -302,7 +302,7 @@ def check_pretrained_teacher(
     teacher: PretrainedTeacher,
     transfer: Sequence[str],
     class_names: tuple[str, ...],
-    private: TextDataset,
+    private: Samples,
     *,
     seed: int,
     timeout: float | None,

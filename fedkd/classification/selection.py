@@ -101,7 +101,7 @@ def _validation_targets(
     scenario: Scenario, seed: int, folder: RunDirectory, sizes: Mapping[str, int]
 ) -> tuple[list[str], Float64Array]:
     """Return the students' validation texts and the teacher ensemble's probabilities for them."""
-    texts = folder.public_texts("transfer")
+    texts = folder.public_inputs("transfer")
     predictions = _read_predictions(folder, len(texts), sizes)
     if scenario.data.has_test_set:  # otherwise, the run's own evaluation is uncorrected too
         predictions = apply_aggregation_config(predictions, AggregationConfig())

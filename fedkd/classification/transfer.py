@@ -19,7 +19,7 @@ from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.open_set import known_samples
 from fedkd.data.augmentation import augment_texts, domain_auc, select_per_class
 from fedkd.data.federation import Federation, PublicSets
-from fedkd.data.samples import TextDataset, concat_datasets, normalize_text
+from fedkd.data.samples import Samples, concat_datasets, normalize_text
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, ScenarioError
 from fedkd.models import parse_model
@@ -107,7 +107,7 @@ def augment_transfer_set(data: _Data, test: Sequence[str], scenario: Scenario, s
     unique = {normalize_text(text): text for text in augment_texts(sources, count, rng)}
     taken = set(map(normalize_text, (*texts, *test)))
     new = tuple(text for key, text in unique.items() if key not in taken)
-    extra = TextDataset(new, np.full(len(new), -1, np.int64), ("",) * len(new))
+    extra = Samples(new, np.full(len(new), -1, np.int64), ("",) * len(new))
     return replace(data, transfer=concat_datasets([data.transfer, extra]), num_augmented=len(new))
 
 

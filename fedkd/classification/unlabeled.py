@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from fedkd.data.corpus import load_unlabeled
 from fedkd.data.federation import ClientDataset, Federation
 from fedkd.data.partition import numbered_clients
-from fedkd.data.samples import TextDataset, normalize_text
+from fedkd.data.samples import Samples, normalize_text
 from fedkd.data.transfer import unique_indices
 from fedkd.errors import ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, TrainableModel, parse_teachers
@@ -68,7 +68,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
     return Federation(classes, None, None, clients, transfer, warnings)
 
 
-def load_transfer_set(data: DataConfig, seed: int) -> tuple[TextDataset, tuple[str, ...]]:
+def load_transfer_set(data: DataConfig, seed: int) -> tuple[Samples, tuple[str, ...]]:
     """Return the shuffled distinct texts of an unlabeled ``data.source``, and any warnings."""
     samples, warnings = load_unlabeled(data.source, data)
     indices = unique_indices(samples, list(map(normalize_text, samples.text)), seed, set())

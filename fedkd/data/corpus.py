@@ -21,7 +21,7 @@ from fedkd.data.class_names import (
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import (
-    TextDataset,
+    Samples,
     concat_datasets,
     format_truncated,
     hash_order,
@@ -47,7 +47,7 @@ class Corpus:
     """
 
     class_names: tuple[str, ...]
-    splits: dict[str, TextDataset]
+    splits: dict[str, Samples]
     values: tuple[float, ...] | None
     coordinates: dict[str, tuple[float, ...]] | None
     warnings: tuple[str, ...]
@@ -136,14 +136,14 @@ def load_corpus(
 
 def load_unlabeled(
     source: str | Sequence[str] | dict[str, str], data: DataConfig
-) -> tuple[TextDataset, tuple[str, ...]]:
+) -> tuple[Samples, tuple[str, ...]]:
     """Read the training split of ``source`` without labels, and return it with any warnings."""
     parts, warnings = [], list[str]()
     for resolved in resolve_sources(source):
         text = "text" if resolved.has_default_columns else data.text_column
         content = read_source(resolved, _columns(data, text, None, None), ("train",))
         table = content.tables["train"]
-        parts.append(TextDataset(table.text, np.full(len(table.text), -1, np.int64), table.domain))
+        parts.append(Samples(table.text, np.full(len(table.text), -1, np.int64), table.domain))
         warnings += [*content.warnings, *quality_checks.find_missing_value_markers([content])]
     return concat_datasets(parts), tuple(warnings)
 
@@ -168,7 +168,7 @@ def load_labeled(
     names: tuple[str, ...],
     *,
     domains: bool = False,
-) -> tuple[TextDataset, tuple[str, ...]]:
+) -> tuple[Samples, tuple[str, ...]]:
     """Read the training split of server or calibration data, and return it with any warnings.
 
     Labels are encoded as indices into ``names``. The domain column is read if ``domains`` is set.
@@ -215,7 +215,7 @@ def _reject_position_lists(labels_config: LabelsConfig, names: tuple[str, ...]) 
 
 def _to_datasets(
     encoded: EncodedSource, names: tuple[str, ...], *, source_as_domain: bool
-) -> tuple[dict[str, TextDataset], list[str]]:
+) -> tuple[dict[str, Samples], list[str]]:
     """Re-encode a source's labels as indices into ``names``, dropping all other classes."""
     index = np.array(
         [names.index(n) if n in names else -1 for n in encoded.class_names], dtype=np.int64
@@ -230,13 +230,13 @@ def _to_datasets(
             others = format_truncated([n for n in encoded.class_names if n not in names])
             message = f"Dropped {count} samples of {table.origin} with unused classes: {others}."
             warnings.append(Notice(message, code="excluded_classes", count=count))
-        splits[split] = TextDataset(table.text, label, domain).select(indices)
+        splits[split] = Samples(table.text, label, domain).select(indices)
     return splits, warnings
 
 
 def _train_test_split(
-    splits: dict[str, TextDataset], test_size: float, seed: int
-) -> dict[str, TextDataset]:
+    splits: dict[str, Samples], test_size: float, seed: int
+) -> dict[str, Samples]:
     """Create a stratified test split from the training set, selecting samples by content hash.
 
     Samples with the same normalized text stay together to prevent leakage. Such a group is
@@ -286,7 +286,7 @@ def _check_test_labels(sources: Sequence[EncodedSource]) -> None:
 
 
 def _check_no_split_is_empty(
-    splits: dict[str, TextDataset], data: DataConfig, all_splits: Sequence[str]
+    splits: dict[str, Samples], data: DataConfig, all_splits: Sequence[str]
 ) -> None:
     if not len(splits["train"]) or (data.test_size and not len(splits["test"])):
         empty = "train" if not len(splits["train"]) else "test"

@@ -17,7 +17,7 @@ from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.quality_checks import find_similar_names
 from fedkd.data.readers.sources import resolve_sources
-from fedkd.data.samples import TextDataset, format_truncated, normalize_text
+from fedkd.data.samples import Samples, format_truncated, normalize_text
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
 from fedkd.data.transfer import normalized_texts, split_transfer_set
 from fedkd.errors import DataError, Notice, rescope_error_key
@@ -36,8 +36,8 @@ class PublicSets:
     class_names: tuple[str, ...]
     values: tuple[float, ...] | None
     coordinates: dict[str, tuple[float, ...]] | None
-    transfer: TextDataset
-    test: TextDataset
+    transfer: Samples
+    test: Samples
     warnings: tuple[str, ...]
     num_augmented: int = 0
 
@@ -47,8 +47,8 @@ class ClientDataset:
     """One client's private training set and its similarly distributed test set."""
 
     name: str
-    train: TextDataset
-    test: TextDataset
+    train: Samples
+    test: Samples
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class Federation:
     values: tuple[float, ...] | None
     coordinates: dict[str, tuple[float, ...]] | None
     clients: tuple[ClientDataset, ...]
-    transfer: TextDataset
+    transfer: Samples
     warnings: tuple[str, ...]
     server: ServerDataset | None = None
     num_augmented: int = 0
@@ -173,7 +173,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
     )
 
 
-def _source_names(data: DataConfig, private: TextDataset) -> tuple[str, ...]:
+def _source_names(data: DataConfig, private: Samples) -> tuple[str, ...]:
     """Return the names of the sources in order, checking that each has private samples."""
     names = tuple(source.name for source in resolve_sources(data.source))
     if empty := sorted(set(names) - set(private.domain)):
@@ -184,7 +184,7 @@ def _source_names(data: DataConfig, private: TextDataset) -> tuple[str, ...]:
 
 
 def _find_unassigned(
-    partitions: tuple[ClientPartition, ...], private: TextDataset, test: TextDataset
+    partitions: tuple[ClientPartition, ...], private: Samples, test: Samples
 ) -> list[Notice]:
     warnings = []
     for kind, dataset, assigned in (
@@ -203,7 +203,7 @@ def _find_unassigned(
     return warnings
 
 
-def _find_test_overlap(private: TextDataset, test: TextDataset) -> list[str]:
+def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
     private_texts = normalized_texts(private)
     count = sum(normalize_text(text) in private_texts for text in test.text)
     message = f"{count} test samples also occur in the clients' training data."

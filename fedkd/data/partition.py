@@ -13,7 +13,7 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import truncate_name
 from fedkd.data.partitioners import partition_indices
-from fedkd.data.samples import TextDataset, hash_order, largest_remainder, unknown_name_error
+from fedkd.data.samples import Samples, hash_order, largest_remainder, unknown_name_error
 from fedkd.errors import DataError
 from fedkd.scenario.config import ClientsConfig
 
@@ -30,7 +30,7 @@ class ClientPartition:
 
 
 def partition(
-    private: TextDataset, test: TextDataset, clients: ClientsConfig, seed: int
+    private: Samples, test: Samples, clients: ClientsConfig, seed: int
 ) -> tuple[ClientPartition, ...]:
     """Split the private training set and the test set into disjoint client partitions.
 
@@ -58,9 +58,9 @@ def numbered_clients(count: int) -> list[str]:
 
 
 def partition_test_set(
-    private: TextDataset,
+    private: Samples,
     train_indices: list[Int64Array],
-    test: TextDataset,
+    test: Samples,
     pool: Int64Array,
     seed: int,
 ) -> list[Int64Array]:
@@ -87,7 +87,7 @@ def partition_test_set(
 
 
 def _by_domain(
-    private: TextDataset, test: TextDataset, clients: ClientsConfig, seed: int
+    private: Samples, test: Samples, clients: ClientsConfig, seed: int
 ) -> tuple[ClientPartition, ...]:
     """Create one client per domain, merging or splitting domains to reach ``clients.count``."""
     sizes = Counter(private.domain)
@@ -136,8 +136,8 @@ def _client_names(groups: Sequence[tuple[str, ...]]) -> list[str]:
 
 
 def _partition_domains(
-    private: TextDataset,
-    test: TextDataset,
+    private: Samples,
+    test: Samples,
     name: str,
     domains: tuple[str, ...],
     *,

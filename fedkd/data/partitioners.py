@@ -14,14 +14,14 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.session import current_session
-from fedkd.data.samples import TextDataset, hash_order
+from fedkd.data.samples import Samples, hash_order
 from fedkd.errors import ArgumentError, DataError
 from fedkd.scenario.config import ClientsConfig
 
 MAX_ATTEMPTS = 11
 
 
-def partition_indices(private: TextDataset, clients: ClientsConfig, seed: int) -> list[Int64Array]:
+def partition_indices(private: Samples, clients: ClientsConfig, seed: int) -> list[Int64Array]:
     """Return the sorted sample indices of each client, according to ``clients.partition.by``.
 
     - ``iid``: Random partitions of equal size.
@@ -68,7 +68,7 @@ def partition_indices(private: TextDataset, clients: ClientsConfig, seed: int) -
 
 
 def apply_partitioner(
-    partitioner: Any, columns: Mapping[str, str], samples: TextDataset, count: int
+    partitioner: Any, columns: Mapping[str, str], samples: Samples, count: int
 ) -> Int64Array:
     """Return each sample's client index (-1 if none) under a flwr-datasets ``Partitioner``.
 

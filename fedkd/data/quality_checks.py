@@ -12,7 +12,7 @@ import numpy as np
 from fedkd.data.class_names import EncodedSource
 from fedkd.data.readers.cleaning import NA_MARKERS, to_class_name
 from fedkd.data.readers.sources import Source
-from fedkd.data.samples import TextDataset, format_truncated, normalize_text
+from fedkd.data.samples import Samples, format_truncated, normalize_text
 from fedkd.errors import Notice
 from fedkd.scenario.data import LabelsConfig
 
@@ -130,7 +130,7 @@ def find_unused_splits(
     ]
 
 
-def find_duplicates(train: TextDataset) -> list[str]:
+def find_duplicates(train: Samples) -> list[str]:
     """Warn if many training texts are duplicated or have conflicting labels."""
     labels: dict[str, int] = {}
     conflicting = {
@@ -151,7 +151,7 @@ def find_duplicates(train: TextDataset) -> list[str]:
     return warnings
 
 
-def find_test_imbalance(train: TextDataset, test: TextDataset, names: Sequence[str]) -> list[str]:
+def find_test_imbalance(train: Samples, test: Samples, names: Sequence[str]) -> list[str]:
     """Warn if classes are missing from the test set, or if one class dominates it."""
     trained, tested = (np.bincount(split.label, minlength=len(names)) for split in (train, test))
     untested = [

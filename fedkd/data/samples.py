@@ -18,7 +18,7 @@ MAX_LISTED = 10
 
 
 @dataclass(frozen=True)
-class TextDataset:
+class Samples:
     """The samples of one split or one client.
 
     Attributes:
@@ -34,20 +34,20 @@ class TextDataset:
     def __len__(self) -> int:
         return len(self.text)
 
-    def select(self, indices: Int64Array | Sequence[int]) -> TextDataset:
+    def select(self, indices: Int64Array | Sequence[int]) -> Samples:
         """Return the samples at ``indices``, in that order."""
         rows = np.asarray(indices, dtype=np.int64)
-        return TextDataset(
+        return Samples(
             tuple(self.text[i] for i in rows),
             self.label[rows],
             tuple(self.domain[i] for i in rows),
         )
 
 
-def concat_datasets(parts: Iterable[TextDataset]) -> TextDataset:
+def concat_datasets(parts: Iterable[Samples]) -> Samples:
     """Concatenate datasets in order."""
     parts = tuple(parts)
-    return TextDataset(
+    return Samples(
         tuple(text for part in parts for text in part.text),
         np.concatenate([part.label for part in parts] or [np.empty(0, np.int64)]),
         tuple(domain for part in parts for domain in part.domain),
@@ -66,7 +66,7 @@ def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> list[bytes]:
     return [hashlib.sha256(prefix + text.encode()).digest() for text in texts]
 
 
-def hash_order(dataset: TextDataset, seed: int, purpose: str) -> Int64Array:
+def hash_order(dataset: Samples, seed: int, purpose: str) -> Int64Array:
     """Return a pseudorandom permutation that sorts the samples by their salted hash.
 
     The resulting order is independent of the input order, since ties between equal texts are

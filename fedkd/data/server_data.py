@@ -10,7 +10,7 @@ import numpy as np
 
 from fedkd._utils.files import read_rows, write_rows
 from fedkd.data.corpus import Corpus, load_labeled
-from fedkd.data.samples import TextDataset, format_truncated, normalize_text, unknown_name_error
+from fedkd.data.samples import Samples, format_truncated, normalize_text, unknown_name_error
 from fedkd.data.transfer import TransferSplit, exclude_texts, normalized_texts, unique_indices
 from fedkd.errors import DataError, Notice
 from fedkd.scenario.data import DataConfig, LabelsConfig
@@ -26,8 +26,8 @@ class ServerDataset:
         validation: Validation set for model selection, which no model is trained on.
     """
 
-    train: TextDataset
-    validation: TextDataset
+    train: Samples
+    validation: Samples
 
     def write(self, folder: Path) -> None:
         """Write both splits to a directory as JSON Lines."""
@@ -47,7 +47,7 @@ class ServerSplit:
     """The server's dataset, the training samples left for the clients, and any warnings."""
 
     dataset: ServerDataset
-    private: TextDataset
+    private: Samples
     warnings: tuple[str, ...]
 
 
@@ -114,7 +114,7 @@ def split_server_data(
 
 
 def find_server_only_classes(
-    dataset: ServerDataset, private: Sequence[TextDataset], names: Sequence[str]
+    dataset: ServerDataset, private: Sequence[Samples], names: Sequence[str]
 ) -> list[str]:
     """Warn if the server's data has classes that no client has."""
     labels = {*dataset.train.label.tolist(), *dataset.validation.label.tolist()}
@@ -124,7 +124,7 @@ def find_server_only_classes(
     return [Notice(message, code="server_only_classes", classes=classes)] if exclusive else []
 
 
-def _select_domain(dataset: TextDataset, domain: str) -> TextDataset:
+def _select_domain(dataset: Samples, domain: str) -> Samples:
     index = [row for row, name in enumerate(dataset.domain) if name == domain]
     if not index:
         domains = sorted({name for name in dataset.domain if name})
@@ -135,7 +135,7 @@ def _select_domain(dataset: TextDataset, domain: str) -> TextDataset:
     return dataset.select(index)
 
 
-def _read(file: Path) -> TextDataset:
+def _read(file: Path) -> Samples:
     columns = read_rows(file)
     text = tuple(columns.get("text", ()))
-    return TextDataset(text, np.array(columns.get("label", ()), np.int64), ("",) * len(text))
+    return Samples(text, np.array(columns.get("label", ()), np.int64), ("",) * len(text))

@@ -10,7 +10,7 @@ import numpy as np
 from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import join_words, split_words
 from fedkd.data.corpus import Corpus, load_unlabeled
-from fedkd.data.samples import TextDataset, hash_order, normalize_text
+from fedkd.data.samples import Samples, hash_order, normalize_text
 from fedkd.errors import DataError, Notice
 from fedkd.scenario.data import DataConfig
 
@@ -28,8 +28,8 @@ class TransferSplit:
         warnings: Warnings about excluded samples.
     """
 
-    transfer: TextDataset
-    private: TextDataset
+    transfer: Samples
+    private: Samples
     warnings: tuple[str, ...]
 
 
@@ -99,13 +99,13 @@ def held_out_start(num_transfer: int) -> int:
     return num_transfer - min(num_transfer // 5, MAX_HELD_OUT)
 
 
-def normalized_texts(dataset: TextDataset) -> set[str]:
+def normalized_texts(dataset: Samples) -> set[str]:
     """Return the set of normalized texts in a dataset."""
     return {normalize_text(text) for text in dataset.text}
 
 
 def unique_indices(
-    dataset: TextDataset,
+    dataset: Samples,
     keys: Sequence[str],
     seed: int,
     excluded: set[str],
@@ -122,7 +122,7 @@ def unique_indices(
     return list(first.values())
 
 
-def exclude_texts(dataset: TextDataset, excluded: set[str]) -> TextDataset:
+def exclude_texts(dataset: Samples, excluded: set[str]) -> Samples:
     """Drop the samples whose normalized text is in ``excluded``."""
     indices = [i for i, text in enumerate(dataset.text) if normalize_text(text) not in excluded]
     return dataset.select(indices)

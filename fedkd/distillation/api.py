@@ -359,7 +359,7 @@ def _train(
         # Columns differ in their units. Unlike the std, the range does not amplify sparse features.
         ranges = np.ptp(inputs := parse_vectors(inputs), axis=0)
         inputs = inputs / (ranges := np.where(ranges > 0, ranges, 1))
-    model = config.build(width, seed=seed, public_texts=inputs, fit_texts=inputs)
+    model = config.build(width, seed=seed, public_inputs=inputs, fit_inputs=inputs)
     model.module.to(device=device)
     with torch.enable_grad():
         history = fit(model, inputs, loss, config, seed=seed, progress="student", retry=True)

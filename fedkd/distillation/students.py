@@ -137,9 +137,9 @@ class ModuleConfig(TrainableModel):
     learning_rate: LearningRate = 0.003
     patience: Patience = 10
 
-    def build(self, num_classes: int, *, fit_texts: Any, **_: Any) -> Classifier:
+    def build(self, num_classes: int, *, fit_inputs: Any, **_: Any) -> Classifier:
         """Wrap the module after checking its outputs on a few samples."""
-        if (width := eval_logits(self.model, fit_texts[:8], "student").shape[1]) != num_classes:
+        if (width := eval_logits(self.model, fit_inputs[:8], "student").shape[1]) != num_classes:
             message = f"$key must have {num_classes} outputs, but it has $value."
             raise ArgumentError(message, key="student", value=width)
         return ModuleClassifier(num_classes, self.model)

@@ -15,7 +15,7 @@ from fedkd._utils.files import write_arrays, write_json, write_rows, write_text
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.data.federation import Federation, PublicSets
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.format_version import write_marker
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import default_device, describe_device, num_threads
@@ -92,7 +92,7 @@ def write_scenario(folder: RunDirectory, scenario: Scenario) -> None:
 def write_server_files(
     folder: RunDirectory,
     data: Federation | PublicSets,
-    tests: Sequence[TextDataset],
+    tests: Sequence[Samples],
     *,
     truth: Mapping[str, Int64Array],
     clients: Mapping[str, Mapping[str, Any]],

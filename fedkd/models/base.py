@@ -20,7 +20,7 @@ this plugin as ``letters.py``::
         model: Literal["letters"] = "letters"
         alphabet: str = Field("etaoinshrdlu", description="Letters to count.")
 
-        def build(self, num_classes, *, seed, public_texts, fit_texts, cache_dir=None):
+        def build(self, num_classes, *, seed, public_inputs, fit_inputs, cache_dir=None):
             with fork_rng(seed):
                 return LettersClassifier(num_classes, self.alphabet)
 
@@ -71,7 +71,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.errors import ScenarioError
-from fedkd.models.inputs import Inputs
+from fedkd.models.inputs import ModelInputs
 from fedkd.scenario.base import BaseConfig, Fraction, PositiveInt
 
 Epochs = Annotated[int, Field(ge=1, description="Maximum number of training epochs.")]
@@ -92,7 +92,7 @@ Precision = Literal["float32", "bfloat16", "float16"]
 
 
 class Classifier(Protocol):
-    """A text classifier, consisting of a featurizer and a PyTorch module."""
+    """A classifier, consisting of a featurizer and a PyTorch module."""
 
     @property
     def num_classes(self) -> int:
@@ -102,8 +102,8 @@ class Classifier(Protocol):
     def module(self) -> nn.Module:
         """The PyTorch module with the trainable parameters."""
 
-    def featurize(self, texts: Sequence[str]) -> Any:
-        """Convert texts to model inputs, which classifiers with the same featurizer can share."""
+    def featurize(self, samples: Sequence[Any], /) -> Any:
+        """Convert samples to model inputs, which classifiers with one featurizer can share."""
 
     def logits(self, inputs: Any, indices: Tensor | Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
@@ -117,10 +117,14 @@ class ModelConfig(BaseConfig):
 
     Attributes:
         relative_cost: Rank by compute cost. Ray schedules the most expensive teachers first.
+        input_types: Names of the input types that the model accepts.
+        cpu_only: Whether the model is too small to benefit from a GPU.
         text_inputs: Whether the inputs are human-readable, so that reports can show examples.
     """
 
     relative_cost: ClassVar[int] = 0
+    input_types: ClassVar[tuple[str, ...]] = ("text",)
+    cpu_only: ClassVar[bool] = False
     text_inputs: ClassVar[bool] = True
 
     model: str
@@ -227,8 +231,8 @@ class TrainableModel(ModelConfig):
         num_classes: int,
         *,
         seed: int,
-        public_texts: Sequence[str],
-        fit_texts: Sequence[str],
+        public_inputs: Sequence[Any],
+        fit_inputs: Sequence[Any],
         cache_dir: Path | None = None,
     ) -> Classifier:
         """Build an untrained classifier.
@@ -236,8 +240,8 @@ class TrainableModel(ModelConfig):
         Args:
             num_classes: Number of output logits.
             seed: Seed for weight initialization.
-            public_texts: The transfer set, for components that must not be fit on private data.
-            fit_texts: Training texts, for feature statistics such as IDF weights.
+            public_inputs: The transfer set, for components that must not be fit on private data.
+            fit_inputs: Training samples, for feature statistics such as IDF weights.
             cache_dir: Directory for caching expensive results such as embeddings.
 
         Raises:
@@ -262,7 +266,7 @@ class DenseNetwork:
     """
 
     layers: nn.Sequential
-    features: Callable[[Inputs, Int64Array], Tensor]
+    features: Callable[[ModelInputs, Int64Array], Tensor]
     learning_rate: float
     copy_back: Callable[[], None] | None = None
 
@@ -303,7 +307,7 @@ class ExportSpec:
     example_inputs: Mapping[str, Tensor]
     input_description: str
     snippet: str
-    probe_texts: Sequence[str] | None = None
+    probe_texts: Sequence[Any] | None = None
     num_dynamic_axes: int = 1
     tokenizer: Any = None
     preprocessor: Callable[[], Any] | None = None

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.models.inputs import Inputs, as_indices
+from fedkd.models.inputs import ModelInputs, as_indices
 
 
 def output_layer(module: nn.Module) -> nn.Linear | None:
@@ -32,7 +32,7 @@ def capture_inputs(layer: nn.Module) -> Iterator[list[Tensor]]:
         handle.remove()
 
 
-def pool_features(features: Tensor, inputs: Inputs, indices: Tensor | Int64Array) -> Tensor:
+def pool_features(features: Tensor, inputs: ModelInputs, indices: Tensor | Int64Array) -> Tensor:
     """Reduce the captured inputs of an output layer to shape (batch_size, dim).
 
     Causal models apply their head to every token, so the last non-padding token is selected.
@@ -65,7 +65,7 @@ class LinearProbe(nn.Linear):
         """Map raw features to logits, shape (batch_size, num_classes)."""
         return super().forward((features - self.mean) / self.std)
 
-    def logits(self, inputs: Inputs, indices: Int64Array) -> Tensor:
+    def logits(self, inputs: ModelInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the feature vectors at ``indices``."""
         return torch.as_tensor(self(inputs.batch(indices)["vectors"].to(self.mean.device)))
 

@@ -16,7 +16,7 @@ BATCHES_PER_BUCKET = 32
 
 
 @runtime_checkable
-class Inputs(Protocol):
+class ModelInputs(Protocol):
     """A featurized dataset of sparse features, embeddings or token IDs."""
 
     @property
@@ -49,7 +49,7 @@ class VectorInputs:
 class Subset:
     """A view of a featurized dataset at the given indices."""
 
-    source: Inputs
+    source: ModelInputs
     indices: Int64Array
 
     @property

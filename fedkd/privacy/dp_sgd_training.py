@@ -17,7 +17,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.progress import Progress
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier, DenseClassifier, DenseNetwork
-from fedkd.models.inputs import Inputs
+from fedkd.models.inputs import ModelInputs
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.training.checkpoints import Checkpoint
@@ -27,7 +27,7 @@ logging.getLogger("opacus").setLevel(logging.WARNING)
 
 def fit_dp_sgd(
     classifier: Classifier,
-    inputs: Inputs,
+    inputs: ModelInputs,
     label: Int64Array,
     *,
     event: PrivacyEvent,
@@ -95,7 +95,7 @@ def fit_dp_sgd(
 def _clipped_sum(
     wrapped: GradSampleModuleFastGradientClipping,
     network: DenseNetwork,
-    inputs: Inputs,
+    inputs: ModelInputs,
     targets: Tensor,
     indices: Int64Array,
 ) -> None:

@@ -195,8 +195,8 @@ def _build_trainer(topics: TopicsConfig, seed: int, folder: RunDirectory) -> Bas
     clients = sorted(folder.clients.iterdir())
     texts = {
         "private": [text for path in clients for text in read_rows(path / "private.jsonl")["text"]],
-        "transfer": folder.public_texts("transfer"),
-        "test": folder.public_texts("test"),
+        "transfer": folder.public_inputs("transfer"),
+        "test": folder.public_inputs("test"),
     }
     vocabulary = Vocabulary(tuple(read_json(folder.topics_checkpoint(0))["vocabulary"]))
     reference = read_rows(folder.root / "reference.jsonl")["text"]

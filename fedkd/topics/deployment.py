@@ -13,7 +13,7 @@ from fedkd._utils.files import write_json
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
-from fedkd.data.samples import TextDataset, format_truncated
+from fedkd.data.samples import Samples, format_truncated
 from fedkd.errors import DataError, Notice
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.policy import restrict_requests
@@ -67,7 +67,7 @@ class TopicClientSetup:
         preprocessing = public.pretokenized or topics.preprocessing.model_dump()
         self.teacher_inputs = self.config.model_dump(), preprocessing
 
-    def read_private(self, file: PrivateFile) -> tuple[TextDataset, Sequence[str]]:
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read and tokenize a client's documents, and return them with any warnings.
 
         The test split of an OCTIS directory is used for evaluation and the rest for training. Empty
@@ -103,9 +103,7 @@ class TopicClientSetup:
                 key=file.key,
                 value=file.raw_path,
             )
-        return TextDataset(
-            tuple(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)
-        ), notices
+        return Samples(tuple(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)), notices
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Validate a client's privacy policy and restrict it to the requests this run needs."""
@@ -124,7 +122,7 @@ class TopicClientSetup:
         return {"predict_transfer": text, "train": train}
 
     def write(
-        self, folder: Path, config: ClientConfig, private: TextDataset, test: TextDataset
+        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
         """Validate the topic model, precompute embeddings and write the allowed queries."""
         model, public = teacher_settings(self.config.model, self.config.encoder), self.public

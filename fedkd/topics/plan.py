@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from fedkd.data.federation import Federation
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.engines.placement import plan_placement
 from fedkd.errors import (
     DataError,
@@ -275,7 +275,7 @@ def _estimate_vocabulary(
 
 
 def _check_dataset(
-    dataset: TextDataset,
+    dataset: Samples,
     model: TopicModelSettings,
     vocabulary: frozenset[str],
     key: str,

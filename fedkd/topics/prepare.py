@@ -19,7 +19,7 @@ from fedkd._utils.files import (
 from fedkd._utils.seeds import make_rng
 from fedkd.data.federation import ClientDataset, Federation
 from fedkd.data.partition import partition
-from fedkd.data.samples import TextDataset, normalize_text
+from fedkd.data.samples import Samples, normalize_text
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.hub import local_model_files
@@ -164,11 +164,11 @@ def corpus_class_names(corpus: TopicCorpus) -> tuple[str, ...]:
     return corpus.class_names or (DEFAULT_CLASS_NAME,)
 
 
-def corpus_to_dataset(corpus: TopicCorpus) -> TextDataset:
+def corpus_to_dataset(corpus: TopicCorpus) -> Samples:
     """Convert a corpus to a dataset, assigning unlabeled documents to class 0."""
     count = len(corpus.texts)
     labels = np.zeros(count, np.int64) if corpus.labels is None else corpus.labels
-    return TextDataset(tuple(corpus.texts), np.maximum(labels, 0), ("",) * count)
+    return Samples(tuple(corpus.texts), np.maximum(labels, 0), ("",) * count)
 
 
 def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
@@ -311,7 +311,7 @@ def _embed(
     texts: Sequence[str], encoder: str, cache_dir: Path, public: Sequence[str]
 ) -> dict[str, Float16Array]:
     with single_thread():
-        vectors = embed_documents(texts, encoder, cache_dir, fit_texts=public)
+        vectors = embed_documents(texts, encoder, cache_dir, fit_inputs=public)
     return dict(zip(texts, vectors, strict=True))
 
 

@@ -32,7 +32,7 @@ def evaluate_students(
     for key, values in metrics.items():
         values.update({f"test/{m}": result.methods[key].get(m) for m in TOPIC_METRIC_SPECS})
     if any(name.startswith("transfer/") for name in names):
-        documents = folder.public_texts("transfer")
+        documents = folder.public_inputs("transfer")
         topics = read_json(folder.root / "topics.json")["topics"]
         for key, values in metrics.items():
             scores = evaluate_topics(documents, topics[key])

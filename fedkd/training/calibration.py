@@ -18,7 +18,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
-from fedkd.models.inputs import Inputs
+from fedkd.models.inputs import ModelInputs
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.training import trainer
 
@@ -48,7 +48,7 @@ def estimate_temperature(probs: Float64Array, label: Int64Array) -> float:
 
 
 def calibrate(
-    classifier: Classifier, inputs: Inputs, label: Int64Array
+    classifier: Classifier, inputs: ModelInputs, label: Int64Array
 ) -> tuple[Classifier, float]:
     """Calibrate a classifier by temperature scaling and return it with the fitted temperature.
 

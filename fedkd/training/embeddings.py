@@ -10,7 +10,7 @@ from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.head import output_layer
-from fedkd.models.inputs import Inputs
+from fedkd.models.inputs import ModelInputs
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.training.trainer import as_inputs, layer_inputs
 
@@ -30,7 +30,7 @@ def last_layer(classifier: Classifier) -> nn.Linear:
     return layer
 
 
-def embed(classifier: Classifier, texts: Inputs | Sequence[str]) -> Float32Array:
+def embed(classifier: Classifier, texts: ModelInputs | Sequence[str]) -> Float32Array:
     """Return penultimate-layer embeddings in float32, shape (num_texts, dim)."""
     return layer_inputs(classifier, as_inputs(classifier, texts), last_layer(classifier))
 

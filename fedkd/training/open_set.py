@@ -58,7 +58,7 @@ def fit_open_set(
     classes, targets = np.unique(label, return_inverse=True)
     loss = trainer.hard_label_loss(np.append(targets, np.full(size, len(classes))))
     classifier = model.build(
-        len(classes) + 1, seed=seed, public_texts=public, fit_texts=texts, cache_dir=cache_dir
+        len(classes) + 1, seed=seed, public_inputs=public, fit_inputs=texts, cache_dir=cache_dir
     )
     # The background overlaps the classes, so a validation loss is too noisy for early stopping.
     steps = max(MIN_EPOCHS, model.epochs // 4) * math.ceil(len(texts) / model.batch_size)

@@ -11,7 +11,7 @@ from torch import Tensor
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
-from fedkd.models.inputs import Inputs
+from fedkd.models.inputs import ModelInputs
 from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout
 from fedkd.training.trainer import LossFunction, hard_label_loss, predict_proba
 
@@ -47,7 +47,7 @@ def subclass_auxiliary_loss(outputs: Tensor) -> Tensor:
 
 
 def learned_conditionals(
-    teacher: Classifier, texts: Inputs | Sequence[str], num_subclasses: int, beta: float
+    teacher: Classifier, texts: ModelInputs | Sequence[str], num_subclasses: int, beta: float
 ) -> Float64Array:
     """Return P(within-class cluster | class) as learned by a teacher, at temperature ``beta``.
 

@@ -24,7 +24,7 @@ from fedkd.models.base import Classifier, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.inputs import Inputs, VectorInputs, eval_batches, training_batches
+from fedkd.models.inputs import ModelInputs, VectorInputs, eval_batches, training_batches
 from fedkd.models.runtime import current_runtime, use_hardware
 from fedkd.training.checkpoints import Checkpoint, copy_weights
 from fedkd.training.optimizer import Optimizer
@@ -61,7 +61,7 @@ class History:
 
 def fit(
     classifier: Classifier,
-    texts: Inputs | Sequence[str],
+    texts: ModelInputs | Sequence[str],
     loss: LossFunction,
     settings: TrainableModel,
     *,
@@ -122,7 +122,7 @@ def fit(
 
 
 def _fit_new_head(
-    classifier: Any, inputs: Inputs, loss: LossFunction, settings: TrainableModel, seed: int
+    classifier: Any, inputs: ModelInputs, loss: LossFunction, settings: TrainableModel, seed: int
 ) -> bool:
     """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022)."""
     inner = getattr(classifier, "inner", classifier)
@@ -140,7 +140,9 @@ def _fit_new_head(
     return history.best_epoch > 0
 
 
-def layer_inputs(classifier: Classifier, inputs: Inputs, layer: torch.nn.Linear) -> Float32Array:
+def layer_inputs(
+    classifier: Classifier, inputs: ModelInputs, layer: torch.nn.Linear
+) -> Float32Array:
     """Return the features that a classifier passes to ``layer``, shape (num_samples, dim)."""
     vectors = np.empty((len(inputs), layer.in_features), np.float32)
     with evaluating(classifier) as size, autocast(classifier), capture_inputs(layer) as features:
@@ -156,7 +158,7 @@ class _TrainingLoop:
     """The optimizer and schedule of one call to :func:`fit`, which trains on ``indices``."""
 
     classifier: Classifier
-    inputs: Inputs
+    inputs: ModelInputs
     loss: LossFunction
     settings: TrainableModel
     indices: Int64Array
@@ -231,7 +233,7 @@ class _TrainingLoop:
 
 
 def predict_proba(
-    classifier: Classifier, texts: Inputs | Sequence[str], batch_size: int | None = None
+    classifier: Classifier, texts: ModelInputs | Sequence[str], batch_size: int | None = None
 ) -> Float64Array:
     """Return float64 class probabilities, shape (num_texts, num_classes)."""
     inputs = as_inputs(classifier, texts)
@@ -270,9 +272,9 @@ def reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
     return lambda outputs, batch: loss(outputs, index[batch])
 
 
-def as_inputs(classifier: Classifier, texts: Inputs | Sequence[str]) -> Inputs:
+def as_inputs(classifier: Classifier, texts: ModelInputs | Sequence[str]) -> ModelInputs:
     """Featurize ``texts`` unless they are already featurized."""
-    return texts if isinstance(texts, Inputs) else classifier.featurize(texts)
+    return texts if isinstance(texts, ModelInputs) else classifier.featurize(texts)
 
 
 def train_val_split(
@@ -302,7 +304,7 @@ def validation_indices(num_samples: int, settings: TrainableModel, seed: int) ->
 
 
 def mean_loss(
-    classifier: Classifier, inputs: Inputs, loss: LossFunction, indices: Int64Array
+    classifier: Classifier, inputs: ModelInputs, loss: LossFunction, indices: Int64Array
 ) -> float:
     """Return the mean loss of the samples at ``indices``, in evaluation mode."""
     total = 0.0
@@ -316,7 +318,7 @@ def mean_loss(
 
 def training_step(
     classifier: Classifier,
-    inputs: Inputs,
+    inputs: ModelInputs,
     loss: LossFunction,
     indices: Int64Array,
     optimizer: Optimizer,

@@ -18,7 +18,7 @@ from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, wri
 from fedkd._utils.seeds import derive_seed
 from fedkd.cache.keys import digest, fields_except
 from fedkd.classification.transfer import StudentSamples
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
@@ -26,7 +26,7 @@ from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import fork_rng, single_thread
-from fedkd.models.inputs import Inputs, Subset
+from fedkd.models.inputs import ModelInputs, Subset
 from fedkd.models.serialization import HISTORY_FILE
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.protocol.predictions import TeacherPredictions
@@ -92,13 +92,13 @@ class StudentTrainer:
     transfer: Sequence[str]
     test: Sequence[str]
     init_from: Path | None = None
-    validation: TextDataset | None = None
-    calibration_set: TextDataset | None = None
+    validation: Samples | None = None
+    calibration_set: Samples | None = None
     previous_round: RunDirectory | None = None
     vocab_texts: Sequence[str] | None = None
     samples: StudentSamples = field(default_factory=StudentSamples)
     code_version: str | None = None
-    _inputs: dict[str, Inputs] = field(default_factory=dict, init=False, repr=False)
+    _inputs: dict[str, ModelInputs] = field(default_factory=dict, init=False, repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
         """Omit the feature cache when pickling; worker processes rebuild it."""
@@ -291,8 +291,8 @@ class StudentTrainer:
         return self.model.build(
             layout.num_outputs(len(self.class_names)),
             seed=self.student_seed,
-            public_texts=texts,
-            fit_texts=texts,
+            public_inputs=texts,
+            fit_inputs=texts,
             cache_dir=self.folder.cache.root,
         )
 
@@ -336,13 +336,13 @@ class StudentTrainer:
             return student
         return MarginalizedClassifier(len(self.class_names), student, layout)
 
-    def _featurize(self, student: Classifier, name: str, texts: Sequence[str]) -> Inputs:
+    def _featurize(self, student: Classifier, name: str, texts: Sequence[str]) -> ModelInputs:
         """Featurize texts once for all students, caching the result under ``name``."""
         if name not in self._inputs:
             self._inputs[name] = as_inputs(student, texts)
         return self._inputs[name]
 
-    def _transfer_inputs(self, student: Classifier, indices: Int64Array) -> Inputs:
+    def _transfer_inputs(self, student: Classifier, indices: Int64Array) -> ModelInputs:
         """Featurize the transfer samples at ``indices``. Most of a pool is never featurized."""
         if self.samples.num_selected:
             return as_inputs(student, [self.transfer[i] for i in indices])

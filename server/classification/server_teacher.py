@@ -12,7 +12,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_array, write_arrays
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.weights import bias_vector
-from fedkd.data.samples import TextDataset, concat_datasets
+from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import random_inputs
 from fedkd.engines.tasks import Task, run_tasks
@@ -115,15 +115,15 @@ class ServerTeacher:
             "server_only_probs": predict_proba(baseline, trainer.test),
         }
 
-    def _train(self, dataset: TextDataset, name: str) -> Classifier:
+    def _train(self, dataset: Samples, name: str) -> Classifier:
         trainer = self.trainer
         # The seed label is fixed: changing it would change the trained weights.
         seed = derive_seed(trainer.seed, SERVER, 0, "global" if name == SERVER_MODEL else name)
         model = trainer.model.build(
             len(trainer.class_names),
             seed=seed,
-            public_texts=trainer.transfer,
-            fit_texts=[*trainer.transfer, *dataset.text],
+            public_inputs=trainer.transfer,
+            fit_inputs=[*trainer.transfer, *dataset.text],
             cache_dir=trainer.folder.cache.root,
         )
         loss = hard_label_loss(dataset.label)

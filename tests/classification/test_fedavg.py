@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from fedkd.classification.fedavg import FedAvgTrainer, tune_learning_rate
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.models import parse_model
@@ -25,19 +25,19 @@ from fedkd.training.optimizer import ProximalSGD
 from tests.errors import raises
 
 
-def dataset(size: int, label: int) -> TextDataset:
+def dataset(size: int, label: int) -> Samples:
     vectors = np.random.default_rng(size).normal(label, 1, (size, 3))
     texts = tuple(" ".join(map(str, row)) for row in vectors)
-    return TextDataset(texts, np.full(size, label), (str(size),) * size)
+    return Samples(texts, np.full(size, label), (str(size),) * size)
 
 
 @pytest.fixture
 def trainer() -> FedAvgTrainer:
     settings = parse_model(ModelSpec(model="mlp", batch_size=64), "student")
     clients = [dataset(40, 0), dataset(20, 1), dataset(2, 1)]
-    model = settings.build(2, seed=0, public_texts=clients[0].text, fit_texts=clients[0].text)
+    model = settings.build(2, seed=0, public_inputs=clients[0].text, fit_inputs=clients[0].text)
     texts, owners = sum((c.text for c in clients), ()), sum((c.domain for c in clients), ())
-    data = TextDataset(texts, np.concatenate([c.label for c in clients]), owners)
+    data = Samples(texts, np.concatenate([c.label for c in clients]), owners)
     return FedAvgTrainer(model, settings, data, 0)
 
 

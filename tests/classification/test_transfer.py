@@ -15,7 +15,7 @@ from fedkd.classification.selection import evaluate_students
 from fedkd.classification.transfer import StudentSamples, augment_transfer_set
 from fedkd.data.augmentation import augment_texts
 from fedkd.data.federation import PublicSets
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.errors import ScenarioError
 from fedkd.task import get_task
 from server.classification import distill
@@ -33,7 +33,7 @@ def scenario(out=Path("unused"), transfer=(), test_size=0.2, **tables):
 def augment(config, size=100, test=()):
     """Augment texts whose words name the index of their text."""
     texts = tuple(" ".join(f"{i}_{j}" for j in range(20)) for i in range(size))
-    data = TextDataset(texts, np.zeros(size, np.int64), ("",) * size)
+    data = Samples(texts, np.zeros(size, np.int64), ("",) * size)
     return augment_transfer_set(PublicSets(("a",), None, None, data, data, ()), test, config, 0)
 
 

@@ -118,7 +118,7 @@ def test_missing_column_error_names_the_cli_option(student, tmp_path):
 
 def test_temperature_scaling_updates_the_lelp_temperature_in_the_model_card(tmp_path):
     layout = OutputLayout(num_subclasses=2, temperature=4)
-    inner = BagOfWords(hidden_size=8).build(6, seed=0, public_texts=TEXTS, fit_texts=TEXTS)
+    inner = BagOfWords(hidden_size=8).build(6, seed=0, public_inputs=TEXTS, fit_inputs=TEXTS)
     student, copy = tmp_path / "student", tmp_path / "copy"
     with torch.no_grad():
         for weight in inner.module.parameters():

@@ -139,7 +139,7 @@ def test_metrics_export_requires_a_run_and_exactly_one_format(run, tmp_path):
 def test_onnx_export_does_not_modify_the_student_directory(tmp_path, monkeypatch):
     student = tmp_path / "student"
     texts = ["a good day", "a bad day"]
-    built = BagOfWords().build(2, seed=0, public_texts=texts, fit_texts=texts)
+    built = BagOfWords().build(2, seed=0, public_inputs=texts, fit_inputs=texts)
     built.save(student, ("good", "bad"))
     files = hash_files(list_files([student]))
     monkeypatch.chdir(student)

@@ -42,7 +42,7 @@ def template_client(trained, tmp_path_factory) -> DeployedClient:
     for run in (RUN_A, RUN_B):
         client.set_policy(run, epsilon=EPSILON, mechanism=MECHANISM)
         loaded = load_client(client.directory(run))
-        texts = loaded.public_texts("transfer")
+        texts = loaded.public_inputs("transfer")
         ClassifierClient(loaded).release_predictions("transfer", (0, 1), fingerprint(texts))
         assert loaded.noise_key.secret
     return client

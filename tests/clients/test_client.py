@@ -37,7 +37,7 @@ def teacher(client) -> ClassifierClient:
 
 
 def test_prediction_chunks_match_full_predictions_without_retraining(client, teacher):
-    texts = client.public_texts("transfer")
+    texts = client.public_inputs("transfer")
     transfer_id = fingerprint(texts)
     whole = teacher.release_predictions("transfer", (0, len(texts)), transfer_id)
     trained = (client.folder / "teacher.json").stat().st_mtime_ns
@@ -68,7 +68,7 @@ def test_deployed_client_caches_embeddings_across_runs(
             client_dir / "client.json", read_json(client_dir / "client.json") | {"teacher": teacher}
         )
         client = load_client(client_dir)
-        transfer_id = fingerprint(client.public_texts("transfer"))
+        transfer_id = fingerprint(client.public_inputs("transfer"))
         ClassifierClient(client).release_predictions("transfer", (0, 50), transfer_id)
     texts = {text for name in ("private", "transfer") for text in client.texts(name)}
     # Open-set training also embeds the public texts, into the separate private cache.
@@ -77,13 +77,13 @@ def test_deployed_client_caches_embeddings_across_runs(
 
 @pytest.mark.parametrize("rows", [(0, 0), (5, 4), (-1, 3), (0, 151)])
 def test_empty_or_out_of_bounds_sample_range_is_rejected(rows, client, teacher):
-    transfer_id = fingerprint(client.public_texts("transfer"))
+    transfer_id = fingerprint(client.public_inputs("transfer"))
     with raises(ReleaseError, key="row_range", value=rows):
         teacher.release_predictions("transfer", rows, transfer_id)
 
 
 def test_class_bias_estimate_sums_to_one_and_argmax_variant_uses_smoothed_counts(client, teacher):
-    transfer_id = fingerprint(client.public_texts("transfer"))
+    transfer_id = fingerprint(client.public_inputs("transfer"))
     mean = teacher.release_bias(transfer_id).arrays["bias"]
     file = client.folder / "client.json"
     write_json(file, read_json(file) | {"bias_estimator": "argmax"})
@@ -97,7 +97,7 @@ def test_class_bias_estimate_sums_to_one_and_argmax_variant_uses_smoothed_counts
 
 
 def test_class_bias_estimate_from_a_single_random_input_sums_to_one(client):
-    transfer_id = fingerprint(client.public_texts("transfer"))
+    transfer_id = fingerprint(client.public_inputs("transfer"))
     for seed in range(3):
         one = replace(client, config=replace(client.config, num_bias_inputs=1, seed=seed))
         bias = ClassifierClient(one).release_bias(transfer_id).arrays["bias"]
@@ -111,7 +111,7 @@ def test_training_without_private_data_reports_the_missing_file(client, teacher)
 
 
 def test_lelp_pseudo_subclass_request_requires_all_ensemble_soft_labels(client, teacher):
-    transfer_id = fingerprint(client.public_texts("transfer"))
+    transfer_id = fingerprint(client.public_inputs("transfer"))
     fields = SubclassConfig().to_fields() | {
         "kind": "subclasses",
         "name": "subclasses-0123456789ab",
@@ -122,7 +122,7 @@ def test_lelp_pseudo_subclass_request_requires_all_ensemble_soft_labels(client, 
 
 def test_deployed_client_refuses_embedding_and_lelp_requests_outside_its_scenario(client):
     teacher = ClassifierClient(replace(client, config=replace(client.config, deployed=True)))
-    transfer_id = fingerprint(client.public_texts("transfer"))
+    transfer_id = fingerprint(client.public_inputs("transfer"))
     write_json(
         client.folder / "allowed-queries.json",
         [{"kind": "subclasses", **SubclassConfig().to_fields()}],

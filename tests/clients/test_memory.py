@@ -48,7 +48,7 @@ def test_tensor_memory_does_not_grow_with_number_of_clients(tmp_path: Path) -> N
     run_dir, usage = prepare_run(scenario, 0), {}
     for index in range(NUM_CLIENTS):
         client = ClassifierClient(load_client(run_dir.client(index)))
-        assert len(client.predict(client.client.public_texts("transfer"))) == 20
+        assert len(client.predict(client.client.public_inputs("transfer"))) == 20
         del client
         if index in (2, NUM_CLIENTS - 1):  # The first clients warm up fixed-size caches.
             usage[index] = live_tensor_bytes()

@@ -37,7 +37,7 @@ def make_student(directory: Path, run_dir: RunDirectory, **changes: Any) -> Path
     model = parse_model(ModelSpec(**SETTINGS | changes), "student")
     labels = read_json(run_dir.client(0) / "client.json")["class_names"]
     texts = [*read_rows(run_dir.public / "transfer.jsonl")["text"], "words nobody else has here"]
-    student = model.build(len(labels), seed=3, public_texts=texts, fit_texts=texts)
+    student = model.build(len(labels), seed=3, public_inputs=texts, fit_inputs=texts)
     targets = np.arange(len(texts)) % len(labels)
     trainer.fit(student, texts, trainer.hard_label_loss(targets), model, seed=3)
     student.save(directory, labels)

@@ -88,7 +88,7 @@ def test_cached_non_private_predictions_are_not_released_under_a_dp_policy(
     monkeypatch.setattr(Client, "noise_key", NoiseKey(0, "food"))
     client_dir = deployed.directory(RUN)
     client = load_client(client_dir)
-    public_id = fingerprint(client.public_texts("transfer"))
+    public_id = fingerprint(client.public_inputs("transfer"))
     unprotected = (
         ClassifierClient(client).release_predictions("transfer", (0, 50), public_id).arrays["probs"]
     )

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedkd.data.partition import ClientPartition, partition
-from fedkd.data.samples import TextDataset, hash_order, hash_texts, largest_remainder
+from fedkd.data.samples import Samples, hash_order, hash_texts, largest_remainder
 from fedkd.errors import DataError
 from fedkd.scenario.config import ClientsConfig
 from tests.errors import raises
@@ -23,9 +23,9 @@ KINDS = [
 ]
 
 
-def make_dataset(count: int, seed: int, prefix: str = "row") -> TextDataset:
+def make_dataset(count: int, seed: int, prefix: str = "row") -> Samples:
     rng = np.random.default_rng(seed)
-    return TextDataset(
+    return Samples(
         tuple(f"{prefix} {n}" for n in range(count)),
         rng.integers(0, 3, size=count),
         tuple(DOMAINS[int(n)] for n in rng.choice(3, size=count, p=[0.5, 0.3, 0.2])),
@@ -33,13 +33,13 @@ def make_dataset(count: int, seed: int, prefix: str = "row") -> TextDataset:
 
 
 def make_partitions(
-    private: TextDataset, test: TextDataset, kind: dict[str, Any], count: int, **more: Any
+    private: Samples, test: Samples, kind: dict[str, Any], count: int, **more: Any
 ) -> list[ClientPartition]:
     clients = ClientsConfig(count=count, partition=kind, **more)  # type: ignore[arg-type]
     return list(partition(private, test, clients, 0))
 
 
-def texts(given: TextDataset, index: np.ndarray) -> set[str]:
+def texts(given: Samples, index: np.ndarray) -> set[str]:
     return set(given.select(index).text)
 
 
@@ -119,7 +119,7 @@ def test_client_names_are_zero_padded_and_quantity_skew_is_linear() -> None:
 
 
 def test_domain_names_are_sanitized_for_file_systems() -> None:
-    private = TextDataset(("a", "b"), np.zeros(2, np.int64), ("health/care", ".."))
+    private = Samples(("a", "b"), np.zeros(2, np.int64), ("health/care", ".."))
     names = [part.name for part in make_partitions(private, private, {"by": "domain"}, 2)]
     assert names == ["domain", "health-care"]
 
@@ -129,7 +129,7 @@ def test_domain_names_are_sanitized_for_file_systems() -> None:
     [("Books", "books"), ("a/b", "a:b"), ("x" * 300, "x" * 300 + "y"), ("書" * 90, "書" * 91)],
 )
 def test_client_names_are_distinct_portable_directory_names(domains) -> None:
-    private = TextDataset(("a", "b"), np.zeros(2, np.int64), domains)
+    private = Samples(("a", "b"), np.zeros(2, np.int64), domains)
     names = [part.name for part in make_partitions(private, private, {"by": "domain"}, 2)]
     assert len({name.lower() for name in names}) == 2
     assert all(len(name.encode()) <= 120 and not set(name) & set("/:") for name in names)
@@ -147,7 +147,7 @@ def test_rejects_infeasible_partitions() -> None:
         make_partitions(private, test, {"by": "quantity"}, 9)
     with raises(DataError, key="clients.names", value="toys"):
         make_partitions(make_dataset(50, 0), test, {"by": "domain"}, 2, names=("toys", "dvd"))
-    blank = TextDataset(("a", "b"), np.zeros(2, np.int64), ("", "x"))
+    blank = Samples(("a", "b"), np.zeros(2, np.int64), ("", "x"))
     with raises(DataError, key="data.domain_column"):
         make_partitions(blank, test, {"by": "domain"}, 2)
 
@@ -164,9 +164,7 @@ def test_largest_remainder_preserves_total_with_error_below_one(total, weights) 
 def test_hash_order_sorts_by_hash_then_label_then_domain() -> None:
     rng = np.random.default_rng(0)
     text = tuple(f"text {n}" for n in rng.integers(0, 60, 200))
-    given = TextDataset(
-        text, rng.integers(0, 3, 200), tuple(f"d{n}" for n in rng.integers(0, 12, 200))
-    )
+    given = Samples(text, rng.integers(0, 3, 200), tuple(f"d{n}" for n in rng.integers(0, 12, 200)))
     keys = hash_texts(text, 4, "partition")
     expected = sorted(range(200), key=lambda i: (keys[i], given.label[i], given.domain[i]))
     assert hash_order(given, 4, "partition").tolist() == expected

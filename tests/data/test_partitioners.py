@@ -12,7 +12,7 @@ from flwr_datasets import partitioner as peers
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.partitioners import partition_indices
-from fedkd.data.samples import TextDataset, hash_order
+from fedkd.data.samples import Samples, hash_order
 from fedkd.errors import DataError
 from fedkd.scenario.config import ClientsConfig
 
@@ -39,7 +39,7 @@ def test_partitions_match_flwr_datasets(by):
     for seed in range(25):
         rng = np.random.default_rng(seed)
         size, count = int(rng.integers(8, 300)), int(rng.integers(1, 9))
-        dataset = TextDataset(tuple(map(str, range(size))), rng.integers(0, 5, size), ("",) * size)
+        dataset = Samples(tuple(map(str, range(size))), rng.integers(0, 5, size), ("",) * size)
         partitioner = peer(count, derive_seed(seed, "", 0, "partition"))
         expected = from_flower(partitioner, dataset, count, seed)
         clients = ClientsConfig(count=count, partition={"by": by, **settings})  # type: ignore[arg-type]
@@ -53,7 +53,7 @@ def test_partitions_match_flwr_datasets(by):
 
 
 def from_flower(
-    partitioner: Any, dataset: TextDataset, count: int, seed: int
+    partitioner: Any, dataset: Samples, count: int, seed: int
 ) -> list[list[int]] | None:
     """Return each client's sample indices, or None if the partitioner fails."""
     order = hash_order(dataset, seed, "partition")

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedkd.data.corpus import Corpus
-from fedkd.data.samples import TextDataset, normalize_text
+from fedkd.data.samples import Samples, normalize_text
 from fedkd.data.transfer import TransferSplit, split_transfer_set
 from fedkd.errors import DataError
 from fedkd.scenario.data import DataConfig
@@ -15,8 +15,8 @@ words = st.text("aAbB \u00a0ａ", min_size=1, max_size=4).filter(str.strip)
 labeled_texts = st.lists(st.tuples(words, st.integers(0, 2)), min_size=1, max_size=40)
 
 
-def make_dataset(pairs: list[tuple[str, int]]) -> TextDataset:
-    return TextDataset(
+def make_dataset(pairs: list[tuple[str, int]]) -> Samples:
+    return Samples(
         tuple(text for text, _ in pairs),
         np.array([label for _, label in pairs], dtype=np.int64),
         ("",) * len(pairs),
@@ -24,13 +24,13 @@ def make_dataset(pairs: list[tuple[str, int]]) -> TextDataset:
 
 
 def split_transfer(
-    train: TextDataset, test: TextDataset, seed: int = 0, **transfer: object
+    train: Samples, test: Samples, seed: int = 0, **transfer: object
 ) -> TransferSplit:
     corpus = Corpus(("x", "y", "z"), {"train": train, "test": test}, None, None, ())
     return split_transfer_set(corpus, DataConfig(source="given", transfer=transfer), seed)  # type: ignore[arg-type]
 
 
-def normalized(dataset: TextDataset) -> set[str]:
+def normalized(dataset: Samples) -> set[str]:
     return {normalize_text(text) for text in dataset.text}
 
 

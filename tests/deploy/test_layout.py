@@ -81,7 +81,7 @@ def test_pretrained_teacher_path_comes_from_client_settings(
     assert notice_counts(approve(client), "missing_predictions") == [10]
     prepared = load_client(seed_dir(client))
     assert prepared.describe()["num_samples"] == prepared.num_samples == 0
-    public = fingerprint(prepared.public_texts("transfer"))
+    public = fingerprint(prepared.public_inputs("transfer"))
     probs = (
         ClassifierClient(prepared).release_predictions("transfer", (0, 5), public).arrays["probs"]
     )
@@ -198,7 +198,7 @@ def test_scenario_paths_are_only_opened_on_the_server(tmp_path: Path) -> None:
     job = submit(root)
     approve(client, job)
     prepared = load_client(seed_dir(client))
-    assert prepared.public_texts("transfer") == server_run(root, job).public_texts("transfer")
+    assert prepared.public_inputs("transfer") == server_run(root, job).public_inputs("transfer")
     np.testing.assert_array_equal(prepared.config.ground_cost, np.load(tmp_path / "cost.npy"))
 
 

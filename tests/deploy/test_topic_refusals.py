@@ -108,7 +108,7 @@ def test_deployed_client_rejects_unapproved_requests_and_limits_vocabularies(
         client.release_summary(
             fields("a")
             | {"temperature": 9.0, "soft_label": "bn"}
-            | {"transfer_id": fingerprint(client.client.public_texts("transfer"))}
+            | {"transfer_id": fingerprint(client.client.public_inputs("transfer"))}
         )
 
 

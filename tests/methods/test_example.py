@@ -38,7 +38,7 @@ def test_docstring_example_method_trains_a_student(tmp_path: Path, make_predicti
 
     model = MLP(hidden_sizes=(8,), epochs=5, patience=5)
     texts = [" ".join(map(str, row)) for row in inputs]
-    student = model.build(2, seed=0, public_texts=texts, fit_texts=texts)
+    student = model.build(2, seed=0, public_inputs=texts, fit_inputs=texts)
     history = fit(
         student, texts, lambda z, indices: method.loss(z, targets, indices), model, seed=0
     )

@@ -36,7 +36,9 @@ def sentences(count: int, seed: int = 0) -> tuple[list[str], Int64Array]:
 def make(
     model: TrainableModel, texts: Sequence[str], seed: int = 0, cache: Path | None = None
 ) -> Classifier:
-    return model.build(len(LABELS), seed=seed, public_texts=texts, fit_texts=texts, cache_dir=cache)
+    return model.build(
+        len(LABELS), seed=seed, public_inputs=texts, fit_inputs=texts, cache_dir=cache
+    )
 
 
 @pytest.fixture(scope="session")

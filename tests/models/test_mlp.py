@@ -128,7 +128,7 @@ def test_student_with_pseudo_subclass_outputs_predicts_classes_after_reload(
     model: TrainableModel, layout: OutputLayout, tmp_path: Path
 ):
     texts = TEXTS if model is MLP_CONFIG else sentences(40)[0]
-    inner = model.build(layout.num_outputs(3), seed=0, public_texts=texts, fit_texts=texts)
+    inner = model.build(layout.num_outputs(3), seed=0, public_inputs=texts, fit_inputs=texts)
     if isinstance(model, BagOfWords):
         torch.nn.init.normal_(inner.module.weight, generator=torch.Generator().manual_seed(0))
     student = MarginalizedClassifier(3, inner, layout)
@@ -147,7 +147,7 @@ def test_student_with_pseudo_subclass_outputs_predicts_classes_after_reload(
 
 def test_mlp_hidden_layer_initialization_is_independent_of_output_size():
     plain, wide = (
-        MLP_CONFIG.build(count, seed=3, public_texts=TEXTS, fit_texts=TEXTS) for count in (3, 15)
+        MLP_CONFIG.build(count, seed=3, public_inputs=TEXTS, fit_inputs=TEXTS) for count in (3, 15)
     )
     for one, other in zip(plain.module.hidden, wide.module.hidden, strict=True):
         for name, tensor in one.state_dict().items():
@@ -169,7 +169,7 @@ def test_subset_predictions_match_indexed_predictions():
     "layout", [OutputLayout(2, 3, temperature=4.0), OutputLayout(1, 2, label_head=True)]
 )
 def test_lelp_student_is_temperature_scaled_on_class_probabilities(layout, tmp_path):
-    inner = MLP_CONFIG.build(layout.num_outputs(3), seed=0, public_texts=TEXTS, fit_texts=TEXTS)
+    inner = MLP_CONFIG.build(layout.num_outputs(3), seed=0, public_inputs=TEXTS, fit_inputs=TEXTS)
     student = MarginalizedClassifier(3, inner, layout)
     with torch.no_grad():
         for weight in inner.module.parameters():

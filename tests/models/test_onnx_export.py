@@ -48,7 +48,7 @@ def random_student(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Cla
         "transformer": lambda: Transformer(max_length=16, **small),
     }[kind]()
     texts = VECTORS if kind == "mlp" else [*TEXTS, *EDGE_CASES]
-    inner = model.build(layout.num_outputs(3), seed=0, public_texts=texts, fit_texts=texts)
+    inner = model.build(layout.num_outputs(3), seed=0, public_inputs=texts, fit_inputs=texts)
     generator = torch.Generator().manual_seed(0)
     with torch.no_grad():
         for weight in inner.module.parameters():

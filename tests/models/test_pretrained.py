@@ -84,11 +84,11 @@ def test_fine_tuning_reuses_backbone_and_reinitializes_head(tmp_path: Path):
 def test_tokenizer_is_trained_only_on_public_texts():
     private = ["zyzzyva zyzzyva zyzzyva quixotry quixotry"] * 50
     model = Transformer(num_layers=1, hidden_size=16, vocab_size=400)
-    built = model.build(3, seed=0, public_texts=TEXTS, fit_texts=private)
+    built = model.build(3, seed=0, public_inputs=TEXTS, fit_inputs=private)
     public_only = train_tokenizer(TEXTS, 400, 128)
     assert built.tokenizer.get_vocab() == public_only.get_vocab()
-    with raises(ModelError, key="public_texts"):
-        model.build(3, seed=0, public_texts=["", " "], fit_texts=private)
+    with raises(ModelError, key="public_inputs"):
+        model.build(3, seed=0, public_inputs=["", " "], fit_inputs=private)
 
 
 def test_tokenizer_round_trip_is_lossless_except_for_case():

@@ -33,7 +33,7 @@ def test_minilm_student_generalizes_to_unseen_words() -> None:
     model = EncoderModel(name=from_hub(MINILM), max_steps=100)
     texts = [*POSITIVE, *NEGATIVE]
     targets = torch.tensor([[0.9, 0.1]] * len(POSITIVE) + [[0.1, 0.9]] * len(NEGATIVE))
-    student = model.build(2, seed=0, public_texts=texts, fit_texts=texts)
+    student = model.build(2, seed=0, public_inputs=texts, fit_inputs=texts)
     trainer.fit(
         student, texts, lambda z, indices: cross_entropy(z, targets[indices]), model, seed=0
     )

@@ -42,7 +42,7 @@ print(json.dumps(results))
 
 
 def save_random(folder: Path, model, layout: OutputLayout = DEFAULT_LAYOUT) -> Path:
-    student = model.build(layout.num_outputs(3), seed=0, public_texts=TEXTS, fit_texts=TEXTS)
+    student = model.build(layout.num_outputs(3), seed=0, public_inputs=TEXTS, fit_inputs=TEXTS)
     generator = torch.Generator().manual_seed(0)
     for weight in student.module.parameters():
         weight.data += 0.3 * torch.randn(weight.shape, generator=generator)
@@ -110,7 +110,7 @@ def test_student_does_not_need_the_original_encoder(tiny_bert, tmp_path):
     static = save_random(tmp_path / "static", StaticEmbeddingModel(name=tiny_bert))
     for encoder in (shutil.copytree(tiny_bert, tmp_path / "bert"), static):
         model, folder = EncoderModel(name=str(encoder), max_length=16), tmp_path / "student"
-        model.build(3, seed=0, public_texts=TEXTS, fit_texts=TEXTS).save(folder, LABELS)
+        model.build(3, seed=0, public_inputs=TEXTS, fit_inputs=TEXTS).save(folder, LABELS)
         expected = fedkd.load_student(folder).predict(PROBES).probabilities
         standalone.make_standalone(folder)
         shutil.rmtree(encoder)

@@ -181,7 +181,7 @@ def texts_for(model: TrainableModel) -> list[str]:
 @pytest.mark.parametrize("model", MODELS, ids=["linear", "hidden", "vectors"])
 def test_dp_sgd_step_equals_mean_of_clipped_per_sample_gradients(model):
     texts, clip, targets = texts_for(model), 0.2, torch.from_numpy(LABEL)
-    teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
+    teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
     inputs, network = teacher.featurize(texts), teacher.as_dense()
     before = [parameter.detach().clone() for parameter in network.layers.parameters()]
     expected = [torch.zeros_like(parameter) for parameter in before]
@@ -210,7 +210,7 @@ def test_dp_sgd_ignores_sample_whose_gradient_norm_overflows():
     texts = texts_for(model)
 
     def train(first: str) -> list[torch.Tensor]:
-        teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
+        teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
         inputs = teacher.featurize([first, *texts[1:]])
         fit_dp_sgd(
             teacher, inputs, LABEL, event=full_batch, max_grad_norm=1, learning_rate=1, key=KEY
@@ -229,7 +229,7 @@ def test_dp_sgd_learns_reproducibly_and_depends_on_noise_key_and_scale(model):
     texts = texts_for(model)
 
     def train(noise: float, key: NoiseKey) -> tuple[float, np.ndarray]:
-        teacher = model.build(2, seed=1, public_texts=texts, fit_texts=texts)
+        teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
         event = PrivacyEvent("sampled-gaussian", noise, 30, 0.5)
         fit_dp_sgd(
             teacher,

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
@@ -68,7 +68,7 @@ def test_server_validation_accuracy_matches_test_accuracy_on_same_data(finished:
     folder, num_samples = RunDirectory(finished.folder(0)), 60
     texts = read_rows(folder.public / "test.jsonl")["text"][:num_samples]
     truth = np.load(folder.test_labels)["test"][:num_samples].astype(np.int64)
-    validation = TextDataset(tuple(texts), truth, ("",) * num_samples)
+    validation = Samples(tuple(texts), truth, ("",) * num_samples)
     ServerDataset(validation.select([]), validation).write(folder.server)
     evaluated = get_task(finished).evaluate(finished, 0, ["server/accuracy"])
     predictions = read_arrays(folder.predictions_file)

@@ -92,7 +92,7 @@ class FiveClients:
             num_layers=1, hidden_size=64, epochs=epochs, max_length=48, learning_rate=1e-3
         )
         with single_thread():
-            bert = model.build(2, seed=0, public_texts=pretrain[0], fit_texts=pretrain[0])
+            bert = model.build(2, seed=0, public_inputs=pretrain[0], fit_inputs=pretrain[0])
             trainer.fit(bert, pretrain[0], trainer.hard_label_loss(pretrain[1]), model, seed=0)
         bert.save(self.folder / "bert", ("BAD", "GOOD"))
         (self.folder / "bert" / "fedkd.json").unlink()  # Mimic a third-party checkpoint.

@@ -207,7 +207,7 @@ def test_mixed_teachers_encoder_student_and_fedavg_match_inline_backend(out):
     assert same_result(expected, actual)
     assert len(result["clients"]) == 6 and "fedavg" in result["baselines"]
     (embeddings,) = actual.cache.root.glob("embeddings/*.sqlite")
-    assert read_results(embeddings, texts).keys() >= set(actual.public_texts("transfer"))
+    assert read_results(embeddings, texts).keys() >= set(actual.public_inputs("transfer"))
 
 
 def test_concurrent_sweep_trials_train_each_teacher_once(out, monkeypatch):

@@ -55,8 +55,8 @@ def test_sentence_embeddings_are_l2_normalized(tmp_path: Path, tiny_bert: str) -
 
 def test_lsa_embedding_space_depends_only_on_fit_texts(tmp_path: Path) -> None:
     public, private = make_sentences(90, seed=1), make_sentences(30, seed=2)
-    combined = embed_documents([*private, *public], "lsa:12", tmp_path, fit_texts=public)
-    separate = embed_documents(private, "lsa:12", tmp_path / "client", fit_texts=public)
+    combined = embed_documents([*private, *public], "lsa:12", tmp_path, fit_inputs=public)
+    separate = embed_documents(private, "lsa:12", tmp_path / "client", fit_inputs=public)
     np.testing.assert_array_equal(combined[:30], separate)
     refitted = embed_documents(private, "lsa:12", tmp_path)
     assert np.abs(refitted.astype(float) - separate).max() > 0.1
@@ -73,7 +73,7 @@ def test_embeddings_are_more_similar_within_a_class(tmp_path: Path) -> None:
 
 def test_out_of_vocabulary_text_has_zero_embedding(tmp_path: Path) -> None:
     public = make_sentences(40)
-    vectors = embed_documents(["zebra quagga", public[0]], "lsa:4", tmp_path, fit_texts=public)
+    vectors = embed_documents(["zebra quagga", public[0]], "lsa:4", tmp_path, fit_inputs=public)
     assert not vectors[0].any()
     assert vectors[1].any()
 

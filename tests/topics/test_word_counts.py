@@ -54,7 +54,7 @@ def released_counts(folder: Path, **config: object) -> dict[str, int]:
     """Return the word counts that a client releases, with ``config`` overriding its settings."""
     client = load_client(folder)
     client = Client(folder, replace(client.config, **config))
-    fields = {"transfer_id": fingerprint(client.public_texts("transfer"))}
+    fields = {"transfer_id": fingerprint(client.public_inputs("transfer"))}
     arrays = load_topic_client(client).release_word_counts(fields).arrays
     return dict(zip(unpack_words(arrays["words"]), arrays["frequencies"].tolist(), strict=True))
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.files import read_json, read_text_or_none, write_json, write_rows
-from fedkd.data.samples import TextDataset
+from fedkd.data.samples import Samples
 from fedkd.deploy.approval.data_version import (
     DATA_DIR,
     TEACHERS_DIR,
@@ -172,7 +172,7 @@ class JobPlan:
 
     def _read_data(self, setup: ClientSetup) -> None:
         data, size = self.settings.data, self.settings.data.num_samples
-        self.private = self.test = TextDataset((), np.empty(0, np.int64), ())
+        self.private = self.test = Samples((), np.empty(0, np.int64), ())
         if data.path or not is_pretrained(self.settings.teacher.model):
             uses_dp = get_mechanism(self.policy).unit or self.policy.vocabulary_epsilon
             names_needed = not self.scenario.topics and (uses_dp or data.on_bad_rows == "drop")
@@ -263,7 +263,7 @@ def parse_job(job: Job, folder: Path) -> Scenario:
     return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
 
 
-def _link_dataset(link: Path, dataset: TextDataset, store: Path) -> None:
+def _link_dataset(link: Path, dataset: Samples, store: Path) -> None:
     """Point ``link`` to the client's single copy of a private dataset."""
     labels = dataset.label.tolist()
     file = store / f"{fingerprint([*dataset.text, repr(labels)])[:32]}.jsonl"

@@ -64,12 +64,12 @@ class BagOfWords(TrainableModel):
         num_classes: int,
         *,
         seed: int,
-        public_texts: Sequence[str],
-        fit_texts: Sequence[str],
+        public_inputs: Sequence[str],
+        fit_inputs: Sequence[str],
         cache_dir: Path | None = None,
     ) -> network.BowClassifier:
-        """Build an untrained classifier with IDF weights fit on ``fit_texts``."""
-        tfidf = TfIdf.fit(fit_texts, self.num_features)
+        """Build an untrained classifier with IDF weights fit on ``fit_inputs``."""
+        tfidf = TfIdf.fit(fit_inputs, self.num_features)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             module = network.BowNetwork(len(tfidf.buckets), self.hidden_size, num_classes)
         return network.BowClassifier(num_classes, tfidf, module)

@@ -18,7 +18,7 @@ from fedkd.models.bow.ngrams import FEATURES_VERSION, ngram_graph
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE, SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
 from fedkd.models.determinism import fork_rng
-from fedkd.models.inputs import Inputs, as_indices, to_tensor
+from fedkd.models.inputs import ModelInputs, as_indices, to_tensor
 from fedkd.models.serialization import (
     ModelMetadata,
     check_class_names,
@@ -121,7 +121,7 @@ class BowClassifier:
         with torch.no_grad():
             first.weight.copy_(torch.cat([module.weight, module.bias[None] / BIAS_FEATURE]).T)
 
-        def features(inputs: Inputs, indices: Int64Array) -> Tensor:
+        def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
             batch = inputs.batch(indices)
             sizes = torch.diff(batch["offsets"], append=torch.tensor([len(batch["columns"])]))
             bags = torch.zeros(len(indices), columns + 1)

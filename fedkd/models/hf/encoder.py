@@ -70,8 +70,8 @@ class EncoderModel(TrainableModel):
         num_classes: int,
         *,
         seed: int,
-        public_texts: Sequence[str],
-        fit_texts: Sequence[str],
+        public_inputs: Sequence[str],
+        fit_inputs: Sequence[str],
         cache_dir: Path | None = None,
     ) -> encoder_network.EncoderClassifier:
         """Load the encoder and add an untrained classification head."""

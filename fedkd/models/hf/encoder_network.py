@@ -16,7 +16,7 @@ from fedkd.models.base import DenseNetwork, ExportSpec
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.sentence_encoder import SentenceEncoder, load_sentence_encoder
 from fedkd.models.hf.tokenization import token_export_spec
-from fedkd.models.inputs import Inputs, VectorInputs, as_indices
+from fedkd.models.inputs import ModelInputs, VectorInputs, as_indices
 from fedkd.models.serialization import (
     ModelMetadata,
     check_class_names,
@@ -58,7 +58,7 @@ def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> Enco
 class EncoderHead(nn.Module):
     """A linear or one-hidden-layer classification head on embeddings.
 
-    Inputs are layer-normalized so that the same learning rate works for every encoder.
+    ModelInputs are layer-normalized so that the same learning rate works for every encoder.
     """
 
     def __init__(self, embedding_dim: int, hidden_size: int, num_classes: int) -> None:
@@ -86,11 +86,11 @@ class EncoderHead(nn.Module):
         """Size of the hidden layer, or 0 for a linear head."""
         return 0 if self.hidden is None else self.hidden.out_features
 
-    def as_dense(self, vectors: Callable[[Inputs, Int64Array], Tensor]) -> DenseNetwork:
+    def as_dense(self, vectors: Callable[[ModelInputs, Int64Array], Tensor]) -> DenseNetwork:
         """Wrap the classification head for DP-SGD; ``vectors`` looks up a batch's embeddings."""
         hidden = [] if self.hidden is None else [self.hidden, nn.ReLU()]
 
-        def features(inputs: Inputs, indices: Int64Array) -> Tensor:
+        def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
             return self.standardize(vectors(inputs, indices))
 
         return DenseNetwork(nn.Sequential(*hidden, self.out), features, 0.1)

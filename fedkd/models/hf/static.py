@@ -64,8 +64,8 @@ class StaticEmbeddingModel(TrainableModel):
         num_classes: int,
         *,
         seed: int,
-        public_texts: Sequence[str],
-        fit_texts: Sequence[str],
+        public_inputs: Sequence[str],
+        fit_inputs: Sequence[str],
         cache_dir: Path | None = None,
     ) -> static_network.StaticClassifier:
         """Build a classifier with pretrained token embeddings and an untrained head."""

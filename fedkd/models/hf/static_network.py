@@ -21,7 +21,7 @@ from fedkd.models.hf.encoder_network import EncoderHead, mean_embedding
 from fedkd.models.hf.loading import wrap_load_errors
 from fedkd.models.hf.sentence_encoder import MODEL2VEC
 from fedkd.models.hf.tokenization import static_tokenizer, token_export_spec, tokenize
-from fedkd.models.inputs import Inputs, as_indices
+from fedkd.models.inputs import ModelInputs, as_indices
 from fedkd.models.serialization import (
     ModelMetadata,
     check_class_names,
@@ -131,7 +131,7 @@ class StaticClassifier:
     def as_dense(self) -> DenseNetwork:
         """Return the head for training with DP-SGD. The token embeddings stay frozen."""
 
-        def means(inputs: Inputs, indices: Int64Array) -> Tensor:
+        def means(inputs: ModelInputs, indices: Int64Array) -> Tensor:
             with torch.no_grad():
                 return self.module.table.sum_bags(**inputs.batch(indices))
 

@@ -148,7 +148,7 @@ def train_tokenizer(texts: Sequence[str], vocab_size: int, max_tokens: int) -> A
     if not any(text.strip() for text in texts):
         raise ModelError(
             "There are no public texts to train a tokenizer on.",
-            key="public_texts",
+            key="public_inputs",
             hint="Provide a transfer set, or set `name` to a pretrained model.",
         )
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())

@@ -138,13 +138,13 @@ class Transformer(TrainableModel):
         num_classes: int,
         *,
         seed: int,
-        public_texts: Sequence[str],
-        fit_texts: Sequence[str],
+        public_inputs: Sequence[str],
+        fit_inputs: Sequence[str],
         cache_dir: Path | None = None,
     ) -> transformer_network.TransformerClassifier:
         """Load the checkpoint with a new classification head, or initialize a BERT randomly.
 
-        A new tokenizer is trained on ``public_texts``, never on private data.
+        A new tokenizer is trained on ``public_inputs``, never on private data.
         """
         seed = derive_seed(seed, "", 0, "initial weights")
         head = {"num_labels": num_classes, "problem_type": "single_label_classification"}
@@ -164,7 +164,7 @@ class Transformer(TrainableModel):
                 module = load(folder, self.name, config, dtype)
             vars(output_layer(module))["needs_probe"] = True  # see trainer.fit
         else:
-            tokenizer = train_tokenizer(public_texts, self.vocab_size, self.max_length or 128)
+            tokenizer = train_tokenizer(public_inputs, self.vocab_size, self.max_length or 128)
             config = import_transformers().BertConfig(
                 vocab_size=len(tokenizer),
                 pad_token_id=tokenizer.pad_token_id,

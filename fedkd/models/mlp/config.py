@@ -42,17 +42,17 @@ class MLP(TrainableModel):
         num_classes: int,
         *,
         seed: int,
-        public_texts: Sequence[str],
-        fit_texts: Sequence[str],
+        public_inputs: Sequence[str],
+        fit_inputs: Sequence[str],
         cache_dir: Path | None = None,
     ) -> network.MLPClassifier:
-        """Build an untrained MLP whose input normalization is fit on ``fit_texts``.
+        """Build an untrained MLP whose input normalization is fit on ``fit_inputs``.
 
         The head is initialized last, so the hidden layers do not depend on its size.
         """
-        vectors = network.parse_vectors(fit_texts)
+        vectors = network.parse_vectors(fit_inputs)
         if not len(vectors):
-            raise ModelError("An MLP needs at least one training sample.", key="fit_texts")
+            raise ModelError("An MLP needs at least one training sample.", key="fit_inputs")
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             module = network.MLPNetwork(vectors.shape[1], self.hidden_sizes, num_classes)
         std = vectors.std(axis=0, dtype=np.float64)

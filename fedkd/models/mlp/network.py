@@ -17,7 +17,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd.errors import ArgumentError, DataError
 from fedkd.models.base import DenseNetwork, ExportSpec
 from fedkd.models.determinism import fork_rng
-from fedkd.models.inputs import Inputs, VectorInputs, as_indices
+from fedkd.models.inputs import ModelInputs, VectorInputs, as_indices
 from fedkd.models.serialization import (
     METADATA_FILE,
     ModelMetadata,
@@ -137,7 +137,7 @@ class MLPClassifier:
         """Return the network for training with DP-SGD."""
         module = self.module
 
-        def features(inputs: Inputs, indices: Int64Array) -> Tensor:
+        def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
             return module.standardize(inputs.batch(indices)["vectors"])
 
         return DenseNetwork(nn.Sequential(*module.hidden, module.out), features, 0.3)

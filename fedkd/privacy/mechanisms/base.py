@@ -86,14 +86,14 @@ class TeacherSetup:
     declared_samples: int | None = None
 
     def build(
-        self, public: Sequence[str], *, fit_texts: Sequence[str], num_outputs: int | None = None
+        self, public: Sequence[str], *, fit_inputs: Sequence[str], num_outputs: int | None = None
     ) -> Classifier:
-        """Build an untrained teacher with features fitted on ``fit_texts``."""
+        """Build an untrained teacher with features fitted on ``fit_inputs``."""
         return parse_model(self.model, "teacher").build(
             num_outputs or len(self.class_names),
             seed=self.seed,
-            public_texts=public,
-            fit_texts=fit_texts,
+            public_inputs=public,
+            fit_inputs=fit_inputs,
             cache_dir=self.cache_dir,
         )
 

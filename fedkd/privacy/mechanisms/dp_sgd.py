@@ -85,7 +85,7 @@ class DPSGD(Mechanism):
         event = self.training_event(setup)
         with single_thread():
             teacher = (
-                setup.build(public, fit_texts=public)
+                setup.build(public, fit_inputs=public)
                 if setup.init_from is None
                 else classifier.load_classifier(setup.init_from, setup.cache_dir)
             )

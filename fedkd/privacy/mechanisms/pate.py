@@ -78,7 +78,7 @@ class PATE(OutputPerturbation):
             indices = np.flatnonzero(shard_ids == index)
             shard = [texts[int(row)] for row in indices] or list(public[:1])
             with single_thread():
-                teacher = setup.build(public, fit_texts=shard)
+                teacher = setup.build(public, fit_inputs=shard)
                 if len(indices):
                     loss = trainer.hard_label_loss(label[indices])
                     trainer.fit(teacher, shard, loss, model, seed=setup.seed)

@@ -51,7 +51,7 @@ def load_embeddings(
         return None
     file = folder / embeddings_filename(name, settings.encoder)
     if not file.is_file():
-        return embed_documents(texts, settings.encoder, folder / "cache", fit_texts=public)
+        return embed_documents(texts, settings.encoder, folder / "cache", fit_inputs=public)
     vectors: FloatArray = np.load(file, mmap_mode="r", allow_pickle=False)
     if len(vectors) != len(texts):
         raise DataError(

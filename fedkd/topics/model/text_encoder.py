@@ -86,7 +86,7 @@ def load_text_encoder(folder: Path, metadata: Mapping[str, Any]) -> TextEncoder:
 
 
 def embed_documents(
-    texts: Sequence[str], encoder: str, cache_dir: Path, fit_texts: Sequence[str] | None = None
+    texts: Sequence[str], encoder: str, cache_dir: Path, fit_inputs: Sequence[str] | None = None
 ) -> Float16Array:
     """Embed documents, computing only those that are not cached.
 
@@ -94,7 +94,7 @@ def embed_documents(
         texts: Space-separated tokens. With LSA, texts with no known words map to zero.
         encoder: Encoder name.
         cache_dir: Cache directory.
-        fit_texts: Texts to fit LSA on, by default ``texts``. Clients that fit on the same public
+        fit_inputs: Texts to fit LSA on, by default ``texts``. Clients that fit on the same public
             texts share an embedding space.
 
     Returns:
@@ -108,19 +108,19 @@ def embed_documents(
     dim = parse_lsa_dim(encoder)
     if dim is None:
         return _l2_normalize(load_sentence_encoder(encoder).encode(texts, cache_dir))
-    fit = texts if fit_texts is None else fit_texts
+    fit = texts if fit_inputs is None else fit_inputs
     lsa = cache(lambda: fit_text_encoder(encoder, fit))
     vectors = cached_embeddings(cache_dir, [encoder, fit], texts, dim, lambda t: lsa().embed(t))
     return vectors.astype(np.float16)
 
 
-def check_encoder(encoder: str, fit_texts: Sequence[str]) -> list[Notice]:
+def check_encoder(encoder: str, fit_inputs: Sequence[str]) -> list[Notice]:
     """Check that an encoder can be loaded or fitted, and return how much text it loses."""
     if (dim := parse_lsa_dim(encoder)) is None:
         with rescope_error_key("model.name", "topics.encoder"):
-            return list(measure_text_loss("encoder", EncoderModel(name=encoder), fit_texts, ()))
-    words = {word for text in fit_texts for word in text.split()}
-    check_num_components(dim, min(len(fit_texts), len(words)))
+            return list(measure_text_loss("encoder", EncoderModel(name=encoder), fit_inputs, ()))
+    words = {word for text in fit_inputs for word in text.split()}
+    check_num_components(dim, min(len(fit_inputs), len(words)))
     return []
 
 
@@ -134,11 +134,11 @@ def parse_lsa_dim(encoder: str) -> int | None:
     return int(match[1]) if match else None
 
 
-def count_encoder_parameters(encoder: str, fit_texts: Sequence[str]) -> int:
+def count_encoder_parameters(encoder: str, fit_inputs: Sequence[str]) -> int:
     """Count an encoder's parameters. LSA has one IDF weight and one projection row per word."""
     dim = parse_lsa_dim(encoder)
     if dim is not None:
-        return (dim + 1) * len({word for text in fit_texts for word in text.split()})
+        return (dim + 1) * len({word for text in fit_inputs for word in text.split()})
     network = load_sentence_encoder(encoder).network
     return sum(weights.numel() for weights in network.parameters())
 
