@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import secrets
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,13 +13,15 @@ from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
 from scipy import special
 
-from fedkd._utils.arrays import Float64Array, UInt64Array
+from fedkd._utils.arrays import Float64Array, Int64Array, UInt64Array
 from fedkd._utils.files import write_secret
 from fedkd._utils.seeds import seed_material
 from fedkd.errors import PolicyError
 
 KEY_FILE = "noise.key"
+TAIL_STDDEVS = 9  # A Gaussian exceeds this with probability below 2^-61.
 _KEY_BYTES = 32
+_PROPOSALS_PER_BATCH = 8192
 
 
 @dataclass(frozen=True)
@@ -74,6 +77,25 @@ class NoiseStream:
         centered = self.uniform(shape) - 0.5
         values: Float64Array = -np.sign(centered) * np.log1p(-2 * np.abs(centered))
         return values
+
+    def discrete_gaussian(self, shape: tuple[int, ...], stddev: float) -> Int64Array:
+        """Sample integers x with probability proportional to exp(−x² / 2 stddev²), by rejection.
+
+        Proposals are exactly uniform, so there are no floating-point gaps. Only the acceptance
+        probability is rounded, which costs less than 2^-47 per value in total variation.
+        """
+        encryptor = Cipher(ChaCha20(self.key, bytes(16)), mode=None).encryptor()
+        shift = 63 - math.ceil(TAIL_STDDEVS * stddev).bit_length()
+        values, filled = np.empty(math.prod(shape), np.int64), 0
+        while filled < len(values):
+            data = encryptor.update(bytes(16 * _PROPOSALS_PER_BATCH))
+            bits, coins = np.frombuffer(data, "<u8").reshape(2, -1)
+            proposals = bits.astype(np.int64) >> shift
+            accept = bits_to_uniform(coins) < np.exp(-0.5 * (proposals / stddev) ** 2)
+            accepted = proposals[accept][: len(values) - filled]
+            values[filled : filled + len(accepted)] = accepted
+            filled += len(accepted)
+        return values.reshape(shape)
 
 
 def bits_to_uniform(bits: UInt64Array) -> Float64Array:
