@@ -16,7 +16,6 @@ from typing import Any
 
 import numpy as np
 
-ROOT = Path(__file__).resolve().parents[1]
 REPEATS = 15
 SAMPLES_PER_CLIENT = 8
 Metrics = dict[str, Any]
@@ -54,7 +53,7 @@ def start_inline(out: str, clients: int) -> Metrics:
     def tap(*_: object) -> None:
         raise ReachedError
 
-    quick = load_scenario(ROOT / "scenarios" / "quickstart.toml", [f'run.output_dir="{out}"'])
+    quick = load_scenario("quickstart", [f'run.output_dir="{out}"'])
     try:
         run_scenario(quick, on_message=tap)
     except ReachedError:

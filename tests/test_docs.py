@@ -21,7 +21,7 @@ from benchmarks.run_tables import TABLE, TABLES, update_page
 from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
 from fedkd.cli.app import app
-from fedkd.scenario.load import example_scenarios, parse_scenario
+from fedkd.scenario.load import parse_scenario
 from tests.report.fake_run import write_fake_run
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -155,8 +155,8 @@ def test_page_references_are_valid_links() -> None:
 
 def test_documented_example_scenarios_exist() -> None:
     text = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
-    referenced = set(re.findall(r"scenarios/([a-z0-9-]+)\.toml", text))
-    assert referenced <= set(example_scenarios())
+    referenced = set(re.findall(r"scenarios/[a-z0-9/-]+\.toml", text))
+    assert not [path for path in referenced if not (ROOT / path).is_file()]
 
 
 @pytest.mark.parametrize("module", DOCTEST_MODULES)

@@ -12,7 +12,7 @@ def complete_scenario(incomplete: str) -> list[str]:
     """Return shell completions: matching directories, TOML files and example scenarios."""
     from fedkd._utils.files import bundled_path
 
-    examples = sorted(file.stem for file in bundled_path("scenarios").glob("*.toml"))
+    examples = sorted(file.stem for file in bundled_path("scenarios").rglob("*.toml"))
     folder = Path(incomplete).parent if not incomplete.endswith("/") else Path(incomplete)
     paths = sorted(folder.glob("*")) if folder.is_dir() else []
     candidates = [

@@ -171,7 +171,7 @@ def resolve_plugins(values: dict[str, Any], import_plugins: bool) -> None:
 
 def example_scenarios() -> dict[str, Path]:
     """Return the bundled example scenario files, keyed and sorted by name."""
-    return dict(sorted((file.stem, file) for file in bundled_path("scenarios").glob("*.toml")))
+    return dict(sorted((file.stem, file) for file in bundled_path("scenarios").rglob("*.toml")))
 
 
 def dump_scenario(scenario: Scenario, folder: Path | None = None) -> str:

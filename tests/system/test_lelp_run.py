@@ -19,7 +19,7 @@ from fedkd.models import classifier
 from fedkd.privacy.ledger import comparable_fields
 from fedkd.protocol.messages import parse_release, parse_request
 from fedkd.protocol.release import fingerprint
-from fedkd.scenario.load import load_scenario
+from fedkd.scenario.load import example_scenarios, load_scenario
 from fedkd.subclass.assignment import SubclassConfig
 from fedkd.subclass.query import describe_query, query_name
 from fedkd.task import make_plan
@@ -237,8 +237,8 @@ def test_plan_estimates_upload_size_of_lelp_pseudo_subclass_probabilities(traffi
 @pytest.mark.parametrize(
     "name", ["lelp-digits", "lelp-synthetic", "lelp-federated", "lelp-feature-distillation"]
 )
-def test_bundled_lelp_scenarios_run(name, tmp_path):
-    file = Path(__file__).parents[2] / "scenarios" / f"{name}.toml"
+def test_lelp_scenarios_run(name, tmp_path):
+    file = example_scenarios().get(name, Path(__file__).with_name("scenarios") / f"{name}.toml")
     changes = [
         f"run.output_dir={tmp_path}",
         "seeds=[0]",

@@ -193,7 +193,7 @@ def test_invalid_scenario_is_rejected_before_writing_client_data(changes, error,
 
 @pytest.mark.slow
 def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
-    file = Path(__file__).parents[2] / "scenarios" / "mixed-teachers.toml"
+    file = Path(__file__).parents[2] / "scenarios" / "examples" / "mixed-teachers.toml"
     changes = [
         f"run.output_dir={tmp_path}",
         f"teacher.override.0.name={bert}",
