@@ -29,7 +29,7 @@ import torch  # noqa: E402
 from benchmarks.problems import arguments, machine, report, timed  # noqa: E402
 from fedkd.aggregation.means import geometric_mean, mixture  # noqa: E402
 from fedkd.data.label_space import build_label_space  # noqa: E402
-from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL  # noqa: E402
+from fedkd.methods.baselines import CrossEntropy, FedDF, SymmetricKL  # noqa: E402
 from fedkd.methods.knot import KNOT  # noqa: E402
 from fedkd.protocol.encoding import encode_top_k, quantize_sqrt  # noqa: E402
 from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
@@ -44,7 +44,7 @@ METHODS = (
     CrossEntropy(),
     CrossEntropy(weights="confidence"),
     CrossEntropy(weights="entropy"),
-    LogitAverage(),
+    FedDF(),
     SymmetricKL(),
     KNOT(objective="mixture"),
     KNOT(objective="sum"),

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.files import write_text
 from fedkd.metrics.intervals import paired_difference
 from fedkd.metrics.scores import accuracy, macro_f1
 from fedkd.protocol.predictions import TeacherPredictions
@@ -68,4 +69,4 @@ def read_results(file: Path) -> list[dict[str, Any]]:
 def write_results(file: Path, results: Sequence[dict[str, Any]]) -> None:
     """Write the results as a JSON array with one record per line."""
     lines = ",\n".join(json.dumps(result, ensure_ascii=False) for result in results)
-    file.write_text(f"[\n{lines}\n]\n", encoding="utf-8")
+    write_text(file, f"[\n{lines}\n]\n")

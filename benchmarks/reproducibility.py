@@ -73,7 +73,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
                 {"name": name}
                 for name in (
                     *("cross-entropy", "kd", "dkd", "dist"),
-                    *("symmetric-kl", "logit-average", "sharpened-average"),
+                    *("symmetric-kl", "feddf", "ds-fl"),
                 )
             ),
         ],

@@ -31,6 +31,7 @@ _DONE = "DONE"
 ROUNDS_DIR = "rounds"
 _BASELINE_NAMES = re.compile(
     "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble|server-model"
+    "|local-only|fedavg|fedprox"
 )
 
 

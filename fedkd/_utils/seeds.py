@@ -3,31 +3,13 @@
 from __future__ import annotations
 
 import hashlib
-import re
 
 import numpy as np
-
-# Names enter seeds in the spelling they had when the published benchmarks were measured, so that
-# renaming one changes no random draw.
-_SEED_SPELLINGS = (
-    # Escape the old spelling first, or two clients of one run could draw the same noise.
-    (re.compile(r"(?<![\w-])party-(?=\d)"), "\x1e\\g<0>"),
-    (re.compile(r"(?<![\w-])client-(?=\d)"), "party-"),
-    (re.compile(r" in predict/"), " in answer/"),
-    (re.compile(r"randomized-response"), "randomised-response"),
-    (re.compile(r"'noise_scale':"), "'noise':"),
-    (re.compile(r"'clip_norm':"), "'clip':"),
-    (re.compile(r"'num_teachers':"), "'teachers':"),
-    (re.compile(r"'epsilon_per_query':"), "'epsilon_each':"),
-)
 
 
 def seed_material(*names: str) -> bytes:
     """Encode the names that identify a random draw as bytes for hashing."""
-    text = "\x1f".join(names)
-    for pattern, spelling in _SEED_SPELLINGS:
-        text = pattern.sub(spelling, text)
-    return text.encode()
+    return "\x1f".join(names).encode()
 
 
 def derive_seed(run_seed: int, client: str, round_index: int, purpose: str) -> int:

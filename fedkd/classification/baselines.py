@@ -5,7 +5,8 @@ They need data that a real server never sees, so they are only computed in simul
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
+from statistics import fmean
 
 import numpy as np
 
@@ -16,7 +17,12 @@ from fedkd.data.samples import Samples, normalize_text
 from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
-from fedkd.metrics.scores import get_baseline_method, per_class_scores, score_by_client
+from fedkd.metrics.scores import (
+    compute_scores,
+    get_baseline_method,
+    per_class_scores,
+    score_by_client,
+)
 from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.report.results import read_result
@@ -27,6 +33,7 @@ from fedkd.training import trainer
 from fedkd.training.checkpoints import checkpointing
 
 TRANSFER_BASELINE = "student-transfer-labels"
+LOCAL_BASELINE = "local-only"
 CENTRALIZED_BASELINE = "centralized"
 
 
@@ -51,8 +58,11 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     transfer = folder.public_inputs("transfer")
     with np.load(folder.test_labels, allow_pickle=False) as arrays:
         labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
-    averaging: dict[str, BaselineConfig] = {config.name: config for config in scenario.baseline}
+    configs = {str(config.name): config for config in scenario.baseline}
+    averaging = {key: config for key, config in configs.items() if key in ("fedavg", "fedprox")}
     pooled = pool_private_data(folder, scenario.clients.count)
+    owners = np.array(pooled.domain if LOCAL_BASELINE in configs else ())
+    local = {f"local-{k}": pooled.select(np.flatnonzero(owners == k)) for k in np.unique(owners)}
     datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
     labels = labels[: len(labels) - folder.read_manifest().num_augmented]
     if (labels >= 0).all():
@@ -67,7 +77,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
             reads=[folder.manifest, folder.public, folder.test_labels],
             key=(seed, key, repr(scenario.student)),
         )
-        for key, data in datasets.items()
+        for key, data in (datasets | local).items()
     )
     list(run_tasks(tasks))
     baselines = {
@@ -89,6 +99,11 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         make_bootstrap(y_true, cost, coordinates),
     )
     scores, per_class = dict(result.baselines), dict(result.per_class)
+    if local:  # the mean of the clients' scores, not the score of their ensemble
+        tests = (read_arrays(folder.baselines / f"{key}.npz")["test"] for key in local)
+        rows = [asdict(compute_scores(probs, y_true, cost, coordinates)) for probs in tests]
+        names = [name for name, value in rows[0].items() if value is not None]
+        scores[LOCAL_BASELINE] = {name: fmean(row[name] for row in rows) for name in names}
     for key, probs in baselines.items():
         metrics = score_by_client(
             probs, y_true, owner, list(result.clients), cost=cost, coordinates=coordinates

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import get_args
 
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method, Requirements, Targets
 from fedkd.registry import Registry
 from fedkd.run_directory import check_student_names
 from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.scenario.baselines import BaselineName
 from fedkd.scenario.config import MethodSpec
 
 __all__ = ["METHODS", "Method", "Requirements", "Targets", "needs_bias", "parse_methods"]
@@ -22,14 +24,15 @@ METHODS = Registry(
         "cross-entropy": "fedkd.methods.baselines:CrossEntropy",
         "dist": "fedkd.methods.dkd_dist:DIST",
         "dkd": "fedkd.methods.dkd_dist:DKD",
+        "ds-fl": "fedkd.methods.baselines:DSFL",
         "embedding-distillation": "fedkd.methods.feature_distillation:EmbeddingDistillation",
+        "feddf": "fedkd.methods.baselines:FedDF",
+        "fedmd": "fedkd.methods.baselines:FedMD",
         "fitnet": "fedkd.methods.feature_distillation:FitNet",
         "kd": "fedkd.methods.kd:KD",
         "knot": "fedkd.methods.knot:KNOT",
         "lelp": "fedkd.methods.lelp:LELP",
-        "logit-average": "fedkd.methods.baselines:LogitAverage",
         "rkd": "fedkd.methods.feature_distillation:RKD",
-        "sharpened-average": "fedkd.methods.baselines:SharpenedAverage",
         "symmetric-kl": "fedkd.methods.baselines:SymmetricKL",
         "vid": "fedkd.methods.feature_distillation:VID",
     },
@@ -48,8 +51,8 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
                 value=spec.name,
                 hint="Add the table or choose a classification method.",
             )
-        if spec.name.lower() in ("fedavg", "fedprox"):
-            message = "$key is $value, which averages weights. Put it in a [[baseline]] table."
+        if spec.name.lower() in get_args(BaselineName):
+            message = "$key is $value, which does not distill. Put it in a [[baseline]] table."
             raise ScenarioError(message, key=f"{path}.name", value=spec.name)
         methods.append(METHODS.parse(spec.model_dump(), path))
     check_student_names([method.key for method in methods])

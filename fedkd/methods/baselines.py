@@ -120,14 +120,14 @@ class AveragingMethod(Method):
         return self
 
 
-class LogitAverage(AveragingMethod):
+class FedDF(AveragingMethod):
     """FedDF: distillation from the weighted mean of the teachers' logits (Lin et al., 2020).
 
     The loss is T² times the cross-entropy at temperature T to softmax(Σ_k w_k log p_k / T). It
     differs from the paper's T² KL(target ‖ student) only by a constant.
     """
 
-    name: Literal["logit-average"] = "logit-average"
+    name: Literal["feddf"] = "feddf"
     temperature: PositiveFloat = Field(1.0, description="Softmax temperature for distillation.")
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
@@ -143,10 +143,26 @@ class LogitAverage(AveragingMethod):
         )
 
 
-class SharpenedAverage(AveragingMethod):
+class FedMD(AveragingMethod):
+    """FedMD: regression on the weighted mean of the teachers' logits (Li and Wang, 2019)."""
+
+    name: Literal["fedmd"] = "fedmd"
+
+    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+        """Return the softmax of the teachers' mean logits."""
+        return Targets(torch.from_numpy(geometric_mean(predictions, self.weights)))
+
+    def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
+        """Return the mean absolute error of the logits, centered since softmax ignores shifts."""
+        check_logits(logits, targets)
+        errors = logits - targets.probs[indices].log()
+        return (errors - errors.mean(dim=1, keepdim=True)).abs().sum() / max(errors.numel(), 1)
+
+
+class DSFL(AveragingMethod):
     """DS-FL: cross-entropy to a sharpened mean softmax(Σ_k w_k p_k / T) (Itahara et al., 2021)."""
 
-    name: Literal["sharpened-average"] = "sharpened-average"
+    name: Literal["ds-fl"] = "ds-fl"
     temperature: PositiveFloat = Field(
         0.1, description="Temperature of entropy reduction aggregation (ERA). Lower is sharper."
     )

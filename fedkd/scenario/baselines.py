@@ -1,4 +1,4 @@
-"""The ``[[baseline]]`` tables, which compare distillation with weight averaging."""
+"""The ``[[baseline]]`` tables, which compare distillation with training on private labels."""
 
 from __future__ import annotations
 
@@ -9,11 +9,15 @@ from pydantic import Field, model_validator
 from fedkd.errors import ScenarioError
 from fedkd.scenario.base import BaseConfig, PositiveFloat, PositiveInt
 
+BaselineName = Literal["fedavg", "fedprox", "local-only", "centralized"]
+
 
 class BaselineConfig(BaseConfig):
-    """A weight-averaging baseline with the student's architecture (simulation only)."""
+    """A supervised baseline with the student's architecture (simulation only)."""
 
-    name: Literal["fedavg", "fedprox"] = Field(description="Flower strategy to train with.")
+    name: BaselineName = Field(
+        description="Weight averaging, each client alone, or pooled data (always included)."
+    )
     num_rounds: PositiveInt = Field(50, description="Number of rounds, each with all clients.")
     local_epochs: PositiveInt = Field(1, description="Epochs of local SGD per round.")
     learning_rate: PositiveFloat | None = Field(
@@ -22,8 +26,8 @@ class BaselineConfig(BaseConfig):
     proximal_mu: PositiveFloat = Field(0.01, description="Weight of FedProx's proximal term.")
 
     @model_validator(mode="after")
-    def _check_mu(self) -> Self:
-        if self.name == "fedavg" and self.proximal_mu != BaselineConfig(name="fedprox").proximal_mu:
-            message = "$key only applies to `name = 'fedprox'`."
-            raise ScenarioError(message, key="proximal_mu", value=self.proximal_mu)
+    def _check_unused_keys(self) -> Self:
+        for key, value in self.model_dump(exclude={"name"}, exclude_defaults=True).items():
+            if self.name != "fedprox" and (self.name != "fedavg" or key == "proximal_mu"):
+                raise ScenarioError(f"$key does not apply to {self.name}.", key=key, value=value)
         return self

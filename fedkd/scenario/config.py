@@ -201,7 +201,7 @@ class Scenario(BaseConfig):
     )
     method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
     baseline: tuple[BaselineConfig, ...] = Field(
-        (), description="FedAvg and FedProx baselines to compare with (simulation only)."
+        (), description="Baselines to compare with, such as FedAvg (simulation only)."
     )
     plugins: tuple[str, ...] = Field(
         (), description="Python files with custom methods, mechanisms or models (simulation only)."

@@ -14,6 +14,7 @@ from fedkd.data.samples import Samples
 from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.models import parse_model
+from fedkd.registry import parse_config
 from fedkd.report.results import read_result
 from fedkd.report.sections.communication import communication_section
 from fedkd.report.summary import summarize
@@ -128,3 +129,21 @@ def test_baselines_that_cannot_run_are_refused(tables: dict, deployed: bool) -> 
     config = scenario(**tables)
     with raises(ScenarioError, key="baseline"):
         get_task(config).check(config, deployed=deployed)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_local_only_matches_centralized_only_with_one_client(tmp_path: Path, count: int) -> None:
+    names = ["local-only", "centralized"]
+    config = scenario(
+        clients={"count": count, "partition": {"by": "shards"}},
+        baseline=[{"name": name} for name in names],
+        run={"output_dir": str(tmp_path)},
+    )
+    local, centralized = run_scenario(config).metrics.loc[names, "accuracy"]
+    assert local == centralized if count == 1 else local < centralized - 0.1
+
+
+@pytest.mark.parametrize("name", ["local-only", "centralized"])
+def test_rounds_are_refused_without_weight_averaging(name: str) -> None:
+    with raises(ScenarioError, key="baseline.num_rounds", value=3):
+        parse_config(BaselineConfig, {"name": name, "num_rounds": 3}, "baseline")

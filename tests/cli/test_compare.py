@@ -62,9 +62,9 @@ def test_p_values_are_holm_corrected_across_students(tmp_path):
 
 def test_method_absent_from_first_run_is_compared_with_the_baseline(tmp_path):
     first = write_fake_run(tmp_path / "one", methods=METHODS, rows=60)
-    second = write_fake_run(tmp_path / "two", methods=("logit-average",), rows=60)
+    second = write_fake_run(tmp_path / "two", methods=("feddf",), rows=60)
     *_, student = compare_runs(load_runs([first, second]))
-    assert (student.name, student.compared_to) == ("logit-average", "cross-entropy")
+    assert (student.name, student.compared_to) == ("feddf", "cross-entropy")
 
 
 def test_runs_without_a_common_seed_have_no_differences(tmp_path):

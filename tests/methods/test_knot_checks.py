@@ -14,7 +14,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation.weights import scheme_weights
 from fedkd.data.label_space import build_label_space
 from fedkd.methods.base import Method
-from fedkd.methods.baselines import CrossEntropy, LogitAverage, SymmetricKL
+from fedkd.methods.baselines import CrossEntropy, FedDF, SymmetricKL
 from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import compute_scores
 from fedkd.protocol.predictions import TeacherPredictions
@@ -135,8 +135,8 @@ def test_logit_gradient_matches_dual_formula_and_finite_differences() -> None:
         (KNOT(objective="sum", ce_weight=0.1), "hybrid"),
         (CrossEntropy(), "onehot"),
         (SymmetricKL(), "onehot"),
-        (LogitAverage(), "onehot"),
-        (LogitAverage(temperature=2.0), "onehot"),
+        (FedDF(), "onehot"),
+        (FedDF(temperature=2.0), "onehot"),
     ],
 )
 def test_every_loss_recovers_a_single_teacher(

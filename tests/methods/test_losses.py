@@ -17,7 +17,7 @@ from fedkd.data.label_space import build_label_space
 from fedkd.losses import knot_loss
 from fedkd.methods import knot
 from fedkd.methods.base import Method, Targets
-from fedkd.methods.baselines import CrossEntropy, LogitAverage, SharpenedAverage, SymmetricKL
+from fedkd.methods.baselines import DSFL, CrossEntropy, FedDF, FedMD, SymmetricKL
 from fedkd.methods.knot import KNOT
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.data import LabelsConfig
@@ -40,8 +40,9 @@ ALL_METHODS: list[Method] = [
     CrossEntropy(weights="norm", normalize_weights=False),
     SymmetricKL(weights="confidence"),
     SymmetricKL(weights="uniform", normalize_weights=False),
-    LogitAverage(temperature=3.0),
-    SharpenedAverage(),
+    FedDF(temperature=3.0),
+    FedMD(),
+    DSFL(),
 ]
 
 
@@ -155,26 +156,34 @@ def test_cross_entropy_and_symmetric_kl_match_reference(make_predictions: MakePr
     assert loss_value(SymmetricKL(), predictions, indices) == pytest.approx(expected, rel=1e-5)
 
 
-def test_logit_and_sharpened_averages_match_reference(make_predictions: MakePredictions) -> None:
+def test_feddf_and_dsfl_targets_match_reference(make_predictions: MakePredictions) -> None:
     predictions = make_predictions(teacher_probs(), SIZES)
     p = reference_probs(predictions)
     product = np.prod(p ** size_weights()[:, None, None], axis=0)
     for temperature in (1.0, 2.0):
-        targets = LogitAverage(temperature=temperature).build_targets(predictions, make_space())
+        targets = FedDF(temperature=temperature).build_targets(predictions, make_space())
         raised = product ** (1 / temperature)
         np.testing.assert_allclose(
             targets.probs, raised / raised.sum(axis=1, keepdims=True), rtol=1e-5
         )
     scores = np.exp(np.einsum("t,trc->rc", size_weights(), p) / 0.1)
-    sharp = SharpenedAverage().build_targets(predictions, make_space()).probs
+    sharp = DSFL().build_targets(predictions, make_space()).probs
     np.testing.assert_allclose(sharp, scores / scores.sum(axis=1, keepdims=True), rtol=1e-5)
+
+
+def test_fedmd_loss_is_the_l1_loss_of_centered_logits(make_predictions: MakePredictions) -> None:
+    predictions, indices = make_predictions(teacher_probs(), SIZES), [4, 1]
+    mean = np.einsum("t,trc->rc", size_weights(), np.log(reference_probs(predictions)))
+    pair = (x - x.mean(dim=1, keepdim=True) for x in (student_logits(), torch.as_tensor(mean)))
+    expected = torch.nn.functional.l1_loss(*(x[indices] for x in pair))
+    assert loss_value(FedMD(), predictions, indices) == pytest.approx(float(expected), rel=1e-5)
 
 
 def test_tempered_cross_entropy_is_scaled_by_the_temperature_squared(
     make_predictions: MakePredictions,
 ) -> None:
     predictions, indices = make_predictions(teacher_probs(), SIZES), [0, 1]
-    method = LogitAverage(temperature=2.0)
+    method = FedDF(temperature=2.0)
     target = method.build_targets(predictions, make_space()).probs[indices].double()
     expected = (
         -(target * torch.log_softmax(student_logits()[indices] / 2, dim=1)).sum(dim=1).mean() * 4

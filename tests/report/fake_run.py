@@ -16,7 +16,7 @@ from fedkd.metrics.scores import compute_scores, per_class_scores
 
 STARS = ("one star", "two stars", "three stars", "four stars", "five stars")
 CLIENTS = ("books", "dvd", "electronics", "kitchen")
-METHODS = ("cross-entropy", "knot/sum/size", "knot/mix/size", "logit-average", "barycenter/size")
+METHODS = ("cross-entropy", "knot/sum/size", "knot/mix/size", "feddf", "barycenter/size")
 CONTROL = "entropy-matched/knot/sum/size"
 
 # (signal strength, inverse temperature, spread of errors across neighboring classes)
@@ -28,7 +28,7 @@ _MODEL_PARAMS = {
     "cross-entropy": (1.0, 1.0, 1.0),
     "knot/sum/size": (1.02, 1.45, 0.85),
     "knot/mix/size": (1.01, 1.1, 0.95),
-    "logit-average": (1.0, 1.15, 1.0),
+    "feddf": (1.0, 1.15, 1.0),
     "barycenter/size": (1.0, 1.05, 0.95),
     CONTROL: (1.0, 1.45, 1.0),
 }

@@ -71,9 +71,9 @@ def test_summary_means_intervals_and_paired_differences_match_scipy(tmp_path: Pa
 
 
 def test_report_baseline_is_first_method_if_cross_entropy_was_not_run(tmp_path: Path) -> None:
-    write_seed(tmp_path, 0, {"logit-average": scores(0.5), "knot": scores(0.4)})
+    write_seed(tmp_path, 0, {"feddf": scores(0.5), "knot": scores(0.4)})
     summary = summarize(load_results(tmp_path))
-    assert summary.baseline == "logit-average"
+    assert summary.baseline == "feddf"
     actual = summary_to_dict(summary)["paired"]["methods"]["knot"]["semantic_distance"]
     assert actual["mean"] == pytest.approx(-0.1)
     assert actual["interval"] is None

@@ -292,7 +292,7 @@ def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
     [
         ({"method": [{"name": "knot", "objective": "sum"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "knot", "objective": "barycenter"}]}, "privacy.secure_aggregation"),
-        ({"method": [{"name": "logit-average"}]}, "privacy.secure_aggregation"),
+        ({"method": [{"name": "feddf"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "symmetric-kl"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "kd"}]}, "privacy.secure_aggregation"),
         (
@@ -315,7 +315,7 @@ def test_secure_aggregation_rejects_incompatible_settings_before_training(tmp_pa
 def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_path):
     methods = [
         {"name": "cross-entropy"},
-        {"name": "sharpened-average"},
+        {"name": "ds-fl"},
         {"name": "knot", "objective": "mixture"},
         {"name": "kd", "class_targets": "mean", "weights": "size"},
     ]

@@ -29,6 +29,7 @@ def communication_section(
         return None
     accuracy = {row.name: row.mean("accuracy") or 0.0 for row in summary.models}
     local = [value for name, value in accuracy.items() if name.startswith(TEACHER_PREFIX)]
+    local = [accuracy["local-only"]] if "local-only" in accuracy else local
     traffic = np.mean([result.training_bytes for result in results], axis=0)
     students = [row.name for row in summary.students]
 

@@ -1,0 +1,1 @@
+"""The accuracy benchmark behind ``docs/benchmark.md``. Run it with ``python -m benchmarks``."""
