@@ -50,7 +50,7 @@ def _published(*names: str) -> dict[str, Any]:
 
 # Methods share a run only if they exchange the same messages, so that each has its own traffic.
 GROUPS = (
-    _students(method("knot"), method("cross-entropy")),
+    _students(method("knot"), method("cross-entropy"), method("feddf", "feddf/open-set")),
     _students(
         method("cross-entropy", "averaging", weights="uniform"),
         method("cross-entropy", "cross-entropy/size"),
@@ -62,7 +62,7 @@ GROUPS = (
         ),
         aggregation=UNCORRECTED,
     ),
-    _students(method("lelp")),
+    _students(method("lelp", class_targets="mean", weights="size")),  # KNOT's soft labels
     _published("feddf", "fedmd"),  # both send the mean logits back to the clients
     _published("ds-fl"),
     {"baseline": [{"name": "local-only"}, {"name": "centralized"}]},
