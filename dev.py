@@ -1,11 +1,10 @@
 """Set up a virtual environment and run a development task. Requires only Python and git.
 
-python3 dev.py quickstart   Run the example scenario.
-python3 dev.py test         Lint, type-check and run the tests.
-python3 dev.py fast         Like test, but skip the slow tests.
+python3 dev.py quickstart   Install fedkd and run the example scenario.
+python3 dev.py test         Lint, type-check and run the fast, offline tests.
+python3 dev.py test --all   Also run the slow tests and those that download models.
 
 Extra arguments are passed to the last step, as in `python3 dev.py test tests/methods -x`.
-Run the soak tests separately with `pytest -m soak`.
 Set FEDKD_VENV to change the location of the environment (default: .venv).
 """
 
@@ -13,37 +12,37 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
+import shutil
 import subprocess
 import sys
 import venv
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent
-ENVIRONMENT = Path(os.environ.get("FEDKD_VENV", ROOT / ".venv"))
+ENVIRONMENT = Path(os.environ.get("FEDKD_VENV", ROOT / ".venv")).resolve()
 SCRIPTS = ENVIRONMENT / ("Scripts" if os.name == "nt" else "bin")
 PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
+CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
-STEPS = {
-    "quickstart": [["fedkd", "run", "quickstart"]],
-    "test": [*CHECKS, [*PYTEST, "-m", "not soak"]],
-    "fast": [*CHECKS, [*PYTEST, "-m", "not slow and not soak"]],
-}
 
 
 def main(arguments: list[str]) -> int:
     """Run the requested task and return its exit code."""
-    if not arguments or arguments[0] not in STEPS:
+    if not arguments or arguments[0] not in {"quickstart", "test"}:
         print(__doc__)
         return 2
     if sys.version_info < (3, 11):
         print(f"fedkd requires Python 3.11 or later, but this is {sys.version.split()[0]}.")
         return 2
-    ensure_environment()
-    # Without a bytecode cache, each of the many test subprocesses would recompile fedkd.
+    task, *options = arguments
+    # Without a bytecode cache, every subprocess would compile its imports again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    *first, last = STEPS[arguments[0]]
-    for step in [*first, [*last, *arguments[1:]]]:
+    if not ensure_environment("[test]" if task == "test" else ""):
+        print("The installation failed. See pip's message above and docs/installation.md.")
+        return 1
+    for step in steps(task, options):
         print("+", " ".join(step), flush=True)
         code = subprocess.call([SCRIPTS / step[0], *step[1:]], cwd=ROOT)
         if code:
@@ -51,23 +50,53 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def ensure_environment() -> None:
-    """Create the virtual environment, or update it if the dependencies have changed."""
+def steps(task: str, options: list[str]) -> list[list[str]]:
+    """Return the commands of a task."""
+    if task == "quickstart":
+        return [["fedkd", "run", "quickstart", *options]]
+    selection = [] if "--all" in options else ["-m", "not slow and not soak"]
+    return [*CHECKS, [*PYTEST, *selection, *(option for option in options if option != "--all")]]
+
+
+def ensure_environment(extras: str) -> bool:
+    """Install fedkd with the given extras unless it is up to date; return whether that worked."""
     files = [ROOT / "pyproject.toml", ROOT / "constraints.txt"]
-    requirements_hash = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+    requirements = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
     stamp = ENVIRONMENT / "fedkd-installed"
-    if stamp.is_file() and stamp.read_text() == requirements_hash:
-        return
-    print(f"Installing fedkd into {ENVIRONMENT}. This may take a few minutes.", flush=True)
+    if stamp.is_file() and stamp.read_text().startswith(requirements + extras):
+        return True
+    print(f"[1/3] Preparing the environment {ENVIRONMENT}", flush=True)
     if not PYTHON.is_file():
         venv.create(ENVIRONMENT, with_pip=True)
-    install = [PYTHON, "-m", "pip", "install", "-q", "--disable-pip-version-check"]
+    print("[2/3] Installing PyTorch", flush=True)
+    pip_config = subprocess.check_output([PYTHON, "-m", "pip", "config", "list"], text=True)
+    # The pinned versions of torch's dependencies may be missing from its index.
+    if prefers_cpu_wheels(pip_config) and not install("--no-deps", "-i", CPU_WHEELS, "torch"):
+        print("The CPU build is unavailable, so the larger default build is used.", flush=True)
+    if not install("--no-deps", "torch"):
+        return False
+    print(f"[3/3] Installing fedkd{extras} and its dependencies", flush=True)
+    if not install("-e", f"{ROOT}{extras}"):
+        return False
+    stamp.write_text(requirements + extras)
+    return True
+
+
+def prefers_cpu_wheels(pip_config: str) -> bool:
+    """Return whether to avoid torch's CUDA build, which is the default on Linux and 3 GB larger.
+
+    Args:
+        pip_config: Output of ``pip config list``. A package source configured there takes priority.
+    """
+    has_source = re.search(r"(index-url|find-links|no-index)=", pip_config)
+    return sys.platform == "linux" and not has_source and not shutil.which("nvidia-smi")
+
+
+def install(*arguments: str) -> bool:
+    """Run ``pip install`` with the pinned versions, showing its progress."""
     # Most installed modules are never imported, so let Python compile them on demand.
-    install += ["--no-compile", "-c", ROOT / "constraints.txt"]
-    # Install the pinned torch first, so that pip does not replace it with a GPU build later.
-    subprocess.check_call([*install, "torch"])
-    subprocess.check_call([*install, "-e", f"{ROOT}[test]"])
-    stamp.write_text(requirements_hash)
+    options = ["--no-compile", "--disable-pip-version-check", "-c", ROOT / "constraints.txt"]
+    return subprocess.call([PYTHON, "-m", "pip", "install", *options, *arguments]) == 0
 
 
 if __name__ == "__main__":

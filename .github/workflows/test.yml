@@ -14,7 +14,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
-      - run: python dev.py fast
+      - run: python dev.py test
 
   full:
     if: github.event_name == 'schedule' || github.ref == 'refs/heads/main'
@@ -24,4 +24,4 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: { python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt }
-      - run: python dev.py test
+      - run: python dev.py test --all

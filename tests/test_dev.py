@@ -1,0 +1,69 @@
+"""The installation steps of ``dev.py``, with pip replaced by a recorder."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+import dev
+
+
+@dataclass
+class Pip:
+    config: str = "global.timeout='60'"
+    unavailable: str | None = None
+    arguments: list[str] = field(default_factory=list)
+
+    def install(self, *arguments: str) -> bool:
+        self.arguments += arguments
+        return self.unavailable not in arguments
+
+
+@pytest.fixture
+def pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pip:
+    pip = Pip()
+    monkeypatch.setattr(dev, "ENVIRONMENT", tmp_path)
+    monkeypatch.setattr(dev, "install", pip.install)
+    monkeypatch.setattr(dev.venv, "create", lambda *_, **__: None)
+    monkeypatch.setattr(dev.subprocess, "check_output", lambda *_, **__: pip.config)
+    monkeypatch.setattr(dev.sys, "platform", "linux")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    return pip
+
+
+def test_cpu_wheels_are_preferred_without_a_gpu(pip: Pip) -> None:
+    assert dev.ensure_environment("")
+    assert dev.CPU_WHEELS in pip.arguments
+
+
+def test_default_wheels_are_used_with_a_gpu(pip: Pip, tmp_path: Path) -> None:
+    (tmp_path / "nvidia-smi").touch(mode=0o755)
+    assert dev.ensure_environment("")
+    assert dev.CPU_WHEELS not in pip.arguments
+
+
+@pytest.mark.parametrize("key", ["global.index-url", "install.extra-index-url", ":env:.find-links"])
+def test_configured_package_source_takes_priority(pip: Pip, key: str) -> None:
+    pip.config = f"{key}='https://packages.example.org'"
+    assert dev.ensure_environment("")
+    assert dev.CPU_WHEELS not in pip.arguments
+
+
+def test_unreachable_cpu_index_falls_back_to_default_wheels(pip: Pip) -> None:
+    pip.unavailable = dev.CPU_WHEELS
+    assert dev.ensure_environment("")
+
+
+def test_failed_installation_is_retried(pip: Pip) -> None:
+    pip.unavailable = str(dev.ROOT)
+    assert not dev.ensure_environment("")
+    assert not dev.ensure_environment("")
+
+
+def test_test_dependencies_are_installed_once_and_only_for_the_tests(pip: Pip) -> None:
+    for extras in ["", "", "[test]", "", "[test]"]:
+        dev.ensure_environment(extras)
+    installed = [argument for argument in pip.arguments if argument.startswith(str(dev.ROOT))]
+    assert installed == [str(dev.ROOT), f"{dev.ROOT}[test]"]
