@@ -158,6 +158,8 @@ class TopicClient:
             raise ReleaseError("$key does not match the vocabulary's hash.", key="vocabulary_id")
         if len(vocabulary.words) > MAX_VOCAB_SIZE:  # Each word adds hundreds of parameters.
             raise ReleaseError(f"$key has more than {MAX_VOCAB_SIZE} words.", key="vocabulary")
+        if len(set(vocabulary.words)) < len(vocabulary.words):
+            raise ReleaseError("$key repeats a word.", key="vocabulary")
         folder = self._round_folder(fields)
         if not (folder / "metrics.json").is_file():
             self._check_vocabularies(folder)

@@ -5,16 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 import numpy as np
-from scipy.sparse import csr_array
 
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray
-from fedkd.errors import QuorumError
 from fedkd.topics.alignment import standardize
-from fedkd.topics.method import TopicWeights
-from fedkd.topics.model.inference import NUM_DRAWS, expected_proportions, log_likelihoods
 
-TINY, EPS, PROB_FLOOR = 1e-300, 1e-12, 1e-9
-MIN_EXPONENT = -600.0  # Keeps likelihood weights from underflowing to zero.
+EPS = 1e-12
 
 
 @dataclass(frozen=True)
@@ -43,13 +38,6 @@ class TopicConsensus:
         mean, log_std = standardize(self.mean, np.log(np.maximum(self.std, EPS)))
         return replace(self, mean=mean, std=np.exp(log_std))
 
-    def proportions(self, temperature: float, seed: int) -> Float64Array:
-        """Estimate (num_docs, num_topics) proportions from the teachers' averaged posterior."""
-        generator = np.random.default_rng(seed)
-        noise = (generator.standard_normal(self.mean.shape) for _ in range(NUM_DRAWS))
-        log_variance = 2 * np.log(np.maximum(self.std, EPS) / temperature)
-        return expected_proportions(self.mean / temperature, log_variance, noise)
-
 
 class TopicAggregator:
     """Running weighted sums of predictions, with memory independent of the number of teachers.
@@ -60,13 +48,13 @@ class TopicAggregator:
     """
 
     def __init__(self, num_documents: int, vocab_size: int, num_topics: int = 0) -> None:
-        self._weight = np.zeros(num_documents)
+        self._weight, self._coverage = 0.0, np.zeros(num_topics)
         self._words = np.zeros((num_documents, vocab_size))
-        self._coverage, self._mean, self._std = np.zeros((3, num_documents, num_topics))
+        self._mean, self._std = np.zeros((2, num_documents, num_topics))
 
     def add(
         self,
-        weight: Float64Array,
+        weight: float,
         words: FloatArray,
         mean: Float64Array | None = None,
         std: Float64Array | None = None,
@@ -75,13 +63,13 @@ class TopicAggregator:
         """Add one teacher's predictions to the running weighted sums.
 
         Args:
-            weight: Non-negative weight of the teacher for each document, shape (num_docs,).
+            weight: Positive weight of the teacher.
             words: Word distributions, shape (num_docs, vocab_size).
             mean: Posterior means aligned to the student's topics, shape (num_docs, num_topics).
             std: Posterior standard deviations, with the shape of ``mean``.
             covered: Mask of the topics that the teacher has, shape (num_topics,). Defaults to all.
         """
-        w = weight[:, None]
+        w = np.float64(weight)
         self._words += w * words
         self._weight += weight
         if mean is None or std is None:
@@ -92,37 +80,11 @@ class TopicAggregator:
         self._std += w * np.where(present, std, 0)
 
     def consensus(self) -> TopicConsensus:
-        """Average the teachers' predictions, or raise ``QuorumError`` if a document has none."""
-        if missing := int((self._weight <= 0).sum()):
-            raise QuorumError(
-                f"No teacher sent a prediction for {missing} public documents.",
-                code="missing_predictions",
-                hint="Increase `clients.quorum`.",
-            )
-        coverage = np.maximum(self._coverage, TINY)
+        """Average the predictions of the teachers added so far."""
+        coverage = np.maximum(self._coverage, EPS)
         return TopicConsensus(
-            word_probs=self._words / self._weight[:, None],
+            word_probs=self._words / self._weight,
             mean=self._mean / coverage,
             std=self._std / coverage,
-            covered=self._coverage.sum(axis=0) > 0,
+            covered=self._coverage > 0,
         )
-
-
-def document_weights(
-    kind: TopicWeights, words: FloatArray, bags: csr_array, *, size: float
-) -> Float64Array:
-    """Return a teacher's unnormalized weight for each public document, shape (num_docs,).
-
-    Args:
-        kind: ``uniform`` gives 1, ``size`` gives ``size``, and ``likelihood`` multiplies ``size``
-            by exp(mean log-likelihood per token) of the document under the teacher.
-        words: The teacher's word distributions, shape (num_docs, vocab_size).
-        bags: Word counts of the public documents, shape (num_docs, vocab_size).
-        size: Number of private documents of the client.
-    """
-    if kind != "likelihood":
-        return np.full(len(words), size if kind == "size" else 1, np.float64)
-    total = log_likelihoods(np.maximum(words, PROB_FLOOR), bags)
-    length = np.maximum(np.asarray(bags.sum(axis=1)), 1)
-    likelihood: Float64Array = np.exp(np.maximum(total / length, MIN_EXPONENT))
-    return size * likelihood

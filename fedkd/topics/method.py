@@ -10,15 +10,13 @@ from pydantic import Field, model_validator
 from fedkd.errors import PolicyError, ScenarioError
 from fedkd.registry import parse_config
 from fedkd.run_directory import check_student_names
-from fedkd.scenario.base import BaseConfig, PositiveFloat, PositiveInt
+from fedkd.scenario.base import BaseConfig, PositiveFloat
 from fedkd.scenario.config import MethodSpec
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.scenario.topics import HiddenSizes
 
 TransportPlanKind = Literal["index", "permutation", "soft", "unbalanced"]
 SoftLabel = Literal["bn", "repo"]
-TopicWeights = Literal["uniform", "size", "likelihood"]
-LatentLoss = Literal["w2", "squared-error"]
 
 
 class TopicQuery(BaseConfig):
@@ -50,18 +48,11 @@ class TopicMethod(BaseConfig):
         "or without it as in the code of Adhya & Sanyal (repo).",
     )
     word_loss: bool = Field(True, description="Distill the teachers' word distributions.")
-    weights: TopicWeights = Field(
-        "size",
-        description="Weight teachers equally (uniform), by training set size (size), or by size "
-        "times their per-token likelihood of each document (likelihood).",
+    weights: Literal["uniform", "size"] = Field(
+        "size", description="Weight teachers equally (uniform) or by training set size (size)."
     )
     latent_weight: float = Field(
         0.0, ge=0, description="Weight of the loss between student and teacher latent posteriors."
-    )
-    latent_loss: LatentLoss = Field(
-        "w2",
-        description="Distance between student and teacher posteriors: squared 2-Wasserstein (w2) "
-        "or the mean squared error of means and log variances (squared-error).",
     )
     align: TransportPlanKind = Field(
         "permutation", description="Method for matching topics across teachers before averaging."
@@ -69,14 +60,8 @@ class TopicMethod(BaseConfig):
     standardize: bool = Field(
         True, description="Scale the teachers' latent means to zero mean and unit variance."
     )
-    proportions_weight: float = Field(
-        0.0, ge=0, description="Weight of the cross-entropy to the teachers' topic proportions."
-    )
     control: Literal["uniform", "shuffled"] | None = Field(
         None, description="Ablation that makes soft labels uniform or shuffles them by document."
-    )
-    distill_epochs: PositiveInt | None = Field(
-        None, description="If set, stop distilling after this many epochs and use only the ELBO."
     )
     hidden_sizes: HiddenSizes | None = Field(
         None, description="Hidden layer sizes for this student, overriding `topics.student`."
@@ -84,12 +69,12 @@ class TopicMethod(BaseConfig):
 
     @model_validator(mode="after")
     def _check_terms(self) -> Self:
-        if self.alpha and not (self.word_loss or self.latent_weight or self.proportions_weight):
+        if self.alpha and not (self.word_loss or self.latent_weight):
             raise ScenarioError(
-                "$key is false and the other loss weights are 0, so there is nothing to distill.",
+                "$key is false and `latent_weight` is 0, so there is nothing to distill.",
                 key="word_loss",
                 value=False,
-                hint="Enable it, set `latent_weight` or `proportions_weight`, or set `alpha = 0`.",
+                hint="Enable it, set `latent_weight`, or set `alpha = 0`.",
             )
         return self
 
@@ -113,7 +98,7 @@ class TopicMethod(BaseConfig):
     @property
     def needs_alignment(self) -> bool:
         """Whether the loss compares latents and therefore requires aligned topics."""
-        return bool(self.alpha and (self.latent_weight or self.proportions_weight))
+        return bool(self.alpha and self.latent_weight)
 
 
 def parse_topic_methods(specs: Sequence[MethodSpec]) -> tuple[TopicMethod, ...]:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from fedkd.errors import DeployError, ScenarioError
 from fedkd.methods.compatibility import check_compatibility
@@ -15,7 +13,6 @@ from fedkd.report.summary import Summary
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyConfig
 from fedkd.scenario.topics import TopicsConfig
-from fedkd.student import Prediction, check_texts, find_text_column
 from fedkd.topics import baselines, deployment, selection
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model import predict
@@ -46,6 +43,7 @@ class TopicTask:
     print_table = staticmethod(print_topic_table)
     selection_metrics = staticmethod(selection.selection_metrics)
     evaluate = staticmethod(selection.evaluate_students)
+    load_student = staticmethod(predict.load_predictor)
     server_setup = staticmethod(deployment.server_setup)
     client_setup = staticmethod(deployment.TopicClientSetup)
 
@@ -81,10 +79,6 @@ class TopicTask:
     def headline(self, summary: Summary) -> Sequence[str]:
         """Summarize the main results of a topic modeling run in sentences."""
         return (headline(summary),)
-
-    def load_student(self, folder: Path) -> SavedTopicModel:
-        """Load a saved topic model for inference."""
-        return SavedTopicModel(predict.load_predictor(folder), find_text_column(folder))
 
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
         """Format the largest topics of each text for the terminal."""
@@ -150,17 +144,3 @@ def _check_privacy(privacy: PrivacyConfig) -> None:
             raise _unsupported("privacy.mechanism", mechanism.name, hint)
     if privacy.epsilon is not None:
         raise _unsupported("privacy.epsilon", privacy.epsilon, hint)
-
-
-@dataclass(frozen=True)
-class SavedTopicModel:
-    """A distilled topic model, as returned by :func:`fedkd.load_student`."""
-
-    predictor: predict.TopicPredictor
-    text_column: str = "text"
-
-    def predict(self, texts: Iterable[Any]) -> Prediction:
-        """Return the topic proportions of each text. Topics are named after their top words."""
-        prediction = self.predictor.predict(check_texts(texts, self.text_column))
-        topics = tuple(" ".join(words) for words in prediction.top_words)
-        return Prediction(topics, prediction.proportions)

@@ -21,7 +21,7 @@ from fedkd.errors import rescope_error_key
 from fedkd.models.determinism import single_thread
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.topics import TopicsConfig
-from fedkd.topics.aggregation import TopicAggregator, document_weights
+from fedkd.topics.aggregation import TopicAggregator
 from fedkd.topics.alignment import (
     TopicFeatures,
     align_topics,
@@ -30,7 +30,7 @@ from fedkd.topics.alignment import (
     transport_latents,
 )
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.loss import DistillationSchedule, TopicDistillationLoss, TopicTargets
+from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.factory import load_embeddings, train_model
 from fedkd.topics.model.files import load_topic_model, save_topic_model
@@ -39,7 +39,7 @@ from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, student_settings
 from fedkd.topics.model.text_encoder import TextEncoder, fit_text_encoder
-from fedkd.topics.model.training import EpochCallback, Objective, negative_elbo
+from fedkd.topics.model.training import Objective, negative_elbo
 from fedkd.training.checkpoints import checkpointing
 
 from .store import TopicTeacherPredictions
@@ -129,7 +129,10 @@ class TopicStudentTrainer:
                 checkpointing(self.folder.root, lambda: digest(key)),
                 rescope_error_key("model", "topics.student"),
             ):
-                objective, callback = self._objective(method, settings.num_topics)
+                objective: Objective = negative_elbo
+                if method.alpha:
+                    targets = self._targets(method, settings.num_topics)
+                    objective = TopicDistillationLoss(targets, method)
                 network, history = train_model(
                     settings,
                     self.documents.transfer,
@@ -137,7 +140,6 @@ class TopicStudentTrainer:
                         self.seed, "server", self.predictions.round_index, "topic student"
                     ),
                     objective=objective,
-                    on_epoch_start=callback,
                     progress=f"student {method.key}",
                 )
                 encoder = settings.encoder if settings.inputs == "bow" else self._text_encoder
@@ -167,17 +169,6 @@ class TopicStudentTrainer:
     def _text_encoder(self) -> TextEncoder:
         return fit_text_encoder(self.documents.model.encoder, self.predictions.public.texts)
 
-    def _objective(
-        self, method: TopicMethod, num_topics: int
-    ) -> tuple[Objective, EpochCallback | None]:
-        if not method.alpha:
-            return negative_elbo, None
-        objective = TopicDistillationLoss(self._targets(method, num_topics), method)
-        if method.distill_epochs is None:
-            return objective, None
-        schedule = DistillationSchedule(objective, method.distill_epochs)
-        return schedule, schedule.on_epoch_start
-
     def _targets(self, method: TopicMethod, num_topics: int) -> TopicTargets:
         """Aggregate the teachers' outputs, aligning their topics if the loss compares latents."""
         maps = None
@@ -189,7 +180,7 @@ class TopicStudentTrainer:
         aggregator = TopicAggregator(bags.shape[0], bags.shape[1], num_topics)
         for index, (client, size) in enumerate(self._sizes.items()):
             output = self.predictions.read(client, method)
-            weight = document_weights(method.weights, output.word_probs, bags, size=size)
+            weight = size if method.weights == "size" else 1.0
             if maps is None:
                 aggregator.add(weight, output.word_probs)
                 continue
@@ -203,13 +194,11 @@ class TopicStudentTrainer:
         if maps is None:
             return TopicTargets(words)
         latents = consensus.standardized() if method.standardize else consensus
-        seed = derive_seed(self.seed, "server", 0, "topic proportions")
         return TopicTargets(
             words,
             mean=_tensor(latents.mean),
             std=_tensor(latents.std),
             covered=torch.from_numpy(consensus.covered),
-            proportions=_tensor(consensus.proportions(method.temperature, seed)),
         )
 
     @cached_property

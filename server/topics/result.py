@@ -13,7 +13,7 @@ from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
 from fedkd.errors import DataError
 from fedkd.report.results import SeedResult
 from fedkd.run_directory import RunDirectory
-from fedkd.topics.alignment import hellinger, match_topics, topic_features
+from fedkd.topics.alignment import hellinger, topic_features
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.metrics.coherence import npmi
 from fedkd.topics.metrics.diversity import diversity, top_words
@@ -200,11 +200,7 @@ def _evaluate_teacher(
 
 
 def _match_clients(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
-    """Match each client's topics to the student's topics.
-
-    For each client, ``similarity`` is 1 minus the Hellinger distance, shape (num_student_topics,
-    num_client_topics). ``match`` is the client topic paired with each student topic, or None.
-    """
+    """Return 1 − Hellinger distance per client, shape (num_student_topics, num_client_topics)."""
     trainer, network = outcome.trainer, outcome.students[method.key].network
     mean, log_variance = infer_posterior(network, trainer.documents.transfer)
     temperature = trainer.predictions.query(method).temperature
@@ -212,12 +208,7 @@ def _match_clients(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
         network, mean, log_variance, samples=1, seed=0, temperature=temperature
     )
     student = topic_features(np.asarray(mean, np.float64), words)
-    matches = {}
-    for client, teacher in trainer.client_features(method).items():
-        matching = match_topics(teacher, student)
-        similarity = 1 - hellinger(student.words, teacher.words)
-        matches[client] = {
-            "similarity": np.round(similarity, 4).tolist(),
-            "match": [int(column.argmax()) if column.any() else None for column in matching.T],
-        }
-    return matches
+    return {
+        client: {"similarity": np.round(1 - hellinger(student.words, teacher.words), 4).tolist()}
+        for client, teacher in trainer.client_features(method).items()
+    }

@@ -40,10 +40,7 @@ def recorded(tmp_path_factory: pytest.TempPathFactory) -> RecordedRun:
         {"name": "topics"},
         {"name": "topics", "alpha": 0.0},
         latent | {"align": "soft"},
-        latent | {"align": "unbalanced", "proportions_weight": 0.1},
-        latent
-        | {"display_name": "options", "latent_loss": "squared-error", "distill_epochs": 1}
-        | {"proportions_weight": 0.1},
+        latent | {"align": "unbalanced"},
         {"name": "topics", "control": "uniform"},
         {"name": "topics", "control": "shuffled"},
     ]

@@ -6,12 +6,10 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.errors import QuorumError
 from fedkd.losses import gaussian_w2
-from fedkd.topics.aggregation import TopicAggregator, document_weights
-from tests.errors import raises
+from fedkd.topics.aggregation import TopicAggregator
 from tests.oracles import gaussian_barycenter
-from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_documents, make_teacher_outputs
+from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_teacher_outputs
 
 
 def w2(*arrays):
@@ -33,7 +31,7 @@ def test_diagonal_w2_matches_full_covariance_formula():
 def test_weighted_teacher_losses_equal_consensus_loss_plus_constant():
     count, teachers = 60, [make_teacher_outputs(seed) for seed in range(4)]
     rng = np.random.default_rng(9)
-    weights = rng.uniform(0.1, 2, (4, count))
+    weights = rng.uniform(0.1, 2, 4)
     aggregator = TopicAggregator(count, VOCAB_SIZE, NUM_TOPICS)
     for weight, (mean, std, words) in zip(weights, teachers, strict=True):
         aggregator.add(weight, words, mean, std)
@@ -55,7 +53,7 @@ def test_weighted_teacher_losses_equal_consensus_loss_plus_constant():
     means, stds = (
         torch.from_numpy(np.stack([teacher[i] for teacher in teachers], axis=1)) for i in (0, 1)
     )
-    mean, std = gaussian_barycenter(means, stds, torch.from_numpy(fractions.T.copy()))
+    mean, std = gaussian_barycenter(means, stds, torch.from_numpy(np.tile(fractions, (count, 1))))
     np.testing.assert_allclose(consensus.mean, mean.numpy(), rtol=0, atol=1e-12)
     np.testing.assert_allclose(consensus.std, std.numpy(), rtol=0, atol=1e-12)
 
@@ -68,24 +66,3 @@ def test_weighted_mean_of_stds_is_barycenter_fixed_point():
     for _ in range(200):
         s = (weights[:, None] * np.sqrt(s * stds**2 * s)).sum(axis=0) / s
     np.testing.assert_allclose(s, (weights[:, None] * stds).sum(axis=0), rtol=0, atol=1e-12)
-
-
-def test_topic_teachers_are_weighted_uniformly_by_data_size_or_by_document_likelihood():
-    data = make_documents(60)
-    _, _, words = make_teacher_outputs(0)
-    assert set(document_weights("uniform", words, data.bags, size=7)) == {1.0}
-    assert set(document_weights("size", words, data.bags, size=7)) == {7.0}
-    marginal = np.repeat(words.mean(axis=0, keepdims=True), 60, axis=0)
-    true = data.bags.toarray() + 1e-3
-    true /= true.sum(axis=1, keepdims=True)
-    likely, unlikely = (
-        document_weights("likelihood", q, data.bags, size=1) for q in (true, marginal)
-    )
-    assert (likely > unlikely).all()
-
-
-def test_averaging_topic_teachers_requires_a_prediction_for_every_document():
-    aggregator = TopicAggregator(2, 2)
-    aggregator.add(np.array([1.0, 0.0]), np.full((2, 2), 0.5))
-    with raises(QuorumError, code="missing_predictions"):
-        aggregator.consensus()

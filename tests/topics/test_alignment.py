@@ -32,7 +32,7 @@ def test_consensus_is_invariant_to_client_topic_order(plan):
         maps = align_topics(features(federation), num_topics=NUM_TOPICS, plan=plan)
         aggregator = TopicAggregator(60, VOCAB_SIZE, NUM_TOPICS)
         for (mean, std, words), topic_map in zip(federation, maps, strict=True):
-            aggregator.add(np.ones(60), words, *transport_latents(mean, std, topic_map))
+            aggregator.add(1.0, words, *transport_latents(mean, std, topic_map))
         consensus.append(aggregator.consensus())
     np.testing.assert_allclose(consensus[0].mean, consensus[1].mean, rtol=0, atol=1e-6)
     np.testing.assert_allclose(consensus[0].std, consensus[1].std, rtol=0, atol=1e-6)
@@ -92,7 +92,7 @@ def test_standardized_topic_posterior_matches_batch_norm_statistics():
 def test_standardized_aggregate_topic_posterior_matches_batch_norm_statistics():
     aggregator = TopicAggregator(60, VOCAB_SIZE, NUM_TOPICS)
     for mean, std, words in (make_teacher_outputs(0), make_teacher_outputs(1)):
-        aggregator.add(np.ones(60), words, mean, std)
+        aggregator.add(1.0, words, mean, std)
     mixed = aggregator.consensus().standardized()
     np.testing.assert_allclose(mixed.mean.std(axis=0), 1, rtol=1e-6)
     np.testing.assert_allclose(np.log(mixed.std).mean(axis=0), 0, atol=1e-9)

@@ -60,5 +60,5 @@ def test_lda_rejects_invalid_inputs_and_missing_dependency(monkeypatch: pytest.M
         with raises(ModelError, key="num_topics", value=num_topics):
             fit_lda(counts, num_topics, seed=0)
     monkeypatch.setitem(sys.modules, "tomotopy", None)
-    with raises(ModelError, code="missing_dependency"):
+    with raises(ModelError, code="missing_package"):
         fit_lda(bags, 2, seed=0)

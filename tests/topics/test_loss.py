@@ -8,7 +8,7 @@ import torch
 
 from fedkd.models.determinism import fork_rng
 from fedkd.topics.aggregation import TopicAggregator
-from fedkd.topics.loss import DistillationSchedule, TopicDistillationLoss, TopicTargets
+from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.inference import infer_posterior, raw_logits, word_distributions
 from fedkd.topics.model.network import build_network
@@ -44,23 +44,6 @@ def paper_loss(student, output, dense, teacher, *, alpha, temperature):
     return (1 - alpha) * (reconstruction + kl) + alpha * (w2 + temperature**2 * ce)
 
 
-def paper_options(student, output, dense, teacher, *, alpha, temperature):
-    """Compute the reference code's topic-proportion and squared-error losses.
-
-    The reference code compares the student's variances with the teacher's log variances. This
-    version uses log variances for both, as intended.
-    """
-    elbo = paper_loss(student, output, dense, teacher[:3], alpha=0.0, temperature=1.0)
-    mean, log_variance, _, teacher_z = teacher
-    soft = torch.softmax(teacher_z / temperature, dim=1)
-    theta = torch.softmax(output.z / temperature, dim=1)
-    cross_entropy = temperature**2 * -(soft * torch.log(theta)).sum(dim=1)
-    topic_vectors = alpha * temperature**2 * cross_entropy.sum() + (1 - alpha) * elbo
-    squared_error = torch.nn.MSELoss()
-    distance = squared_error(output.mean, mean) + squared_error(output.log_variance, log_variance)
-    return topic_vectors, elbo + len(dense) * alpha * distance
-
-
 @pytest.mark.parametrize("soft_label", ["bn", "repo"])
 def test_single_teacher_topic_distillation_loss_and_gradient_match_paper(soft_label):
     data = make_documents(dtype="float64")
@@ -78,7 +61,7 @@ def test_single_teacher_topic_distillation_loss_and_gradient_match_paper(soft_la
         soft = torch.softmax(logits / 2.0, dim=1)
     # Aggregating a single client must not change its predictions.
     aggregator = TopicAggregator(len(data), VOCAB_SIZE, NUM_TOPICS)
-    aggregator.add(np.full(len(data), 3.0), soft.numpy(), mean, np.exp(0.5 * log_variance))
+    aggregator.add(3.0, soft.numpy(), mean, np.exp(0.5 * log_variance))
     consensus = aggregator.consensus()
     targets = TopicTargets(
         *(torch.from_numpy(x) for x in (consensus.word_probs, consensus.mean, consensus.std))
@@ -118,78 +101,6 @@ def forward_pass():
 
 def uniform(indices, columns):
     return torch.full((len(indices), columns), 1 / columns)
-
-
-def test_optional_topic_distillation_losses_match_reference_implementation():
-    data, rng = make_documents(dtype="float64"), np.random.default_rng(0)
-    student = build_network(make_architecture(), 2).double().train()
-    _, bags, vectors = next(data.batches(len(data), torch.float64))
-    with fork_rng(7):
-        output = student(bags, vectors)
-    mean, log_variance, z = (
-        torch.from_numpy(rng.standard_normal((len(data), NUM_TOPICS))) for _ in range(3)
-    )
-    words, indices = uniform(output.z, VOCAB_SIZE), torch.arange(len(data))
-    alpha, temperature = 0.6, 2.0
-    teacher = mean, log_variance, words, z
-    published = paper_options(
-        student, output, to_dense(bags), teacher, alpha=alpha, temperature=temperature
-    )
-    vectors_targets = TopicTargets(words, proportions=torch.softmax(z / temperature, dim=1))
-    topic_vectors = make_loss(
-        vectors_targets,
-        alpha=alpha,
-        temperature=temperature,
-        proportions_weight=temperature**2,  # The reference code multiplies by T² twice.
-        word_loss=False,
-    )
-    # The reference code does not scale the ELBO by 1 − α, so alpha and the loss are rescaled.
-    latent_targets = TopicTargets(words, mean=mean, std=torch.exp(log_variance / 2))
-    latents = make_loss(
-        latent_targets, alpha=alpha / (1 + alpha), latent_loss="squared-error", word_loss=False
-    )
-    parameters = list(student.parameters())
-    for objective, factor, expected in zip(
-        (topic_vectors, latents), (1.0, 1 + alpha), published, strict=True
-    ):
-        loss = factor * objective(student, output, bags, indices)[0]
-        torch.testing.assert_close(loss, expected, rtol=1e-10, atol=1e-10)
-        pairs = (
-            torch.autograd.grad(x, parameters, retain_graph=True, allow_unused=True)
-            for x in (loss, expected)
-        )
-        for a, b in zip(*pairs, strict=True):
-            torch.testing.assert_close(a, b, rtol=1e-10, atol=1e-10)
-
-
-def test_consensus_proportions_approach_softmax_of_mean_at_low_variance():
-    mean = np.array([[1.0, 0.0, -1.0], [0.0, 0.0, 4.0]])
-    for std, tolerance in ((0.0, 1e-9), (0.01, 0.02)):
-        aggregator = TopicAggregator(2, 0, 3)
-        aggregator.add(np.ones(2), np.ones((2, 0)), mean, np.full_like(mean, std))
-        theta = aggregator.consensus().proportions(2.0, seed=0)
-        expected = torch.softmax(torch.from_numpy(mean) / 2.0, dim=1).numpy()
-        np.testing.assert_allclose(theta, expected, atol=tolerance)
-
-
-@pytest.mark.parametrize("epochs", [0, 2, 5])
-def test_schedule_distills_only_in_initial_epochs(epochs):
-    data, settings = make_documents(), TrainingSettings(5, 32)
-    distillation = make_loss(TopicTargets(uniform(range(len(data)), VOCAB_SIZE)), alpha=0.9)
-    schedule = DistillationSchedule(distillation, epochs)
-    history = train_network(
-        build_network(make_architecture(), 2),
-        data,
-        settings,
-        seed=2,
-        objective=schedule,
-        on_epoch_start=schedule.on_epoch_start,
-    )
-    assert ["cross_entropy" in epoch for epoch in history] == [e < epochs for e in range(5)]
-    equivalent = {0: negative_elbo, 5: distillation}.get(epochs)
-    if equivalent is not None:
-        network = build_network(make_architecture(), 2)
-        assert history == train_network(network, data, settings, seed=2, objective=equivalent)
 
 
 def test_zero_alpha_reduces_loss_to_negative_elbo(forward_pass):

@@ -12,7 +12,7 @@ from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import diversity, irbo, top_words
 from fedkd.topics.metrics.perplexity import perplexity
 from fedkd.topics.metrics.quality import downstream_accuracy, evaluate_recovery
-from fedkd.topics.model.inference import log_likelihoods
+from fedkd.topics.model.inference import held_out_likelihood
 from tests.errors import raises
 
 
@@ -67,8 +67,9 @@ def test_perplexity_of_uniform_model_equals_vocab_size() -> None:
 def test_sparse_log_likelihoods_match_dense_computation() -> None:
     rng = np.random.default_rng(0)
     words, counts = rng.dirichlet(np.ones(6), 4), rng.integers(0, 3, (4, 6)).astype(np.float32)
-    expected = (counts * np.log(words)).sum(axis=1)
-    np.testing.assert_allclose(log_likelihoods(words, csr_array(counts)), expected, rtol=1e-12)
+    expected = (counts * np.log(0.99 * words + 0.01 / 6)).sum(axis=1)
+    likelihood = held_out_likelihood(words, csr_array(counts))
+    np.testing.assert_allclose(likelihood.log_likelihood, expected, rtol=1e-12)
 
 
 def test_topic_recovery_ignores_order_and_penalizes_missing_topics() -> None:

@@ -193,14 +193,20 @@ def test_min_steps_applies_only_with_default_epochs():
         assert explicit == TrainingSettings(epochs=100)
 
 
-def test_early_stopping_restores_best_weights():
+def test_early_stopping_restores_best_weights(monkeypatch):
     data = make_documents(24)
     _, indices = train_val_split(len(data), VALIDATION_FRACTION, 5)
     held_out = data.select(indices)
 
     def train(patience):
-        """Return the validation loss of the final model, and after each epoch except the last."""
+        """Return the validation loss of the final model, and after each epoch."""
         losses = []
+
+        def record(*arguments):
+            losses.append(validation_loss(*arguments))
+            return losses[-1]
+
+        monkeypatch.setattr("fedkd.topics.model.training.validation_loss", record)
         network, settings = (
             build_network(make_architecture("combined"), 3),
             TrainingSettings(40, 32),
@@ -210,14 +216,13 @@ def test_early_stopping_restores_best_weights():
             data,
             replace(settings, patience=patience, learning_rate=0.02),
             seed=5,
-            on_epoch_start=lambda _, n: losses.append(validation_loss(n, held_out, 5)),
         )
-        return validation_loss(network, held_out, 5), losses[1:]
+        return validation_loss(network, held_out, 5), losses
 
     final_loss, losses = train(40)
     best = int(np.argmin(losses))
     assert final_loss == losses[best] < losses[-1]
-    assert train(8) == (final_loss, losses[: best + 8]), "it stops eight epochs after the best one"
+    assert train(8) == (final_loss, losses[: best + 9]), "it stops eight epochs after the best one"
 
 
 def test_training_matches_a_plain_adam_loop():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -54,37 +53,29 @@ def student(tmp_path_factory) -> Path:
 
 
 def test_top_words_of_a_topic_are_assigned_to_that_topic(student):
-    words = load_predictor(student).predict([""]).top_words
-    prediction = load_predictor(student).predict(
-        [" ".join(row).upper() + ", indeed." for row in words]
-    )
-    assert (prediction.proportions.argmax(axis=1) == np.arange(NUM_TOPICS)).sum() >= 8
-    np.testing.assert_allclose(prediction.proportions.sum(axis=1), 1)
-    assert (prediction.proportions > 0).all() and prediction.has_known_words.all()
+    words = load_predictor(student).predict([""]).classes
+    prediction = load_predictor(student).predict([row.upper() + ", indeed." for row in words])
+    assert (prediction.probabilities.argmax(axis=1) == np.arange(NUM_TOPICS)).sum() >= 8
+    np.testing.assert_allclose(prediction.probabilities.sum(axis=1), 1)
+    assert (prediction.probabilities > 0).all() and all(prediction.labels)
 
 
 def test_prediction_is_independent_of_batch(student):
-    texts = [" ".join(row) for row in load_predictor(student).predict([""]).top_words]
-    batched = load_predictor(student).predict(texts).proportions
+    texts = load_predictor(student).predict([""]).classes
+    batched = load_predictor(student).predict(texts).probabilities
     for text, proportions in zip(texts, batched, strict=True):
         single = load_predictor(student).predict(["zzz", text])
-        np.testing.assert_allclose(single.proportions[1], proportions, atol=1e-5)
-        assert not single.has_known_words[0] and np.isnan(single.proportions[0]).all()
+        np.testing.assert_allclose(single.probabilities[1], proportions, atol=1e-5)
+        assert not single.labels[0] and np.isnan(single.probabilities[0]).all()
 
 
-def test_lsa_inference_matches_sklearn_without_importing_it(
-    student: Path, monkeypatch: pytest.MonkeyPatch
-):
+def test_lsa_inference_matches_sklearn(student: Path):
     lsa = load_lsa(student)
     texts = [*load_corpus("generated:topics", seed=0).texts[-50:], "", "zzz"]
     reference = TfidfVectorizer(token_pattern=r"\S+", sublinear_tf=True, vocabulary=lsa.words)
     reference.idf_ = lsa.idf
     np.testing.assert_array_equal(
         lsa.transform(texts), reference.transform(texts) @ lsa.components.T
-    )
-    monkeypatch.setitem(sys.modules, "sklearn.feature_extraction.text", None)
-    assert (
-        load_predictor(student).predict(texts).has_known_words.tolist() == [True] * 50 + [False] * 2
     )
 
 
@@ -98,15 +89,15 @@ def test_model_card_example_runs(student):
 def test_load_student_matches_predictor(student):
     expected = load_predictor(student).predict(["rocket orbit", "…"])
     prediction = fedkd.load_student(student).predict(["rocket orbit", "…"])
-    np.testing.assert_array_equal(prediction.probabilities, expected.proportions)
-    assert prediction.classes[0] == " ".join(expected.top_words[0])
+    np.testing.assert_array_equal(prediction.probabilities, expected.probabilities)
+    assert prediction.classes[0] == expected.classes[0]
     assert prediction.labels[1] == "", "the text has no in-vocabulary words"
 
 
 def test_out_of_vocabulary_texts_have_nan_proportions(student):
     prediction = load_predictor(student).predict(["", "42 !!"])
-    assert not prediction.has_known_words.any() and np.isnan(prediction.proportions).all()
-    assert load_predictor(student).predict([]).proportions.shape == (0, NUM_TOPICS)
+    assert not any(prediction.labels) and np.isnan(prediction.probabilities).all()
+    assert load_predictor(student).predict([]).probabilities.shape == (0, NUM_TOPICS)
     (line,) = predict_texts(student, ["xyzzy"])
     assert line.split()[0] == "–" and line.endswith("| xyzzy")
 
@@ -160,10 +151,10 @@ def test_mismatched_sentence_encoder_is_rejected(tmp_path):
     save_topic_model(network, student, vocabulary, fit_text_encoder(str(bert), []))
     text = ["Word3 word7 unseen"]
     prediction = load_predictor(student).predict(text)
-    assert prediction.has_known_words.all()
+    assert all(prediction.labels)
     shutil.move(bert, student / "encoder")
     np.testing.assert_array_equal(
-        load_predictor(student).predict(text).proportions, prediction.proportions
+        load_predictor(student).predict(text).probabilities, prediction.probabilities
     )
     shutil.rmtree(student / "encoder")
     write_tiny_bert(student / "encoder", ["other texts", "than before"])

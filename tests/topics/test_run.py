@@ -77,7 +77,6 @@ def test_result_has_metrics_for_every_model(folder):
         "student-alone",
         "topics/size/soft/w2-0.1",
         "topics/size/unbalanced/w2-0.1",
-        "options",
         "topics/size/uniform",
         "topics/size/shuffled",
     }
@@ -91,11 +90,8 @@ def test_result_has_metrics_for_every_model(folder):
     assert "true_topics" in result["methods"]["topics/size"]
     assert len(set(result["hashes"]["student"].values())) == len(result["methods"])
     losses = result["methods"]["topics/size/unbalanced/w2-0.1"]["loss"]
-    assert set(losses) == {"reconstruction", "kl", "cross_entropy", "transport", "proportions"}
+    assert set(losses) == {"reconstruction", "kl", "cross_entropy", "transport"}
     assert "transport" in result["methods"]["topics/size/soft/w2-0.1"]["loss"]
-    first, last = read_json(folder.student("options") / "history.json")
-    assert set(first) == {"reconstruction", "kl", "cross_entropy", "squared_error", "proportions"}
-    assert set(last) == {"reconstruction", "kl"}, "distillation ends after the first epoch"
 
 
 def test_parameter_count_includes_text_encoder(recorded, folder):

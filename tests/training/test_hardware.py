@@ -140,8 +140,8 @@ def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path)
 def test_topic_distillation_matches_across_devices(monkeypatch):
     documents, devices = make_documents().select(np.arange(20)), set()
     latent, covered = torch.ones(20, NUM_TOPICS), torch.ones(NUM_TOPICS, dtype=torch.bool)
-    targets = TopicTargets(torch.ones(20, VOCAB_SIZE) / VOCAB_SIZE, latent, latent, covered, latent)
-    loss = TopicDistillationLoss(targets, TopicMethod(latent_weight=1, proportions_weight=1))
+    targets = TopicTargets(torch.ones(20, VOCAB_SIZE) / VOCAB_SIZE, latent, latent, covered)
+    loss = TopicDistillationLoss(targets, TopicMethod(latent_weight=1))
 
     def perplexity():
         network = build_network(make_architecture(), 0)

@@ -69,13 +69,13 @@ def export_topic_model(student: Path, file: Path) -> ExportResult:
         inputs["embeddings"] = model.encoder.embed(texts).astype(np.float32)
     snippet = render_template("topic_inputs.py.jinja", text=text, encoder=encoder)
     expected, description = model.predict(texts), f"word {' and text '.join(inputs)}"
-    names = tuple(map(" ".join, expected.top_words))
+    names = expected.classes
     examples = {name: torch.from_numpy(value) for name, value in inputs.items()}
     spec = ExportSpec(TopicGraph(model, words), examples, description, snippet)
     metadata = {CLASS_NAMES_KEY: json.dumps(names), "vocabulary": json.dumps(words)}
     graph = build_graph(spec, DEFAULT_LAYOUT, metadata)
     (actual,) = import_optional("onnxruntime", "export").InferenceSession(graph).run(None, inputs)
-    error = check_outputs(actual, expected.proportions, TOLERANCE)
+    error = check_outputs(actual, expected.probabilities, TOLERANCE)
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_bytes(graph)
     return ExportResult(file, len(texts), error, names, description, snippet)

@@ -20,7 +20,6 @@ from fedkd.topics.model.settings import (
 )
 from fedkd.topics.model.text_encoder import count_encoder_parameters, embed_documents
 from fedkd.topics.model.training import (
-    EpochCallback,
     Objective,
     TrainingHistory,
     negative_elbo,
@@ -85,7 +84,6 @@ def train_model(
     beta: FloatArray | None = None,
     network_class: type[TopicNetwork] = TopicNetwork,
     objective: Objective = negative_elbo,
-    on_epoch_start: EpochCallback | None = None,
     progress: str | None = None,
 ) -> tuple[TopicNetwork, TrainingHistory]:
     """Build and train a topic network.
@@ -98,7 +96,6 @@ def train_model(
         beta: Initial topic-word weights, shape (num_topics, vocab_size).
         network_class: Network class to instantiate.
         objective: Loss function. With the default, empty documents are skipped.
-        on_epoch_start: Called with the epoch index and the network before each epoch.
         progress: Title of the progress bar.
 
     Returns:
@@ -128,7 +125,6 @@ def train_model(
         settings.training,
         seed=seed,
         objective=objective,
-        on_epoch_start=on_epoch_start,
         progress=progress,
     )
     return network, history

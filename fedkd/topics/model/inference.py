@@ -139,15 +139,8 @@ def held_out_likelihood(words: FloatArray, bags: csr_array) -> HeldOutLikelihood
 
     Distributions are smoothed with 1% uniform mass to keep the perplexity finite on unseen words.
     """
-    smoothed = (1 - SMOOTHING) * np.asarray(words, np.float64) + SMOOTHING / words.shape[1]
-    return HeldOutLikelihood(log_likelihoods(smoothed, bags), np.asarray(bags.sum(1), np.float64))
-
-
-def log_likelihoods(words: FloatArray, bags: csr_array) -> Float64Array:
-    """Return each document's log-likelihood Σ_v x_v log p_v, or −inf if a word has p_v = 0."""
     row = np.repeat(np.arange(bags.shape[0]), np.diff(bags.indptr))
-    with np.errstate(divide="ignore"):
-        logs = np.log(words[row, bags.indices].astype(np.float64))
-    total: Float64Array = np.zeros(bags.shape[0])
-    np.add.at(total, row, bags.data * logs)
-    return total
+    probs = words[row, bags.indices].astype(np.float64)
+    log_probs = np.log((1 - SMOOTHING) * probs + SMOOTHING / words.shape[1])
+    total = np.bincount(row, bags.data * log_probs, bags.shape[0]).astype(np.float64)
+    return HeldOutLikelihood(total, np.asarray(bags.sum(1), np.float64))

@@ -33,13 +33,11 @@ class ForwardOutput:
     Attributes:
         mean: Mean of the variational posterior q(z | document), shape (batch_size, num_topics).
         log_variance: Log variance of the posterior, shape (batch_size, num_topics).
-        z: One posterior sample, shape (batch_size, num_topics).
         logits: Word logits, shape (batch_size, vocab_size).
     """
 
     mean: Tensor
     log_variance: Tensor
-    z: Tensor
     logits: Tensor
 
 
@@ -128,7 +126,7 @@ class TopicNetwork(nn.Module):
         std = torch.exp(0.5 * log_variance)
         z = torch.addcmul(mean, torch.randn_like(std), std)
         theta = F.dropout(torch.softmax(z, dim=1), self.config.dropout, self.training)
-        return ForwardOutput(mean, log_variance, z, self.decode(theta))
+        return ForwardOutput(mean, log_variance, self.decode(theta))
 
     def kl(self, mean: Tensor, log_variance: Tensor) -> Tensor:
         """Return KL(posterior ‖ prior) between diagonal Gaussians, summed over the batch."""

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from textwrap import shorten
+from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json
 from fedkd._utils.text import alphabetic_words
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.report.formatting import sanitize
+from fedkd.student import Prediction, check_texts, find_text_column
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.files import load_topic_model
@@ -30,44 +32,29 @@ NUM_DRAWS = 100
 
 
 @dataclass(frozen=True)
-class TopicPrediction:
-    """Predicted topics of a batch of texts.
-
-    Attributes:
-        proportions: Expected topic proportions, shape (num_texts, num_topics). Rows sum to 1, or
-            are NaN for texts with no in-vocabulary words.
-        has_known_words: Whether each text has an in-vocabulary word, shape (num_texts,).
-        top_words: Top words of each topic.
-    """
-
-    proportions: Float64Array
-    has_known_words: BoolArray
-    top_words: tuple[tuple[str, ...], ...]
-
-
-@dataclass(frozen=True)
 class TopicPredictor:
     """A topic model loaded for inference. ``encoder`` is None for bag-of-words models."""
 
     network: TopicNetwork
     vocabulary: tuple[str, ...]
     encoder: TextEncoder | None
+    text_column: str = "text"
 
-    def predict(self, texts: Sequence[str]) -> TopicPrediction:
+    def predict(self, texts: Iterable[Any]) -> Prediction:
         """Infer the topic proportions of raw texts, independently for each text.
 
         Texts are tokenized by :func:`filter_to_vocabulary`. Raises ``ModelError`` if the model's
         sentence encoder is unavailable.
         """
-        tokens = filter_to_vocabulary(texts, self.input_vocabulary())
+        tokens = filter_to_vocabulary(check_texts(texts, self.text_column), self.input_vocabulary())
         has_words = np.array([bool(row) for row in tokens], np.bool_)
-        proportions = np.full((len(texts), self.network.config.num_topics), np.nan)
+        proportions = np.full((len(tokens), self.network.config.num_topics), np.nan)
         if has_words.any():
             with single_thread():
                 proportions[has_words] = self._proportions([" ".join(row) for row in tokens if row])
         top = top_words(topic_word_scores(self.network), TOP_WORDS)
-        words = tuple(tuple(self.vocabulary[word] for word in topic) for topic in top)
-        return TopicPrediction(proportions, has_words, words)
+        names = tuple(" ".join(self.vocabulary[word] for word in topic) for topic in top)
+        return Prediction(names, proportions)
 
     def _proportions(self, documents: Sequence[str]) -> Float64Array:
         vectors = None if self.encoder is None else self.encoder.embed(documents)
@@ -90,10 +77,9 @@ class TopicPredictor:
 def load_predictor(folder: Path) -> TopicPredictor:
     """Load a saved topic model and its text encoder."""
     network, vocabulary = load_topic_model(folder)
-    if network.config.inputs == "bow":
-        return TopicPredictor(network, vocabulary, None)
-    encoder = load_text_encoder(folder, read_json(folder / METADATA_FILE))
-    return TopicPredictor(network, vocabulary, encoder)
+    metadata = read_json(folder / METADATA_FILE)
+    encoder = None if network.config.inputs == "bow" else load_text_encoder(folder, metadata)
+    return TopicPredictor(network, vocabulary, encoder, find_text_column(folder))
 
 
 def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> list[list[str]]:
@@ -107,21 +93,18 @@ def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> li
     ]
 
 
-def format_predictions(prediction: TopicPrediction, texts: Sequence[str]) -> list[str]:
+def format_predictions(prediction: Prediction, texts: Sequence[str]) -> list[str]:
     """Format each text's three largest topics for the terminal, numbering topics from 1."""
     lines = []
-    digits = len(str(len(prediction.top_words)))
-    width = max(len(" ".join(words)) for words in prediction.top_words)
-    for proportions, has_words, full_text in zip(
-        prediction.proportions, prediction.has_known_words, texts, strict=True
-    ):
+    digits, width = len(str(len(prediction.classes))), max(map(len, prediction.classes))
+    for proportions, full_text in zip(prediction.probabilities, texts, strict=True):
         text = sanitize(shorten(full_text, MAX_PREVIEW_CHARS, placeholder=" …"))
-        if not has_words:
+        if np.isnan(proportions).any():
             reason = "no in-vocabulary words"
             lines.append(f"   –  {reason:<{width + digits + 8}}  | {text}")
             continue
         for topic in np.argsort(-proportions, kind="stable")[:SHOWN_TOPICS]:
-            words = " ".join(prediction.top_words[topic])
+            words = prediction.classes[topic]
             lines.append(
                 f"{proportions[topic]:.2f}  topic {topic + 1:<{digits}}  {words:<{width}}  | {text}"
             )

@@ -32,7 +32,6 @@ ADAM_BETAS = (0.99, 0.99)  # As in the original implementation.
 Objective = Callable[
     [TopicNetwork, ForwardOutput, SparseBowBatch, Tensor], tuple[Tensor, LossTerms]
 ]
-EpochCallback = Callable[[int, TopicNetwork], None]
 TrainingHistory = list[dict[str, float]]
 
 
@@ -55,7 +54,6 @@ def train_network(
     *,
     seed: int,
     objective: Objective = negative_elbo,
-    on_epoch_start: EpochCallback | None = None,
     progress: str | None = None,
 ) -> TrainingHistory:
     """Train a network in place, switch it to eval mode and return each epoch's mean loss terms.
@@ -71,7 +69,6 @@ def train_network(
         seed: Random seed for shuffling, dropout and posterior sampling.
         objective: Maps the network, its output, the word counts and the document indices of a batch
             to the summed loss and its terms.
-        on_epoch_start: Called with the epoch index and the network before each epoch.
         progress: Title of the progress bar.
 
     Raises:
@@ -98,8 +95,6 @@ def train_network(
         history, best, weights, rng.bit_generator.state = checkpoint.restore(initial)
         bar.advance(len(history))
         for epoch in range(len(history), epochs):
-            if on_epoch_start is not None:
-                on_epoch_start(epoch, network)
             order = train_indices[rng.permutation(count)[:size]].reshape(-1, batch)
             history.append(_train_epoch(network, documents, order, objective, optimizer))
             bar.advance()
