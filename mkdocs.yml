@@ -30,6 +30,7 @@ nav:
   - Guides:
       - Running scenarios from Python: python.md
       - Distilling in memory: distill.md
+      - Datasets: datasets.md
       - Choosing models and settings: choosing.md
       - Languages and long texts: text.md
       - Non-IID clients: non-iid.md

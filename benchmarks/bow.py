@@ -36,6 +36,7 @@ from sklearn.pipeline import make_pipeline  # noqa: E402
 
 from benchmarks.problems import arguments, machine, report, warm_up  # noqa: E402
 from fedkd._utils.arrays import Float64Array, Int64Array  # noqa: E402
+from fedkd.data.catalog.download import fetch_dataset  # noqa: E402
 from fedkd.data.generated import generate_moods  # noqa: E402
 from fedkd.data.readers.tables import ColumnNames  # noqa: E402
 from fedkd.models.bow.config import BagOfWords  # noqa: E402
@@ -66,7 +67,7 @@ def read(name: str, seed: int) -> tuple[LabeledTexts, LabeledTexts]:
         tables = generate_moods(ColumnNames("text", "label", "domain"), seed)[0]
         parts = [(tables[split].text, tables[split].label) for split in ("train", "test")]
     else:
-        folder = Path(os.environ["FEDKD_DATA"]) / name
+        folder = fetch_dataset(name)
         parts = []
         for split in ("train", "test"):
             with (folder / f"{split}.csv").open(encoding="utf-8", newline="") as lines:

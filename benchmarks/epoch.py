@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 from fedkd._utils.arrays import FloatArray, Int64Array
+from fedkd.data.catalog.download import fetch_dataset
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 for _name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
@@ -44,7 +45,7 @@ NOISE, PEAK, MAX_RATIO = 1.5, 4.0, 1.5
 
 def read_texts(name: str) -> tuple[list[str], Int64Array, list[str]]:
     """Return the texts, labels and class names of a random training subset."""
-    file = Path(os.environ["FEDKD_DATA"]) / name / "train.csv"
+    file = fetch_dataset(name) / "train.csv"
     with file.open(encoding="utf-8", newline="") as lines:
         table = list(csv.DictReader(lines))
     order = np.random.default_rng(0).permutation(len(table))[:NUM_SAMPLES]

@@ -5,7 +5,6 @@ One seed, scored on up to 1,000 test samples. An interrupted run resumes at its 
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from pathlib import Path
 from tempfile import gettempdir
@@ -14,6 +13,7 @@ from typing import Any
 import pandas as pd
 
 from fedkd._utils.files import read_json, read_json_or_none, write_json
+from fedkd.data.catalog.download import fetch_dataset
 from fedkd.models.base import TrainableModel
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
@@ -35,7 +35,7 @@ def measure(
     dataset: str, size: int, model: TrainableModel, split: str = "test", seed: int = 0
 ) -> dict[str, Any]:
     """Train on a random sample as a client does, and score on ``split``."""
-    folder = Path(os.environ["FEDKD_DATA"]) / dataset
+    folder = fetch_dataset(dataset)
     train, scored = (
         pd.read_csv(folder / f"{name}.csv").sample(frac=1, random_state=seed)[:count]
         for name, count in (("train", size), (split, 1000))

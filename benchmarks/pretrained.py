@@ -27,7 +27,7 @@ from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 
-from fedkd.data.catalog import DATA_ENV_VAR
+from fedkd.data.catalog.recipes import DATA_ENV_VAR
 from fedkd.data.samples import hash_texts
 from fedkd.experiment.runner import run_scenario
 from fedkd.models.determinism import single_thread

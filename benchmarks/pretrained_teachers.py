@@ -21,6 +21,7 @@ import pyarrow.csv as pc
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.audit.run import audit_seed
+from fedkd.data.catalog.download import fetch_dataset
 from fedkd.experiment.runner import run_scenario
 from fedkd.privacy.ledger_comparison import compare_ledgers
 from tests.hub import SMOLLM2
@@ -62,7 +63,7 @@ def main() -> None:
 
 def read_phrases(num_samples: int) -> tuple[list[str], list[int]]:
     """Return a fixed random sample of SST-2 phrases and their binary labels."""
-    file = Path(os.environ["FEDKD_DATA"]) / "sst2" / "train.csv"
+    file = fetch_dataset("sst2") / "train.csv"
     types = pc.ConvertOptions(column_types={"label": pa.int64()})
     table = pc.read_csv(file, convert_options=types)
     table = table.take(np.random.default_rng(0).permutation(len(table))[:num_samples])

@@ -192,7 +192,7 @@ def test_example_scenarios_are_listed_and_resolved_by_name(tmp_path):
     lines = listed.stdout.splitlines()
     assert max(len(line) for line in lines) <= 80
     assert "quickstart " in listed.stdout
-    assert all(len(line.split()) > 3 for line in lines if not line.startswith(" "))
+    assert all(len(line.split()) > 3 for line in lines if line[:1].islower())
     result = fedkd("check", "quickstart", cwd=tmp_path)
     assert (result.returncode, "warning" in result.stdout) == (0, False), result.stderr
 

@@ -83,6 +83,11 @@ class ProgressDisplay:
 _DISPLAY = ProgressDisplay()
 
 
+def is_interactive() -> bool:
+    """Return whether progress output is enabled and goes to a terminal."""
+    return sys.stderr.isatty() and not _DISPLAY.muted
+
+
 def announce(text: str) -> None:
     """Announce a slow operation on standard error, unless progress output is disabled."""
     if not _DISPLAY.muted:
@@ -102,7 +107,7 @@ def disable_progress() -> Iterator[None]:
 @contextmanager
 def spinner(text: str) -> Iterator[None]:
     """Show a status message on a terminal while the ``with`` block runs."""
-    shown = sys.stderr.isatty() and not _DISPLAY.muted
+    shown = is_interactive()
     if shown:
         print(f"{text} …", end="", file=sys.stderr, flush=True)
     try:

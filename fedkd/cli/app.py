@@ -8,7 +8,6 @@ import logging
 import os
 import shutil
 import sys
-import textwrap
 from contextlib import nullcontext
 from io import TextIOWrapper
 from pathlib import Path
@@ -23,6 +22,7 @@ from fedkd._utils.garbage_collection import tune_gc
 from fedkd.cli.arguments import MethodName, Overrides, Quiet, RunPath, ScenarioFile, StudentPath
 from fedkd.cli.cache import cache
 from fedkd.cli.calibrate import calibrate
+from fedkd.cli.catalog import datasets, scenarios
 from fedkd.cli.compare import compare
 from fedkd.cli.deploy import app as deploy_app
 from fedkd.cli.export import export
@@ -189,19 +189,6 @@ def check(file: ScenarioFile, overrides: Overrides = None) -> None:
 
 
 @app.command()
-def scenarios() -> None:
-    """List the example scenarios. Run one with `fedkd run NAME`."""
-    from fedkd.scenario.load import example_scenarios
-
-    files = example_scenarios()
-    width = max(map(len, files))
-    indent = " " * (width + 2)
-    for name, file in files.items():
-        title = file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
-        typer.echo(textwrap.fill(f"{name:<{width}}  {title}", 80, subsequent_indent=indent))
-
-
-@app.command()
 def predict(
     run_folder: StudentPath,
     text: Annotated[
@@ -334,6 +321,8 @@ def schema(
 
 
 app.command()(init)
+app.command()(scenarios)
+app.command()(datasets)
 app.command("list")(list_results)
 app.command()(show)
 app.command()(compare)

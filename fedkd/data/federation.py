@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.session import current_session
-from fedkd.data.catalog import DATA_ENV_VAR
+from fedkd.data.catalog.recipes import DATA_ENV_VAR
 from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.quality_checks import find_similar_names

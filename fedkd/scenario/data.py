@@ -40,7 +40,8 @@ class DataConfig(BaseConfig):
 
     source: str | tuple[str, ...] | dict[str, str] = Field(
         description="Dataset to load: a built-in name such as 'generated:moods', a file or "
-        "directory, 'hub:owner/name@revision', a list of these, or a table of files by split."
+        "directory, 'hub:owner/name[:configuration][@revision]', a list of these, or a table of "
+        "files by split. `fedkd datasets` lists the datasets that are downloaded by name."
     )
     text_column: str = Field("text", description="Name of the text column.")
     label_column: str = Field("label", description="Name of the label column.")

@@ -85,7 +85,7 @@ def relative_path(path: str | Path, folder: Path) -> str:
 
 
 def _is_dataset_name(kind: PathKind, name: str) -> bool:
-    catalog = resolve_name("fedkd.data.catalog:load_catalog")  # by name, as in `get_registry`
+    catalog = resolve_name("fedkd.data.catalog.recipes:load_catalog")  # as in `get_registry`
     return kind == "dataset" and (name.startswith(("generated:", "hub:")) or name in catalog())
 
 

@@ -218,10 +218,10 @@ def test_transfer_split_must_exist(write) -> None:
 
 
 def test_every_available_catalog_dataset_loads(real_data: Path) -> None:
-    from fedkd.data.catalog import load_catalog
+    from fedkd.data.catalog.recipes import load_catalog
 
     for name, entry in load_catalog().items():
-        if not (real_data / entry.folder).is_dir():
+        if not (real_data / entry.folder / entry.splits["train"]).is_file():
             continue
         corpus = load(name)
         for rows in corpus.splits.values():

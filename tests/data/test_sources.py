@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fedkd.data.catalog import load_catalog
+from fedkd.data.catalog.recipes import load_catalog
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.errors import DataError
@@ -294,15 +294,8 @@ def test_catalog_dataset_is_located_through_environment_variable(
     assert source.values is not None and source.values["very negative"] == (-2.0,)
 
 
-def test_missing_catalog_dataset_error_has_download_hint(monkeypatch) -> None:
-    monkeypatch.delenv("FEDKD_DATA", raising=False)
-    with raises(DataError, key="data.source", value="meld", mentions="declare-lab/MELD"):
-        resolve_sources("meld")
-
-
-@pytest.mark.parametrize("spec", ["hub:nobody/nothing@v1", "sst5"])
-def test_unreachable_hub_raises_data_error_with_cause(spec: str, monkeypatch) -> None:
-    monkeypatch.delenv("FEDKD_DATA", raising=False)
+def test_unreachable_hub_raises_data_error_with_cause(monkeypatch) -> None:
+    spec = "hub:nobody/nothing@v1"
 
     def fail_to_connect(*_: object, **__: object) -> None:
         raise ConnectionError("no route to host")
@@ -319,13 +312,16 @@ def test_hub_dataset_provides_class_names(monkeypatch) -> None:
     rows = datasets.Dataset.from_dict({"text": ["a", "b"], "label": [1, 0]}, features=features)
     calls = []
 
-    def fake_load_dataset(name: str, revision: str | None) -> datasets.DatasetDict:
-        calls.append((name, revision))
+    def fake_load_dataset(
+        path: str, name: str | None, revision: str | None
+    ) -> datasets.DatasetDict:
+        calls.append((path, name, revision))
         return datasets.DatasetDict({"train": rows, "test": rows, "unsupervised": rows})
 
     monkeypatch.setattr(datasets, "load_dataset", fake_load_dataset)
     source = read("hub:owner/name@abc")
-    assert calls == [("owner/name", "abc")]
+    assert read("hub:owner/name:part@refs/pr/1").name == "part"
+    assert calls == [("owner/name", None, "abc"), ("owner/name", "part", "refs/pr/1")]
     assert source.class_names == ("no", "yes") and source.name == "name"
     assert set(source.tables) == {"train", "test"} and source.tables["train"].label == ("yes", "no")
 
@@ -357,27 +353,23 @@ def test_float_labels_give_same_class_names_at_any_precision(tmp_path: Path) -> 
         )
 
 
-def test_catalog_entries_are_consistent() -> None:
-    for name, entry in load_catalog().items():
-        assert len(set(entry.labels)) == len(entry.labels) > 1, name
-        assert entry.columns[:2] == ("text", "label") and entry.origin and entry.license, name
-        assert entry.values is None or len(entry.values) == len(entry.labels), name
-        assert entry.coordinates is None or set(entry.coordinates) == set(entry.labels), name
-        assert "train" in entry.files and not entry.folder.startswith("/"), name
-        assert entry.revision is None or len(entry.revision) == 40, name
+def test_hub_test_split_with_hidden_labels_is_not_used(monkeypatch) -> None:
+    splits = {
+        split: datasets.Dataset.from_dict({"text": ["a", "b"], "label": labels})
+        for split, labels in {"train": [0, 1], "test": [-1, -1]}.items()
+    }
+    monkeypatch.setattr(datasets, "load_dataset", lambda **_: datasets.DatasetDict(splits))
+    source = read("hub:owner/name:part")
+    assert set(source.tables) == {"train"} and "unlabeled_test" in source.splits
 
 
 def test_builtin_dataset_metadata_matches_the_data_files(real_data: Path) -> None:
-    folders = {path.name for path in real_data.iterdir() if path.is_dir()}
-    assert folders <= {entry.folder for entry in load_catalog().values()}
     for entry in load_catalog().values():
-        if entry.folder not in folders:
+        if not (real_data / entry.folder).is_dir():
             continue
         folder = real_data / entry.folder
         names = json.loads((folder / "labels.json").read_text(encoding="utf-8"))
         assert tuple(names) == entry.labels
-        header = (folder / entry.files["train"]).read_text(encoding="utf-8").splitlines()[0]
-        assert tuple(header.split(",")) == entry.columns
         meta = folder / "label_meta.json"
         if meta.is_file():
             metadata = json.loads(meta.read_text(encoding="utf-8"))

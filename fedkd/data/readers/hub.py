@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import datasets
@@ -14,65 +13,58 @@ from fedkd.data.readers.tables import ColumnNames, RawTable
 from fedkd.errors import DataError
 
 _COMMIT = re.compile("[0-9a-f]{40}")
-
-
-@dataclass(frozen=True)
-class HubId:
-    """A Hub dataset: its ``data.source`` string, repository ID and revision."""
-
-    spec: str
-    name: str
-    revision: str | None
+_SPEC = re.compile(r"hub:(?P<path>[^:@]+)(:(?P<name>[^:@]+))?(@(?P<revision>[^:@]+))?")
 
 
 def read_hub(
-    hub: HubId, columns: ColumnNames, splits: Sequence[str], hint: str | None = None
+    spec: str, columns: ColumnNames, splits: Sequence[str]
 ) -> tuple[dict[str, RawTable], tuple[str, ...]]:
-    """Load a dataset from the Hub or its local cache.
+    """Load ``hub:owner/name[:configuration][@revision]`` from the Hub or its local cache.
 
     Returns:
         The requested splits, and the names of all available splits.
 
     Raises:
-        DataError: If a column or the "train" split is missing, or if loading fails, in which case
-            ``hint`` replaces the default hint.
+        DataError: If a column or the "train" split is missing, or if loading fails.
     """
     with quiet_datasets():
-        loaded = _load(hub, hint)
+        loaded = _load(spec)
         if "train" not in loaded:
             message = f"The dataset $value in $key has no 'train' split, only {', '.join(loaded)}."
-            raise DataError(message, key="data.source", value=hub.spec)
+            raise DataError(message, key="data.source", value=spec)
+        test = loaded.get("test")
+        if test and columns.label in test.features and all(y == -1 for y in test[columns.label]):
+            loaded["unlabeled_test"] = loaded.pop("test")  # GLUE hides its test labels
         tables = {
-            split: read_dataset(loaded[split], f"{hub.name}:{split}", columns)
+            split: read_dataset(loaded[split], f"{spec}:{split}", columns)
             for split in loaded
             if split in splits
         }
     return tables, tuple(loaded)
 
 
-def hub_commit(hub: HubId) -> str | None:
+def hub_commit(spec: str) -> str | None:
     """Load a dataset like :func:`read_hub` and return its commit hash, or None if unknown."""
-    return _cached_commit(_load(hub, None))
+    return _cached_commit(_load(spec))
 
 
-def _load(hub: HubId, hint: str | None) -> datasets.DatasetDict:
+def _load(spec: str) -> datasets.DatasetDict:
     """Load a dataset and verify that it is at the requested commit."""
+    if not (parts := _SPEC.fullmatch(spec)):
+        message = "$key must have the form hub:owner/name[:configuration][@revision], got $value."
+        raise DataError(message, key="data.source", value=spec)
     try:
-        loaded = datasets.load_dataset(hub.name, revision=hub.revision)
+        loaded = datasets.load_dataset(**parts.groupdict())
     except Exception as error:  # several libraries are involved, each with its own exceptions
-        name = f"{hub.name}@{hub.revision}" if hub.revision else hub.name
-        message = f"Cannot load {name} from the Hub ({' '.join(str(error).split())[:200]})."
-        hint = hint or (
-            "Check the dataset ID and your connection, or set `data.source` to a local directory "
-            "with train.csv and test.csv."
-        )
-        raise DataError(message, key="data.source", value=hub.spec, hint=hint) from error
+        message = f"Cannot load $value ({' '.join(str(error).split())[:400]})."
+        hint = "Check your connection and the ID: hub:owner/name, or hub:owner/name:configuration."
+        raise DataError(message, key="data.source", value=spec, hint=hint) from error
     commit = _cached_commit(loaded)
     # When offline, `datasets` falls back to any cached revision and only logs a warning.
-    if commit and _COMMIT.fullmatch(hub.revision or "") and commit != hub.revision:
+    if commit and _COMMIT.fullmatch(parts["revision"] or "") and commit != parts["revision"]:
         message = "The revision required by $key = $value is not in the local cache."
-        hint = f"Connect to the Hub, or use the cached revision: hub:{hub.name}@{commit}."
-        raise DataError(message, key="data.source", value=hub.spec, hint=hint)
+        hint = f"Connect to the Hub, or use the cached revision: {spec.partition('@')[0]}@{commit}."
+        raise DataError(message, key="data.source", value=spec, hint=hint)
     return loaded
 
 

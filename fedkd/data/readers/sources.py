@@ -9,13 +9,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from fedkd._utils.files import list_files, suggest_path
-from fedkd.data.catalog import DATA_ENV_VAR, CatalogEntry, load_catalog
+from fedkd.data.catalog.download import fetch_dataset
+from fedkd.data.catalog.recipes import Recipe, find_dataset, load_catalog
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.cleaning import HOLD_OUT_HINT, clean_tables, to_class_name
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames, RawTable, Table
 from fedkd.data.samples import format_truncated, unknown_name_error
 from fedkd.data.vectors import CLASS_NAMES, DATASET_NAMES, generate_vectors
-from fedkd.errors import DataError, Notice, closest
+from fedkd.errors import DataError, closest
 
 Points = dict[str, tuple[float, ...]]
 _SHARD = re.compile(r"(.+)-\d{5}-of-(\d{5})(-[0-9a-f]+)?")
@@ -33,17 +34,13 @@ class ResolvedSource:
         name: Short name, used as the domain with ``data.domain_column = "source"``.
         spec: The source as written in the scenario.
         files: Files of each split. Empty for Hub and synthetic datasets.
-        hub: Dataset ID on the Hugging Face Hub.
-        revision: Hub revision.
-        entry: Catalog entry, if this is a named dataset.
+        entry: Recipe, if this is a named dataset.
     """
 
     name: str
     spec: str
     files: Mapping[str, tuple[Path, ...]] = field(default_factory=dict)
-    hub: str | None = None
-    revision: str | None = None
-    entry: CatalogEntry | None = None
+    entry: Recipe | None = None
 
     @property
     def has_default_columns(self) -> bool:
@@ -70,11 +67,11 @@ class ResolvedSource:
 
     def commit(self) -> dict[str, str]:
         """Return ``{spec: commit hash}`` for a Hub dataset, or else an empty dictionary."""
-        if self.hub is None:
+        if not self.spec.startswith("hub:"):
             return {}
-        from fedkd.data.readers.hub import HubId, hub_commit  # noqa: PLC0415  # imports datasets
+        from fedkd.data.readers.hub import hub_commit  # noqa: PLC0415  # imports datasets
 
-        commit = hub_commit(HubId(self.spec, self.hub, self.revision))
+        commit = hub_commit(self.spec)
         return {} if commit is None else {self.spec: commit}
 
     def file_stats(self) -> tuple[tuple[str, int, int], ...]:
@@ -107,7 +104,7 @@ class Source:
 
 
 def resolve_sources(source: str | Sequence[str] | dict[str, str]) -> tuple[ResolvedSource, ...]:
-    """Locate the sources in ``data.source`` without reading them.
+    """Locate the sources in ``data.source`` without reading them. Named datasets are downloaded.
 
     Paths are relative to the current directory. Catalog names take precedence over paths, so write
     ``./name`` to force a path. Sources with the same name get a numeric suffix.
@@ -171,8 +168,11 @@ def read_source(
     if resolved.spec.startswith("generated:"):
         sets = generate_vectors(resolved.name, columns, seed)
         return Source(resolved.name, sets, CLASS_NAMES, None, None, (), tuple(sets))
-    if resolved.hub is not None:
-        return _read_hub(resolved, columns, splits)
+    if resolved.spec.startswith("hub:"):
+        from fedkd.data.readers.hub import read_hub  # noqa: PLC0415  # imports datasets
+
+        raw, available = read_hub(resolved.spec, columns, splits)
+        return _as_source(resolved, columns, raw, None, available)
     raw = {
         split: _read_split(split, paths, resolved.origin(split), columns)
         for split, paths in resolved.files.items()
@@ -228,15 +228,14 @@ def _resolve_source(spec: str) -> ResolvedSource:
             raise unknown_name_error("synthetic dataset", "data.source", spec, names)
         return ResolvedSource(name, spec)
     if spec.startswith("hub:"):
-        name, _, revision = spec.removeprefix("hub:").partition("@")
-        if not name or "@" in revision:
-            raise _source_error(
-                "$key must have the form hub:owner/name@revision, got $value.", spec
-            )
-        return ResolvedSource(name.rsplit("/")[-1], spec, hub=name, revision=revision or None)
-    if spec in load_catalog():
-        return _resolve_entry(load_catalog()[spec])
+        return ResolvedSource(re.split("[/:]", spec.partition("@")[0])[-1], spec)
+    if entry := load_catalog().get(spec):
+        folder = fetch_dataset(spec)
+        found = {split: folder / file for split, file in entry.splits.items()}
+        files = {split: _split_files(path) for split, path in found.items() if path.is_file()}
+        return ResolvedSource(spec, spec, _require_train(folder, files), entry)
     path = Path(spec).expanduser()
+    path = path if path.exists() else find_dataset(spec) or path
     if path.is_file():
         if path.suffix.lower() not in SUFFIXES:
             hint = "Decompress it." if path.suffix.lower() in _COMPRESSED else "Save it as CSV."
@@ -252,17 +251,6 @@ def _resolve_source(spec: str) -> ResolvedSource:
         value=spec,
         suggestion=similar or closest(spec, names),
         hint=None if similar else hint,
-    )
-
-
-def _resolve_entry(entry: CatalogEntry) -> ResolvedSource:
-    files = {split: (path,) for split, path in entry.local_files().items()}
-    if "train" in files:
-        return ResolvedSource(entry.name, entry.name, files, entry=entry)
-    if entry.hub is None:
-        raise _source_error("Dataset $value was not found.", entry.name, entry.download_hint())
-    return ResolvedSource(
-        entry.name, entry.name, hub=entry.hub, revision=entry.revision, entry=entry
     )
 
 
@@ -362,38 +350,19 @@ def _as_source(
     splits: tuple[str, ...],
 ) -> Source:
     """Clean the raw splits and attach the class metadata from the catalog."""
-    entry = resolved.entry
-    metadata = entry if entry and columns.label in ("label", entry.hub_label) else None
+    metadata = resolved.entry if columns.label == "label" else None
     class_names, classes = (
         class_names or (metadata.labels if metadata else None),
         raw["train"].classes,
     )
     if class_names is not None and classes is not None and len(class_names) == len(classes):
-        # The Hub may spell the same classes differently.
+        # A file may spell the same classes differently.
         raw = {split: replace(table, classes=class_names) for split, table in raw.items()}
     class_names = class_names or classes
     origins = {
-        split: resolved.origin(split) if resolved.files else f"{resolved.hub}:{split}"
+        split: resolved.origin(split) if resolved.files else f"{resolved.spec}:{split}"
         for split in raw
     }
     tables, warnings = clean_tables(raw, origins, columns, class_names)
     values, coordinates = (metadata.points, metadata.coordinates) if metadata else (None, None)
     return Source(resolved.name, tables, class_names, values, coordinates, warnings, splits)
-
-
-def _read_hub(resolved: ResolvedSource, columns: ColumnNames, splits: Sequence[str]) -> Source:
-    from fedkd.data.readers.hub import HubId, read_hub  # noqa: PLC0415  # imports datasets
-
-    entry = resolved.entry
-    if entry is not None and columns.label == "label":
-        columns = replace(columns, label=entry.hub_label)
-    hub = HubId(resolved.spec, str(resolved.hub), resolved.revision)
-    raw, names = read_hub(hub, columns, splits, None if entry is None else entry.download_hint())
-    source = _as_source(resolved, columns, raw, None, names)
-    if entry is None:
-        return source
-    message = (
-        f"{entry.name} was loaded from the Hub ({resolved.hub}), so its samples may differ from "
-        f"the version expected in ${DATA_ENV_VAR}/{entry.folder}."
-    )
-    return replace(source, warnings=(Notice(message, code="hub_fallback"), *source.warnings))

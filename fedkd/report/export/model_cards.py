@@ -148,7 +148,7 @@ def card_metadata(
         "name": result.scenario,
         "results": [{"task": task, "dataset": dataset, "metrics": metrics}],
     }
-    hosted = [source.removeprefix(HUB_PREFIX) for source in data if source.startswith(HUB_PREFIX)]
+    hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]
     return ({"datasets": hosted} if hosted else {}) | ({"model-index": [index]} if metrics else {})
 
 

@@ -15,7 +15,8 @@ from sklearn.feature_extraction.text import ENGLISH_STOP_WORDS, CountVectorizer
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import list_files
 from fedkd._utils.text import alphabetic_words
-from fedkd.data.catalog import load_catalog
+from fedkd.data.catalog.download import fetch_dataset
+from fedkd.data.catalog.recipes import find_dataset, load_catalog
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import format_truncated
@@ -169,9 +170,8 @@ def check_topic_count(num_topics: int, corpus: TopicCorpus, name: str = "num_top
 
 
 def _octis_dir(source: str) -> Path | None:
-    entry = load_catalog().get(source)
-    files = entry.local_files() if entry else {}
-    folder = next(iter(files.values())).parent if files else Path(source)
+    folder = fetch_dataset(source) if source in load_catalog() else Path(source)
+    folder = folder if folder.exists() else find_dataset(source) or folder
     return folder if is_octis(folder) else None
 
 

@@ -1,0 +1,1 @@
+"""Named datasets, which are downloaded and converted on first use."""

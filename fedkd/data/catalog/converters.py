@@ -1,0 +1,123 @@
+"""Conversion of upstream files to the formats that ``data.source`` reads."""
+
+from __future__ import annotations
+
+import gzip
+import html
+import random
+import re
+import shutil
+from collections import defaultdict
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+from sklearn.model_selection import train_test_split
+
+from fedkd._utils.files import read_json, write_arrays, write_json, write_text
+from fedkd.data.catalog.recipes import Recipe, RemoteFile
+from fedkd.data.samples import normalize_text
+
+Files = dict[RemoteFile, Path]
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0e-\x1f\x7f-\x9f]")
+
+
+def convert(recipe: Recipe, files: Files, folder: Path) -> None:
+    """Write the splits and class names of a dataset to ``folder``."""
+    write_json(folder / "labels.json", recipe.labels)
+    if recipe.format == "copy":
+        for path in files.values():
+            shutil.copy(path, folder)
+    elif recipe.format == "mnist":
+        for split in ("train", "test"):
+            x, y = (gzip.decompress(p.read_bytes()) for f, p in files.items() if f.split == split)
+            images = np.frombuffer(x, np.uint8, offset=16).reshape(-1, 28, 28)
+            labels = np.array(recipe.labels)[np.frombuffer(y, np.uint8, offset=8)]
+            write_arrays(folder / f"{split}.npz", {"x": images, "y": labels})
+    else:
+        frame = _split(recipe, _clean(recipe, _READERS[recipe.format](recipe, files)))
+        for split, rows in frame.groupby(frame.pop("split")):
+            write_text(folder / f"{split}.csv", rows.to_csv(index=False))
+
+
+def _read_regex(recipe: Recipe, files: Files) -> pd.DataFrame:
+    """Append each match's named groups to the columns, which can come from separate files."""
+    columns = defaultdict(list)
+    for file, path in files.items():
+        text = path.read_text(encoding="utf-8", errors="replace")
+        for match in re.finditer(file.pattern or recipe.pattern, text, re.MULTILINE):
+            row = match.groupdict("")
+            row |= {"domain": file.domain, "split": file.split} if "label" in row else {}
+            for name, value in row.items():
+                columns[name].append(value)
+    return pd.DataFrame(columns).dropna(axis="columns", how="all")
+
+
+def _read_reviews(recipe: Recipe, files: Files) -> pd.DataFrame:
+    """Read scraped reviews, which contain HTML entities and duplicates."""
+    frame = _read_regex(recipe, files).map(html.unescape)
+    return frame[~frame["text"].map(normalize_text).duplicated()]
+
+
+def _read_csv(recipe: Recipe, files: Files) -> pd.DataFrame:
+    frames = (pd.read_csv(p, na_filter=False).assign(split=f.split) for f, p in files.items())
+    return pd.concat(frames, ignore_index=True)
+
+
+def _read_clinc(recipe: Recipe, files: Files) -> pd.DataFrame:
+    data, domains = map(read_json, files.values())
+    domain = {label: name for name, labels in domains.items() for label in labels}
+    splits = {"train": data["train"], "validation": data["val"], "test": data["test"]}
+    rows = [(text, y, domain[y], split) for split, pairs in splits.items() for text, y in pairs]
+    return pd.DataFrame(rows, columns=["text", "label", "domain", "split"])
+
+
+def _read_dailydialog(recipe: Recipe, files: Files) -> pd.DataFrame:
+    """Read SILICONE's CSV files, holding out a tenth of the dialogues, and RECCON's JSON file."""
+    *tables, (reccon, path) = files.items()
+    table = _read_csv(recipe, dict(tables))
+    ids = table["split"].map({"train": "va_", "test": "te_"}) + table["Dialogue_ID"].astype(str)
+    dialogues = sorted(ids[table["split"] == "train"].unique())
+    random.Random(0).shuffle(dialogues)
+    splits = table["split"].mask(ids.isin(dialogues[: len(dialogues) // 10]), "validation")
+    rows = list(zip(table["Utterance"], table["Emotion"], ids, splits, strict=True))
+    for name, (turns,) in read_json(path).items():
+        rows += [(turn["utterance"], turn["emotion"], name, reccon.split) for turn in turns]
+    frame = pd.DataFrame(rows, columns=["text", "label", "dialogue_id", "split"])
+    return frame.assign(utterance_id=frame.groupby(["split", "dialogue_id"]).cumcount())
+
+
+_READERS = {
+    "regex": _read_regex,
+    "reviews": _read_reviews,
+    "csv": _read_csv,
+    "clinc": _read_clinc,
+    "dailydialog": _read_dailydialog,
+}
+
+
+def _clean(recipe: Recipe, frame: pd.DataFrame) -> pd.DataFrame:
+    """Select the columns, normalize whitespace, encode the labels and drop long texts."""
+    if recipe.columns:
+        rows, templates = frame.to_dict("records"), recipe.columns | {"split": "{split}"}
+        frame = pd.DataFrame({name: map(t.format_map, rows) for name, t in templates.items()})
+    frame = frame.map(lambda cell: " ".join(_CONTROL_CHARACTERS.sub(" ", str(cell)).split()))
+    indices = {key: i for i, name in enumerate(recipe.labels) for key in (str(i), name)}
+    frame["label"] = [indices[recipe.label_map.get(label, label)] for label in frame["label"]]
+    if recipe.max_words:
+        frame = frame[frame["text"].str.count(" ") < recipe.max_words].copy()
+    return frame
+
+
+def _split(recipe: Recipe, frame: pd.DataFrame) -> pd.DataFrame:
+    """Hold out stratified splits, and drop empty texts and copies of evaluation texts."""
+    strata = frame["domain"] + frame["label"].astype(str) if "domain" in frame else frame["label"]
+    for split, size in recipe.hold_out.items():
+        rows = frame.index[frame["split"] == "train"]
+        _, held_out = train_test_split(rows, test_size=size, stratify=strata[rows], random_state=0)
+        frame.loc[held_out, "split"] = split
+    if "text" not in frame or "dialogue_id" in frame:  # dialogues must stay complete
+        return frame
+    frame = frame[frame["text"] != ""]
+    rank = frame["split"].map(("test", "validation", "train").index)
+    return frame[rank == rank.groupby(frame["text"].map(normalize_text)).transform("min")]

@@ -1,0 +1,87 @@
+"""Recipes of the datasets that ``data.source`` accepts by name, and their local directories."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import tomllib
+from functools import cache
+from pathlib import Path
+
+from pydantic import Field
+
+from fedkd._utils.files import read_text_or_none
+from fedkd.scenario.base import BaseConfig
+
+DATA_ENV_VAR, FINGERPRINT_FILE = "FEDKD_DATA", ".recipe"
+
+
+class RemoteFile(BaseConfig):
+    """An upstream file. ``base_url`` and ``pattern`` default to those of its recipe."""
+
+    path: str
+    size: int
+    sha256: str
+    split: str = "train"
+    domain: str | None = None
+    base_url: str | None = None
+    pattern: str | None = None
+
+
+class Recipe(BaseConfig):
+    """How to download and convert a dataset. The header of recipes.toml describes the fields."""
+
+    folder: str
+    description: str
+    license: str
+    labels: tuple[str, ...]
+    values: tuple[float, ...] | None = None
+    coordinates: dict[str, tuple[float, ...]] | None = None
+    splits: dict[str, str] = Field({s: f"{s}.csv" for s in ("train", "validation", "test")})
+    base_url: str
+    files: tuple[RemoteFile, ...]
+    format: str = "regex"
+    pattern: str = ""
+    columns: dict[str, str] = Field({})
+    label_map: dict[str, str] = Field({})
+    max_words: int | None = None
+    hold_out: dict[str, float] = Field({})
+
+    @property
+    def points(self) -> dict[str, tuple[float, ...]] | None:
+        """The ordinal values as one-dimensional coordinates, by class name."""
+        if self.values is None:
+            return None
+        return {n: (v,) for n, v in zip(self.labels, self.values, strict=True)}
+
+    @property
+    def fingerprint(self) -> str:
+        """A hash that invalidates the converted files when the recipe changes."""
+        fields = self.model_dump_json(exclude={"description", "license", "splits"})
+        return hashlib.sha256(fields.encode()).hexdigest()
+
+
+@cache
+def load_catalog() -> dict[str, Recipe]:
+    """Load the recipes, keyed by dataset name."""
+    tables = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+    return {
+        name: Recipe(**{"folder": name} | tables[table.get("folder", name)] | table)
+        for name, table in tables.items()
+    }
+
+
+def dataset_cache() -> Path:
+    """Return the directory of downloaded datasets."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "fedkd", "datasets")
+
+
+def find_dataset(name: str) -> Path | None:
+    """Return a dataset's directory in ``$FEDKD_DATA`` or else in the cache, if there is one."""
+    recipe, root = load_catalog().get(name), os.environ.get(DATA_ENV_VAR)
+    if root and (folder := Path(root, recipe.folder if recipe else name).expanduser()).is_dir():
+        return folder
+    if recipe is None:
+        return None
+    folder = dataset_cache() / recipe.folder
+    return folder if read_text_or_none(folder / FINGERPRINT_FILE) == recipe.fingerprint else None
