@@ -130,7 +130,7 @@ def _to_modules(student: EncoderClassifier | StaticClassifier) -> tuple[list[Any
         modules[0].tokenizer.enable_truncation(student.max_tokens)
     else:
         head, modules = student.module, list(student.encoder.network)
-    layers = [stock.LayerNorm((head.hidden or head.out).in_features)]
-    if head.hidden is not None:
-        layers.append(dense(head.hidden.weight, head.hidden.bias, nn.ReLU()))
+    hidden = [layer for layer in head.hidden if isinstance(layer, nn.Linear)]
+    layers = [stock.LayerNorm((hidden or [head.out])[0].in_features)]
+    layers += [dense(layer.weight, layer.bias, nn.ReLU()) for layer in hidden]
     return modules, [*layers, dense(head.out.weight, head.out.bias)]

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -100,7 +101,8 @@ def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_be
 def test_sentence_transformers_config_is_omitted_if_predictions_differ(
     tiny_bert, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(standalone.nn, "ReLU", torch.nn.Tanh)
+    wrong = SimpleNamespace(Linear=torch.nn.Linear, ReLU=torch.nn.Tanh)
+    monkeypatch.setattr(standalone, "nn", wrong)
     save_random(tmp_path, EncoderModel(name=tiny_bert, hidden_size=64))
     assert not (tmp_path / "modules.json").exists()
     assert fedkd.load_student(tmp_path).predict(PROBES).labels

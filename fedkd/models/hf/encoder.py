@@ -18,6 +18,7 @@ from fedkd.models.base import (
     ValidationFraction,
 )
 from fedkd.models.determinism import fork_rng
+from fedkd.models.features import Head
 from fedkd.models.hf import encoder_network, sentence_encoder
 from fedkd.models.hf.hub import model_files
 
@@ -78,8 +79,8 @@ class EncoderModel(TrainableModel):
         encoder = sentence_encoder.load_sentence_encoder(self.name, self.max_length)
         encoder = encoder.with_precision(self.dtype)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
-            head = encoder_network.EncoderHead(encoder.embedding_dim, self.hidden_size, num_classes)
-        return encoder_network.EncoderClassifier(num_classes, encoder, head, cache_dir)
+            head = Head(encoder.embedding_dim, [self.hidden_size], num_classes)
+        return encoder_network.EncoderClassifier(head, encoder, cache_dir)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> encoder_network.EncoderClassifier:

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import Float32Array
 from fedkd._utils.remote_files import call_on_driver
 from fedkd.errors import ModelError
-from fedkd.models.base import DenseNetwork, ExportSpec
+from fedkd.models.base import ExportSpec
 from fedkd.models.determinism import fork_rng
+from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.hf.sentence_encoder import SentenceEncoder, load_sentence_encoder
 from fedkd.models.hf.tokenization import token_export_spec
-from fedkd.models.inputs import ModelInputs, VectorInputs, as_indices
 from fedkd.models.serialization import (
     ModelMetadata,
     check_class_names,
@@ -50,73 +50,21 @@ def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> Enco
         )
     num_classes = len(metadata.class_names)
     with fork_rng(0):
-        module = EncoderHead(encoder.embedding_dim, metadata.get_int("hidden_size"), num_classes)
+        module = Head(encoder.embedding_dim, [metadata.get_int("hidden_size")], num_classes)
     module.load_state_dict(read_weights(folder))
-    return EncoderClassifier(num_classes, encoder, module.eval(), cache_dir)
-
-
-class EncoderHead(nn.Module):
-    """A linear or one-hidden-layer classification head on embeddings.
-
-    ModelInputs are layer-normalized so that the same learning rate works for every encoder.
-    """
-
-    def __init__(self, embedding_dim: int, hidden_size: int, num_classes: int) -> None:
-        super().__init__()
-        self.hidden = nn.Linear(embedding_dim, hidden_size) if hidden_size else None
-        self.out = nn.Linear(hidden_size or embedding_dim, num_classes)
-        nn.init.zeros_(self.out.bias)
-        if not hidden_size:
-            nn.init.zeros_(self.out.weight)
-
-    def forward(self, vectors: Tensor) -> Tensor:
-        """Map embeddings to logits, shape (batch_size, num_classes)."""
-        vectors = self.standardize(vectors)
-        if self.hidden is not None:
-            vectors = F.relu(self.hidden(vectors))
-        logits: Tensor = self.out(vectors)
-        return logits
-
-    def standardize(self, vectors: Tensor) -> Tensor:
-        """Normalize each embedding to zero mean and unit variance."""
-        return F.layer_norm(vectors, vectors.shape[-1:])
-
-    @property
-    def hidden_size(self) -> int:
-        """Size of the hidden layer, or 0 for a linear head."""
-        return 0 if self.hidden is None else self.hidden.out_features
-
-    def as_dense(self, vectors: Callable[[ModelInputs, Int64Array], Tensor]) -> DenseNetwork:
-        """Wrap the classification head for DP-SGD; ``vectors`` looks up a batch's embeddings."""
-        hidden = [] if self.hidden is None else [self.hidden, nn.ReLU()]
-
-        def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
-            return self.standardize(vectors(inputs, indices))
-
-        return DenseNetwork(nn.Sequential(*hidden, self.out), features, 0.1)
+    return EncoderClassifier(module.eval(), encoder, cache_dir)
 
 
 @dataclass(frozen=True)
-class EncoderClassifier:
-    """A frozen, shared sentence encoder with a trainable head that runs on the CPU."""
+class EncoderClassifier(FeatureClassifier):
+    """A frozen, shared sentence encoder with a trainable head."""
 
-    num_classes: int
     encoder: SentenceEncoder
-    module: EncoderHead
     cache_dir: Path | None = None
 
-    def featurize(self, texts: Sequence[str]) -> VectorInputs:
+    def embed(self, samples: Sequence[str]) -> Float32Array:
         """Embed texts, reusing cached embeddings."""
-        return VectorInputs(self.encoder.encode(texts, self.cache_dir))
-
-    def logits(self, inputs: VectorInputs, indices: Tensor | Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
-        logits: Tensor = self.module(**inputs.batch(as_indices(indices)))
-        return logits
-
-    def as_dense(self) -> DenseNetwork:
-        """Return the classification head for training with DP-SGD."""
-        return self.module.as_dense(lambda inputs, indices: inputs.batch(indices)["vectors"])
+        return self.encoder.encode(samples, self.cache_dir)
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification of the combined encoder and head."""
@@ -131,7 +79,7 @@ class EncoderClassifier:
             "encoder": self.encoder.name,
             "encoder_fingerprint": self.encoder.fingerprint,
             "max_length": self.encoder.max_tokens,
-            "hidden_size": self.module.hidden_size,
+            "hidden_size": self.module.hidden_sizes[0],
         }
         if self.encoder.precision is not None:
             values["dtype"] = self.encoder.precision
@@ -142,7 +90,7 @@ class EncoderClassifier:
 class EncoderWithHead(nn.Module):
     """A sentence encoder and a classification head combined into one module for export."""
 
-    def __init__(self, encoder: SentenceEncoder, head: EncoderHead) -> None:
+    def __init__(self, encoder: SentenceEncoder, head: Head) -> None:
         super().__init__()
         self.table = encoder.network[0].embedding.weight if encoder.is_static else None
         self.layers, self.head = nn.Sequential(*list(encoder.network)[encoder.is_static :]), head

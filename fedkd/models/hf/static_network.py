@@ -17,7 +17,8 @@ from fedkd.models.base import DenseNetwork, ExportSpec
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs
 from fedkd.models.determinism import fork_rng
-from fedkd.models.hf.encoder_network import EncoderHead, mean_embedding
+from fedkd.models.features import Head
+from fedkd.models.hf.encoder_network import mean_embedding
 from fedkd.models.hf.loading import wrap_load_errors
 from fedkd.models.hf.sentence_encoder import MODEL2VEC
 from fedkd.models.hf.tokenization import static_tokenizer, token_export_spec, tokenize
@@ -79,14 +80,14 @@ def sif_weighted_pca(vectors: Float32Array, num_components: int) -> Float32Array
 
 
 class StaticNetwork(nn.Module):
-    """Mean-pooled token embeddings followed by an :class:`EncoderHead`."""
+    """Mean-pooled token embeddings followed by a classification head."""
 
     def __init__(
         self, vocab_size: int, embedding_dim: int, hidden_size: int, num_classes: int
     ) -> None:
         super().__init__()
         self.table = SparseEmbeddingBag(vocab_size, embedding_dim)
-        self.head = EncoderHead(embedding_dim, hidden_size, num_classes)
+        self.head = Head(embedding_dim, [hidden_size], num_classes)
 
     def forward(self, columns: Tensor, values: Tensor, offsets: Tensor) -> Tensor:
         """Return logits. See :meth:`SparseEmbeddingBag.sum_bags` for the inputs."""
@@ -144,7 +145,7 @@ class StaticClassifier:
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the classifier and a model card in a format that model2vec can also load."""
         names = check_class_names(class_names, self.num_classes)
-        values = {"hidden_size": self.module.head.hidden_size, "max_length": self.max_tokens}
+        values = {"hidden_size": self.module.head.hidden_sizes[0], "max_length": self.max_tokens}
         write_metadata(folder, ModelMetadata("static", names, values))
         tensors = self.module.state_dict()
         tensors[EMBEDDINGS_KEY] = tensors.pop("table.weight")

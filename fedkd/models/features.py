@@ -1,0 +1,82 @@
+"""Classifiers that train a head on frozen features, such as embeddings or encoded table rows."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from fedkd._utils.arrays import Float32Array, Int64Array
+from fedkd.models.base import DenseNetwork
+from fedkd.models.inputs import ModelInputs, VectorInputs, as_indices
+
+
+class Head(nn.Module):
+    """A linear classifier, or a ReLU network with the nonzero ``hidden_sizes``.
+
+    With ``layer_norm``, inputs are normalized so that one learning rate works for every encoder.
+    The output layer is initialized last, so the hidden layers do not depend on its size.
+    """
+
+    def __init__(
+        self, dim: int, hidden_sizes: Sequence[int], num_classes: int, *, layer_norm: bool = True
+    ) -> None:
+        super().__init__()
+        self.hidden_sizes, self.layer_norm = tuple(hidden_sizes), layer_norm
+        sizes = (dim, *filter(None, hidden_sizes))
+        layers = [layer for a, b in pairwise(sizes) for layer in (nn.Linear(a, b), nn.ReLU())]
+        self.hidden, self.out = nn.Sequential(*layers), nn.Linear(sizes[-1], num_classes)
+        nn.init.zeros_(self.out.bias)
+        if not layers:
+            nn.init.zeros_(self.out.weight)
+
+    def forward(self, vectors: Tensor) -> Tensor:
+        """Map features to logits, shape (batch_size, num_classes)."""
+        logits: Tensor = self.out(self.hidden(self.standardize(vectors)))
+        return logits
+
+    def standardize(self, vectors: Tensor) -> Tensor:
+        """Return the input of the first linear layer."""
+        return F.layer_norm(vectors, vectors.shape[-1:]) if self.layer_norm else vectors
+
+    def as_dense(self, vectors: Callable[[ModelInputs, Int64Array], Tensor]) -> DenseNetwork:
+        """Wrap the head for DP-SGD; ``vectors`` looks up a batch's features."""
+
+        def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
+            return self.standardize(vectors(inputs, indices))
+
+        return DenseNetwork(nn.Sequential(*self.hidden, self.out), features, 0.1)
+
+
+@dataclass(frozen=True)
+class FeatureClassifier(ABC):
+    """A trainable head, which runs on the CPU, on features that never depend on private data."""
+
+    module: Head
+
+    @property
+    def num_classes(self) -> int:
+        """Number of output logits."""
+        return self.module.out.out_features
+
+    @abstractmethod
+    def embed(self, samples: Any) -> Float32Array:
+        """Return the frozen features of the samples, shape (num_samples, dim)."""
+
+    def featurize(self, samples: Any, /) -> VectorInputs:
+        """Compute the frozen features once, for all epochs."""
+        return VectorInputs(self.embed(samples))
+
+    def logits(self, inputs: VectorInputs, indices: Tensor | Int64Array) -> Tensor:
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        logits: Tensor = self.module(**inputs.batch(as_indices(indices)))
+        return logits
+
+    def as_dense(self) -> DenseNetwork:
+        """Return the head for training with DP-SGD."""
+        return self.module.as_dense(lambda inputs, indices: inputs.batch(indices)["vectors"])
