@@ -1,0 +1,162 @@
+"""Differentially private class prototypes: a linear classifier from noisy sums of features.
+
+Only :func:`class_sums` sees private data. The constants of the other steps were chosen on
+validation sets; ``docs/evidence/privacy.md`` has the ablation.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+from scipy.special import softmax
+
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+
+SENSITIVITY = 2**12  # L2 norm of one contribution, in fixed point
+COUNT_FEATURE = 0.2  # A constant first feature, whose sum estimates the class sizes.
+MIN_DIM, DIM_PER_SNR = 32, 8
+WHITENING = 0.25
+MAX_SHRINKAGE, SINKHORN_STEPS = 0.9, 15
+
+
+class Projection(NamedTuple):
+    """The map ``(x - mean) @ matrix``, with shapes (num_features,) and (num_features, dim)."""
+
+    mean: Float64Array
+    matrix: Float64Array
+
+
+def signal_to_noise(
+    num_samples: float, num_classes: int, noise: float, num_clients: int | None = None
+) -> float:
+    """Return the mean class size divided by ``noise``, the noise multiplier of the total.
+
+    With ``num_clients``, the ratio is for client-level DP, which scales each client to norm 1.
+    """
+    size = num_samples / num_clients if num_clients else 0
+    norm = math.sqrt(size + 0.3 * size**2 / num_classes)  # 0.3: typical cosine within a class
+    return num_samples / (num_classes * noise * (norm or 1))
+
+
+def projection_dim(snr: float) -> int:
+    """Return the number of dimensions worth releasing at a :func:`signal_to_noise` ratio."""
+    return max(MIN_DIM, int(DIM_PER_SNR * snr))
+
+
+def fit_projection(public: FloatArray, dim: int) -> Projection:
+    """Fit at most ``dim`` partly whitened principal components to (num_samples, num_features)."""
+    mean = public.mean(axis=0, dtype=np.float64)
+    centered = public - mean
+    variances, axes = np.linalg.eigh(centered.T @ centered / len(public))
+    axes *= np.sign(axes[np.abs(axes).argmax(axis=0), range(len(axes))])  # the same on any machine
+    matrix = axes * (variances + variances.mean() + 1e-12) ** -WHITENING
+    return Projection(mean, matrix[:, ::-1][:, :dim].copy())
+
+
+def class_sums(
+    features: FloatArray,
+    labels: Int64Array,
+    num_classes: int,
+    projection: Projection,
+    *,
+    client_level: bool = False,
+) -> Int64Array:
+    """Sum normalized features (num_samples, num_features) by class. The result still needs noise.
+
+    Returns:
+        Integers of shape (num_classes, 1 + dim). For any features and projection, adding or
+        removing a sample (with ``client_level``, all samples) changes them by at most
+        :data:`SENSITIVITY` in L2 norm.
+    """
+    with np.errstate(all="ignore"):
+        # One product per sample: in a batched one, rounding depends on the other samples, and a
+        # hostile projection could amplify that.
+        projected = ((features - projection.mean)[:, None] @ projection.matrix)[:, 0]
+        directions = np.nan_to_num(_normalize(projected)) * math.sqrt(1 - COUNT_FEATURE**2)
+    rows = _quantize(np.insert(directions, 0, COUNT_FEATURE, axis=1))
+    sums = np.zeros((num_classes, rows.shape[1]), np.int64)
+    np.add.at(sums, labels, rows)
+    return _quantize(sums.ravel()).reshape(sums.shape) if client_level else sums
+
+
+def fit_head(
+    total: Float64Array | Int64Array, stddev: float, public: FloatArray, projection: Projection
+) -> tuple[Float64Array, Float64Array]:
+    """Turn noisy class sums into a linear classifier on the original features.
+
+    Args:
+        total: The clients' :func:`class_sums` plus noise, shape (num_classes, 1 + dim).
+        stddev: Standard deviation of the noise in each value of ``total``.
+        public: Features of unlabeled public samples, shape (num_samples, num_features).
+        projection: The projection that the clients used.
+
+    Returns:
+        Weights of shape (num_classes, num_features) and biases of shape (num_classes,).
+
+    Example:
+        >>> rng, labels = np.random.default_rng(0), np.arange(400) % 2
+        >>> private, public = rng.normal(size=(2, 400, 8)) + 4 * labels[:, None]
+        >>> projection, stddev = fit_projection(public, 4), 3.73 * SENSITIVITY  # epsilon 1
+        >>> total = rng.normal(class_sums(private, labels, 2, projection), stddev)
+        >>> weight, bias = fit_head(total, stddev, public, projection)
+        >>> (public[:4] @ weight.T + bias).argmax(axis=1)
+        array([0, 1, 0, 1])
+    """
+    sums, counts = total[:, 1:] / stddev, total[:, 0] / stddev  # The noise now has variance 1.
+    counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))
+    counts = counts.clip(0.05 * max(counts.mean(), 1)) / COUNT_FEATURE
+    prior, projected = counts / counts.sum(), (public - projection.mean) @ projection.matrix
+    directions = _normalize(projected)
+    prototypes = _normalize(_denoise(sums, directions, prior))
+    scale = _logit_scale(sums, counts, prototypes, directions)
+    # Dividing by the mean norm instead of each sample's own keeps the classifier linear.
+    scale /= np.linalg.norm(projected, axis=1).mean() or 1
+    weight = scale * prototypes @ projection.matrix.T
+    return weight, np.log(prior) - weight @ projection.mean
+
+
+def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> Float64Array:
+    """Shrink each sum toward the centroid of the public samples that it pseudo-labels.
+
+    The weight follows Stein's unbiased risk estimate, with a Monte Carlo divergence (Ramani et al.,
+    2008). It vanishes if noise cannot explain the residual, as with off-domain public data.
+    """
+
+    def centroids(noisy: Float64Array) -> Float64Array:
+        probs = softmax(30 * public @ _normalize(noisy).T, axis=1)
+        for _ in range(SINKHORN_STEPS):
+            probs *= prior / probs.sum(axis=0)
+            probs /= probs.sum(axis=1, keepdims=True)
+        means = _normalize(probs.T @ public)
+        return np.asarray(means * (means * noisy).sum(axis=1, keepdims=True).clip(0))
+
+    target, probe = centroids(sums), np.random.default_rng(0).normal(0, 0.05, sums.shape)
+    divergence = np.vdot(centroids(sums + probe) - target, probe) / np.mean(probe**2)
+    weight = np.clip((sums.size - divergence) / (np.square(sums - target).sum() or 1), 0, 1)
+    # Accuracy suffers more from bias than the squared error does, hence the power.
+    return sums + MAX_SHRINKAGE * float(weight) ** 4 * (target - sums)
+
+
+def _logit_scale(
+    sums: Float64Array, counts: Float64Array, prototypes: Float64Array, public: Float64Array
+) -> float:
+    """Estimate the inverse temperature without labels: lower with noise and with class overlap."""
+    dim, prior = sums.shape[1], counts / counts.sum()
+    signal = (np.square(sums).sum(axis=1) - dim).clip(0.05 * dim)
+    reliability, lengths = signal / (signal + dim), np.sqrt(signal) / counts
+    means = prototypes * (lengths * np.sqrt(reliability))[:, None]
+    axes = (prototypes - prototypes.mean(axis=0)).T
+    within = (public @ axes).var(axis=0) - prior @ np.square((means - prior @ means) @ axes)
+    discriminant = lengths.mean() / max(within.mean(), 1e-9)  # as in linear discriminant analysis
+    return float(min(25, 35 * reliability.mean(), 0.8 * discriminant))
+
+
+def _normalize(values: Float64Array | Int64Array) -> Float64Array:
+    return np.asarray(values / np.linalg.norm(values, axis=-1, keepdims=True).clip(1e-100))
+
+
+def _quantize(values: Float64Array | Int64Array) -> Int64Array:
+    """Scale to a norm just below the sensitivity and round toward zero, which cannot raise it."""
+    return (_normalize(values) * (SENSITIVITY - 0.01)).astype(np.int64)
