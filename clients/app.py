@@ -38,12 +38,13 @@ from fedkd.training.checkpoints import checkpointing
 
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
-from .classification.secure_aggregation import SecureAggregationClient
+from .classification.secure_aggregation import release_masked
 from .classification.student import read_student_metrics, store_student_chunk
 from .client import Client, load_client
 from .faults import ClientCrashError, inject_fault, sample_fault
 from .gate import open_gate
 from .refusals import check_refusals, refusal_message
+from .secure_aggregation import SecureAggregationClient
 
 if TYPE_CHECKING:
     from .topics.client import TopicClient
@@ -227,16 +228,23 @@ def advertise_keys(client: Client, fields: Fields) -> RecordDict:
 @app.query("secagg_shares")
 @gated
 def share_secrets(client: Client, fields: Fields) -> RecordDict:
-    """Return encrypted shares of this client's mask secrets, one for each peer."""
+    """Return encrypted shares of this client's mask secrets, one for each committee member."""
     session = SecureAggregationClient.from_request(client, fields)
     return description_content(session.share_secrets(fields))
+
+
+@app.query("secagg_confirm")
+@gated
+def confirm_members(client: Client, fields: Fields) -> RecordDict:
+    """Confirm the participants or the survivors of a secure aggregation to its committee."""
+    return description_content(SecureAggregationClient.from_request(client, fields).confirm(fields))
 
 
 @app.query("secagg_masked")
 @gated
 def predict_masked(client: Client, fields: Fields) -> Release:
     """Release weighted class probabilities, masked for secure aggregation."""
-    return SecureAggregationClient.from_request(client, fields).predict_masked(fields)
+    return release_masked(client, fields)
 
 
 @app.query("secagg_unmask")

@@ -126,15 +126,15 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         fault_stages=("evaluate",),
         not_covered_by=("dp-training", "noisy-probabilities", "noisy-labels"),
     ),
-    # The four steps of the secure aggregation protocol.
+    # The steps of the secure aggregation protocol.
     "secagg_keys": RequestSpec(
         ("query.secagg_keys",),
         reply_description="public keys for secure aggregation",
         fault_stages=("predict",),
     ),
     "secagg_shares": RequestSpec(
-        ("query.secagg_shares",),
-        reply_description="encrypted shares of the mask seed and key, independent of private data",
+        ("query.secagg_shares", "query.secagg_confirm"),
+        reply_description="encrypted secret shares or confirmations, independent of private data",
         fault_stages=("predict",),
     ),
     "secagg_masked": RequestSpec(

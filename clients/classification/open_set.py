@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
+from fedkd._utils.files import write_array
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights
 from fedkd.models import parse_teacher
@@ -36,6 +37,7 @@ def train_open_set(client: Client) -> None:
         model = fit_open_set(config, data["text"], label, public, seed=seed, cache_dir=cache)
     model.save(_folder(client), [str(index) for index in range(model.num_classes)])
     (_folder(client) / README_FILE).unlink(missing_ok=True)
+    write_array(_folder(client) / "labels.npy", label)  # Every chunk needs the class prior.
 
 
 def has_open_set(client: Client) -> bool:
@@ -51,19 +53,24 @@ def open_set_odds(client: Client, texts: Sequence[str]) -> Float64Array:
 
 def class_prior(client: Client, probs: AnyArray) -> Float32Array:
     """Return the private class frequencies. An adversary reports those of its ``probs``."""
-    counts = np.bincount(client.load_private_data("private")["label"], minlength=probs.shape[1])
+    counts = np.bincount(np.load(_folder(client) / "labels.npy"), minlength=probs.shape[1])
     if client.config.adversary is not None:
         counts = probs.sum(axis=0, dtype=np.float64)
     return np.asarray(counts / counts.sum(), np.float32)
 
 
-def weigh_locally(chunk: Release, transfer: Release) -> tuple[Float64Array, Float32Array]:
-    """Return a chunk's class scales and instance weights as the server would compute them."""
+def fit_class_scales(transfer: Release) -> Float64Array:
+    """Return a teacher's class scales, shape (num_classes,), as the server would fit them."""
     scales = fit_instance_weights(_as_ensemble(transfer)).class_scales
     assert scales is not None
-    weights = apply_class_scales(_as_ensemble(chunk), scales).instance_weights
+    return scales.ravel()
+
+
+def weigh_locally(chunk: Release, scales: Float64Array) -> Float32Array:
+    """Return a chunk's instance weights, shape (num_samples,), as the server would compute them."""
+    weights = apply_class_scales(_as_ensemble(chunk), scales[None]).instance_weights
     assert weights is not None
-    return scales[0], weights[0]
+    return weights.ravel()
 
 
 def _folder(client: Client) -> Path:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method
 from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.privacy.secure_aggregation.masking import MIN_CLIENTS
+from fedkd.privacy.secure_aggregation.terms import MIN_CLIENTS, plan_tolerance
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.privacy import PrivacyConfig
 
@@ -19,10 +19,12 @@ class SecureAggregationPlan:
     """Preprocessing that each client applies to its predictions before masking them.
 
     Attributes:
+        policy: The tolerance for collusion and dropout.
         weights: Weighting scheme.
         prior_strength: Strength of the class prior correction, from 0 to 1.
     """
 
+    policy: PrivacyConfig = field(compare=False)
     weights: WeightingScheme
     prior_strength: float = 0.0
 
@@ -64,13 +66,7 @@ def plan_secure_aggregation(
                 value=method.weights,
                 hint=f"Set `weights = {scheme!r}` for every method.",
             )
-    if num_clients < MIN_CLIENTS:
-        raise ScenarioError(
-            f"$key is $value, but secure aggregation requires at least {MIN_CLIENTS} clients. "
-            "With two, each could recover the other's predictions from the sum.",
-            key="clients.count",
-            value=num_clients,
-        )
+    _check_num_clients(privacy, num_clients)
     if scheme == "bias" and get_mechanism(privacy).spends_per_release:
         raise ScenarioError(
             "$key cannot be $value with secure aggregation of noisy predictions, because the "
@@ -84,7 +80,7 @@ def plan_secure_aggregation(
         message = "$key must be the same for all methods with secure aggregation."
         raise ScenarioError(message, key="aggregation.instance_weights", value=sorted(sources))
     if sources == {"open-set"} and (privacy.override or privacy.permits_instance_weights):
-        return SecureAggregationPlan(scheme)
+        return SecureAggregationPlan(privacy, scheme)
     strengths = {_client_strength(config.for_method(m.aggregation)) for m in methods}
     if len(strengths) > 1:
         raise ScenarioError(
@@ -94,7 +90,7 @@ def plan_secure_aggregation(
             value=sorted(strengths),
             hint="Remove the per-method overrides, or set `prior_strength = 'tuned'`.",
         )
-    plan = SecureAggregationPlan(scheme, strengths.pop())
+    plan = SecureAggregationPlan(privacy, scheme, strengths.pop())
     if plan.prior_strength and get_mechanism(privacy).spends_per_release:
         raise ScenarioError(
             "$key must be 'tuned', not $value, with secure aggregation of noisy predictions, "
@@ -103,6 +99,20 @@ def plan_secure_aggregation(
             value=plan.prior_strength,
         )
     return plan
+
+
+def _check_num_clients(privacy: PrivacyConfig, num_clients: int) -> None:
+    if num_clients < MIN_CLIENTS:
+        raise ScenarioError(
+            f"$key is $value, but secure aggregation requires at least {MIN_CLIENTS} clients. "
+            "With two, each could recover the other's predictions from the sum.",
+            key="clients.count",
+            value=num_clients,
+        )
+    if (minimum := plan_tolerance(privacy, num_clients).min_survivors) > num_clients:
+        key = "min_clients" if minimum == privacy.min_clients else "max_colluding"
+        message = f"$key is $value, which needs more than {num_clients} clients. Lower it."
+        raise ScenarioError(message, key=f"privacy.{key}", value=getattr(privacy, key))
 
 
 def _client_strength(aggregation: AggregationConfig) -> float:

@@ -41,6 +41,8 @@ _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
     "max_bytes": min,
     "min_train_samples": max,
     "min_clients": max,
+    "max_colluding": max,
+    "max_dropout": min,
     "allow_instance_weights": min,
 }
 

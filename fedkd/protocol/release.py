@@ -13,7 +13,7 @@ probabilities  probs (n, C)              float16, float32  class probabilities
 statistic      bias (C,)                 float16, float32  class distribution on random inputs
 subclasses     subclasses (n, C, S)      float16, float32  distribution over S subclasses per class
 embeddings     embeddings (n, D), probs  float16, float32  input of the teacher's last layer
-masked         masked (n, C + 1)         uint32            masked input to secure aggregation
+masked         masked (n, width)         uint32            masked input to secure aggregation
 topics         see :mod:`fedkd.topics.protocol.release`, which also defines topic statistics
 =============  ========================  ================  =====================================
 
@@ -157,7 +157,6 @@ def check_release(
         "statistic": {"bias": (num_classes,)},
         "subclasses": {"subclasses": (count, num_classes, columns)},
         "embeddings": {"embeddings": (count, _width(release)), "probs": (count, num_classes)},
-        "masked": {"masked": (count, num_classes + 1)},
     }
     optional = {"log_odds": (count,), "class_prior": (num_classes,)}
     shapes["probabilities"] |= {name: optional[name] for name in optional if name in release.arrays}
@@ -178,15 +177,13 @@ def check_release(
         del shapes[kind]["probs"]
     for name, shape in shapes[kind].items():
         array = release.arrays[name]
-        allowed = ("uint32",) if kind == "masked" else tuple(SIMPLEX_TOLERANCE)
-        if array.dtype.name not in allowed:
-            message = f"$key must be {' or '.join(allowed)}, got $value."
+        if array.dtype.name not in SIMPLEX_TOLERANCE:
+            message = f"$key must be {' or '.join(SIMPLEX_TOLERANCE)}, got $value."
             raise ReleaseError(message, key=f"{name}.dtype", value=array.dtype.name)
         check_field(f"{name}.shape", array.shape, shape)
         if (kind, name) == ("probabilities", "probs"):
             array = array[prediction_mask(array)]
-        if kind != "masked":
-            _check_values(name, array)
+        _check_values(name, array)
 
 
 def check_header(

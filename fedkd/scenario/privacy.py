@@ -98,7 +98,17 @@ class PrivacyPolicy(BaseConfig):
         "participate.",
     )
     min_clients: Annotated[int, Field(ge=3)] | None = Field(
-        None, description="Minimum clients in a secure aggregation. Defaults to over two thirds."
+        None, description="Minimum clients in a secure aggregation, besides `max_dropout`."
+    )
+    max_colluding: Annotated[float, Field(ge=0, lt=1)] = Field(
+        1 / 3,
+        description="Fraction of clients that may collude with the server without breaking secure "
+        "aggregation or distributed DP. Larger values need more noise.",
+    )
+    max_dropout: Annotated[float, Field(ge=0, lt=1)] = Field(
+        1 / 3,
+        description="Fraction of clients that may drop out of secure aggregation. Beyond it, "
+        "nothing is unmasked. Larger values need more noise.",
     )
     allow_codistillation: bool | None = Field(
         None,

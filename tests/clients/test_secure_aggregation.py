@@ -1,147 +1,188 @@
-"""Tests for a client's defenses against a malicious server in secure aggregation."""
+"""Tests for the clients' defenses against a malicious server in secure aggregation."""
 
 from __future__ import annotations
 
 import json
-import shutil
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
-from clients.classification.secure_aggregation import SecureAggregationClient
-from clients.client import Client, load_client
-from fedkd._utils.files import write_json, write_rows
-from fedkd.deploy.certificates import make_node_key
-from fedkd.errors import ReleaseError
+from benchmarks.secure_aggregation import enroll, measure
+from clients.classification.secure_aggregation import release_masked
+from clients.secure_aggregation import SecureAggregationClient
+from fedkd._utils.files import write_rows
+from fedkd.errors import PolicyError, QuorumError, ReleaseError
 from fedkd.privacy.policy import write_policy
-from fedkd.privacy.secure_aggregation import masking
-from fedkd.protocol.release import fingerprint
+from fedkd.privacy.secure_aggregation import masking, terms
+from fedkd.privacy.secure_aggregation.terms import Tolerance
 from fedkd.scenario.privacy import PrivacyPolicy
+from tests.clients.secure_sum import inbox, make_terms
 from tests.errors import raises
 
-NAMES = ("a", "b", "c", "d")
-TRANSFER = [f"transfer row {index}" for index in range(9)]
-TEST = [f"test row {index}" for index in range(9)]
-SESSION = f"transfer-{fingerprint(TRANSFER)[:12]}"
+NAMES = "abcdefg"  # By default, two may collude and five must survive.
 
 
 @pytest.fixture
-def clients(prepared, tmp_path) -> dict[str, Client]:
-    """Four deployed clients with each other's public keys, but no private data or teachers."""
-    config = load_client(prepared.client(0)).config
-    config = replace(config, public_dir="texts", deployed=True, secure_aggregation=True)
-    keys = {
-        name: make_node_key(tmp_path / name / "node.key", name) for name in make_peer_dirs(tmp_path)
-    }
-    clients = {}
-    for name in NAMES:
-        for peer, key in keys.items():
-            (tmp_path / name / "peers" / f"{peer}.pub").write_bytes(key)
-        directory = tmp_path / name / "state" / "0123456789ab" / "0"
-        write_rows(directory / "texts" / "transfer.jsonl", {"text": TRANSFER})
-        write_rows(directory / "texts" / "test.jsonl", {"text": TEST})
-        clients[name] = Client(directory, replace(config, name=name))
-    return clients
+def clients(tmp_path):
+    return enroll(tmp_path, NAMES)
 
 
-def make_peer_dirs(directory):
-    for name in NAMES:
-        (directory / name / "peers").mkdir(parents=True)
-        yield name
+@pytest.fixture
+def committee(clients, tmp_path, monkeypatch):
+    """Shrink the committee to four members with a threshold of three."""
+    monkeypatch.setattr(terms, "COMMITTEE_SIZE", 4)
+    chosen = make_terms(NAMES).select_committee({n: tmp_path / f"peers/{n}.pub" for n in NAMES})
+    assert (len(chosen.members), chosen.threshold) == (4, 3)
+    return chosen
 
 
-def advertise_keys(clients, session=SESSION):
-    return {
-        name: SecureAggregationClient(p, session).advertise_keys() for name, p in clients.items()
-    }
+def join(client, names=NAMES, **changes):
+    fields = {"terms": make_terms(names, **changes).model_dump_json()}
+    return SecureAggregationClient.from_request(client, fields)
 
 
-def share_secrets(client, keys, session=SESSION):
-    return SecureAggregationClient(client, session).share_secrets({"keys": json.dumps(keys)})
+class Server:
+    """Exchange keys and shares honestly, and then tell the clients anything."""
+
+    def __init__(self, clients, committee=None, **changes):
+        self.sessions = {name: join(client, **changes) for name, client in clients.items()}
+        keys = {name: session.advertise_keys() for name, session in self.sessions.items()}
+        self.sent = {"shares": {}, "participants": {}, "survivors": {}}
+        for name, session in self.sessions.items():
+            view = {n: keys[n] for n in committee.neighbors(name, keys)} if committee else keys
+            self.sent["shares"][name] = session.share_secrets({"keys": json.dumps(view)})
+
+    def tell(self, step, names, audience=None):
+        for name in audience or names:
+            self.sent[step][name] = self.sessions[name].confirm({step: json.dumps(list(names))})
+
+    def unmask(self, holder, confirmations):
+        sent = self.sent | {"survivors": {n: self.sent["survivors"][n] for n in confirmations}}
+        return self.sessions[holder].reveal_shares(inbox(holder, sent))
 
 
-def test_client_rejects_keys_not_signed_by_a_known_peer(clients):
-    keys = advertise_keys(clients)
-    assert set(json.loads(share_secrets(clients["a"], keys)["sealed"])) == {"b", "c", "d"}
-    forged = {key: masking.public_key(masking.generate_secret()).hex() for key in ("mask", "seal")}
-    victim = clients["b"]
-    for name, pair in (
-        ("stranger", forged),
-        ("a", forged),
-        ("a", keys["a"] | {"mask": forged["mask"]}),
-        ("a", advertise_keys(clients, f"test-{fingerprint(TEST)[:12]}")["a"]),
+def test_sparse_sum_is_exact_if_a_committee_member_and_another_client_drop(committee, tmp_path):
+    inputs = dict(zip(NAMES, np.random.default_rng(0).integers(-999, 999, (7, 3, 2)), strict=True))
+    measure(tmp_path, inputs, {committee.members[0], min(set(NAMES) - set(committee.members))})
+
+
+def test_server_stops_without_enough_committee_members(committee, tmp_path):
+    with raises(QuorumError, code="too_few_survivors", value=2):
+        measure(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), set(committee.members[:2]))
+
+
+def test_dropping_the_honest_committee_members_cannot_isolate_a_client(clients, committee):
+    server, rest = Server(clients, committee), sorted(set(NAMES) - set(committee.members[:2]))
+    for step in ("participants", "survivors"):
+        with raises(ReleaseError, key=step, code="no_committee"):
+            server.tell(step, rest)
+        server.tell(step, NAMES)
+
+
+def test_committee_depends_on_every_node_key_but_not_on_the_job(tmp_path):
+    files = {f"{index:03d}": tmp_path / str(index) for index in range(200)}
+    for name, file in files.items():
+        file.write_text(name)
+    first = make_terms(files).select_committee(files)
+    assert first == make_terms(files, session="test", settings={"a": 1}).select_committee(files)
+    files["007"].write_text("another key")
+    assert len(set(first.members) - set(make_terms(files).select_committee(files).members)) > 20
+
+
+def test_split_views_of_the_survivors_unmask_nothing(clients):
+    """Shares revealed under different lists would expose more keys than may drop out."""
+    server = Server(clients)
+    server.tell("participants", NAMES)
+    server.tell("survivors", "abcde", audience="abcd")
+    server.tell("survivors", "cdefg", audience="efg")
+    with raises(ReleaseError, key="survivors", value=list("abcd")):
+        server.unmask("a", "abcd")
+    with raises(ReleaseError, key="survivors", code="inconsistent"):
+        server.unmask("a", "abcde")
+    with raises(ReleaseError, key="members"):
+        server.tell("survivors", "abcde", audience="e")
+
+
+def test_survivor_that_masked_for_other_participants_blocks_unmasking(clients):
+    server = Server(clients)
+    server.tell("participants", NAMES, audience="abcdef")
+    server.tell("survivors", NAMES, audience="abcdef")
+    with raises(ReleaseError, key="participants", code="forged_message", value="g"):
+        server.unmask("a", "abcdef")
+    server.tell("participants", "cdefg", audience="g")
+    with raises(ReleaseError, key="participants", code="inconsistent"):
+        server.unmask("a", "abcdef")
+    with raises(ReleaseError, key="participants"):
+        server.tell("participants", NAMES, audience="g")
+
+
+def test_survivors_must_be_enough_and_the_same_across_sessions_and_seeds(clients):
+    server = Server(clients)
+    assert server.sent == Server(clients).sent, "retries are identical"
+    server.tell("participants", NAMES)
+    for names in ("abcd", "aabcd", "bcdef", "abcdz"):
+        with raises(ReleaseError, key="survivors"):
+            server.tell("survivors", names, audience="a")
+    server.tell("survivors", "abcde")
+    assert server.unmask("a", "abcde")
+    next_seed = {n: replace(c, folder=c.folder.with_name("1")) for n, c in clients.items()}
+    for other in (Server(next_seed), Server(clients, session=f"test-{'0' * 12}")):
+        other.tell("participants", NAMES)
+        with raises(ReleaseError, key="members"):
+            other.tell("survivors", NAMES)
+
+
+def test_keys_must_be_signed_by_a_peer_with_the_same_terms(clients):
+    victim, honest = join(clients["a"]), join(clients["b"]).advertise_keys()
+    for name, keys in (
+        ("stranger", honest),
+        ("c", honest),
+        ("b", honest | {"mask": masking.public_key(masking.generate_secret())}),
+        ("c", join(clients["c"], settings={"noise_multiplier": 0.1}).advertise_keys()),
+        ("d", join(clients["d"], NAMES[:-1]).advertise_keys()),
+        ("e", join(clients["e"], tolerance=Tolerance(2, 7)).advertise_keys()),
     ):
         with raises(ReleaseError, key="keys", value=name):
-            share_secrets(victim, keys | {name: pair})
-    assert share_secrets(victim, keys)
+            victim.share_secrets({"keys": json.dumps({name: keys})})
+    victim.share_secrets({"keys": json.dumps({"b": honest})})
+    with raises(ReleaseError, key="participants"):  # It would mask with only one neighbor.
+        victim.confirm({"participants": json.dumps(list(NAMES))})
 
 
-def test_secure_aggregation_requires_min_clients(clients):
-    keys = advertise_keys(clients)
-    two = {name: keys[name] for name in "ab"}
-    with raises(ReleaseError, key="keys", value=["a", "b"]):
-        share_secrets(clients["a"], two)
-    write_policy(clients["a"].folder, PrivacyPolicy(min_clients=4))
-    with raises(ReleaseError, key="keys", value=["a", "b", "c"]):
-        share_secrets(clients["a"], {name: keys[name] for name in "abc"})
-    assert share_secrets(clients["a"], keys)
+@pytest.mark.parametrize(
+    ("policy", "changes", "key"),
+    [
+        ({"min_clients": 6}, {}, "min_clients"),
+        ({"max_colluding": 0.5}, {}, "max_colluding"),
+        ({"max_dropout": 0.2}, {}, "max_dropout"),
+        ({}, {"names": "abc"}, "max_colluding"),  # Both peers could be colluders.
+        ({}, {"tolerance": Tolerance(3, 5)}, "max_dropout"),  # Two lists could be confirmed.
+    ],
+)
+def test_terms_weaker_than_the_own_policy_are_refused(clients, policy, changes, key):
+    write_policy(clients["a"].folder, PrivacyPolicy(**policy))
+    with raises(PolicyError, key=key):
+        join(clients["a"], **changes)
 
 
-def test_client_rejects_secure_aggregation_group_too_small_to_resist_collusion(clients):
-    """Three of nine clients may collude, and two in a group of three could unmask the third."""
-    keys, directory = advertise_keys(clients), clients["a"].root.parent / "peers"
-    for other in "efghi":
-        shutil.copy(directory / "d.pub", directory / f"{other}.pub")
-    with raises(ReleaseError, key="keys", code="collusion_risk"):
-        share_secrets(clients["a"], {name: keys[name] for name in "abc"})
-    safe = [count for count in range(3, 10) if masking.is_collusion_resistant(count, 9)]
-    assert safe == [6, 8, 9]
+def test_strangers_skipped_masks_and_a_changed_roster_are_refused(clients):
+    with raises(ReleaseError, key="members"):
+        join(clients["a"], NAMES + "z")
+    with raises(ReleaseError, key="masked"):
+        join(clients["a"], masked=False)
+    join(clients["a"])
+    with raises(ReleaseError, key="terms"):
+        join(clients["a"], NAMES[:-1])
 
 
-def test_secure_aggregation_rejects_overlapping_transfer_and_test_sets(clients):
+def test_overlapping_transfer_and_test_sets_are_refused(clients):
     """Differently weighted sums over one sample could be solved for individual predictions."""
-    client = clients["a"]
-    write_rows(client.folder / "texts" / "test.jsonl", {"text": [*TEST, TRANSFER[3].upper()]})
+    for name, text in (("transfer", "a text"), ("test", "A TEXT")):
+        write_rows(clients["a"].public_folder / f"{name}.jsonl", {"text": [name, text]})
+    agreed = make_terms(
+        NAMES, settings={"weights": "size", "total_samples": 7, "prior_strength": 0}
+    )
+    fields = {"terms": agreed.model_dump_json(), "set": "transfer", "transfer_id": "0" * 12}
     with raises(ReleaseError, key="session"):
-        share_secrets(client, advertise_keys(clients))
-
-
-def unmask(client, session, alive):
-    """Request unmasking shares as if all four clients had sent masked predictions."""
-    secagg = SecureAggregationClient(client, session)
-    directory = client.folder / "secure" / session
-    write_json(directory / "sum.json", {"participants": list(NAMES)})
-    return secagg.reveal_shares({"alive": json.dumps(alive), "sealed": json.dumps({})})
-
-
-def test_secure_aggregation_requires_same_participants_across_sessions_and_seeds(clients):
-    keys, client = advertise_keys(clients), clients["a"]
-    share_secrets(client, keys)
-    for alive in (["a", "b"], ["a", "a", "b"], ["b", "c", "d"], ["a", "b", "stranger"]):
-        with raises(ReleaseError, key="alive"):
-            unmask(client, SESSION, alive)
-    with raises(ReleaseError, key="sealed"):
-        unmask(client, SESSION, ["a", "b", "c"])  # Pins the participants before it fails.
-    session = f"test-{fingerprint(TEST)[:12]}"
-    share_secrets(client, advertise_keys(clients, session), session)
-    with raises(ReleaseError, key="members"):
-        unmask(client, session, list(NAMES))
-    # Predictions are similar across seeds, so different participants would allow differencing.
-    other = replace(client, folder=client.folder.with_name("1"))
-    shutil.copytree(client.folder / "texts", other.folder / "texts")
-    others = {n: replace(p, folder=p.folder.with_name("1")) for n, p in clients.items()}
-    share_secrets(other, advertise_keys(others))
-    with raises(ReleaseError, key="members"):
-        unmask(other, SESSION, list(NAMES))
-
-
-def test_secure_aggregation_mask_keys_depend_on_every_setting():
-    """Otherwise the server could isolate one client by giving all others a weight of zero."""
-    settings = masking.SecureAggregationSettings(NAMES, "size", 100, 0.0)
-    others = [
-        replace(settings, total_samples=10**9),
-        replace(settings, weights="norm"),
-        replace(settings, participants=NAMES[:3]),
-        replace(settings, prior_strength=0.5),
-    ]
-    assert len({one.key_context(SESSION) for one in (settings, *others)}) == 5
+        release_masked(clients["a"], fields)

@@ -14,6 +14,7 @@ from fedkd.protocol.job import Job
 from fedkd.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.protocol.release import fingerprint
 from fedkd.subclass.query import encode_membership, query_name
+from tests.clients.secure_sum import make_terms
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_side_channels import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, offer
@@ -92,11 +93,11 @@ def test_peers_with_different_jobs_of_the_same_id_do_not_aggregate(tmp_path, mon
     client, keys = deploy_reviews(tmp_path / "d", "", "abc"), {}
     jobs = [forge(submit(tmp_path / "d"), **SECURE) for _ in "abc"]
     monkeypatch.setattr(Job, "id", "0" * 16)
-    run, session = jobs[0].runs[0], f"transfer-{'0' * 12}"
+    run, terms = jobs[0].runs[0], make_terms("abc").model_dump_json()
     for name, job in zip("abc", jobs, strict=True):
         approve(peer := client.with_name(name), job)
-        keys[name] = parse_description(ask(peer, run, "query.secagg_keys", session=session))
-    reply = ask(client, run, "query.secagg_shares", session=session, keys=json.dumps(keys))
+        keys[name] = parse_description(ask(peer, run, "query.secagg_keys", terms=terms))
+    reply = ask(client, run, "query.secagg_shares", terms=terms, keys=json.dumps(keys))
     assert_refused(reply, ReleaseError, key="keys")
 
 

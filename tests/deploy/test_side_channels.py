@@ -30,6 +30,7 @@ from fedkd.protocol.messages import (
 from fedkd.protocol.release import fingerprint
 from fedkd.requests import REQUESTS
 from fedkd.subclass.query import encode_membership
+from tests.clients.secure_sum import inbox, make_terms
 from tests.deploy.jobs import approve, deployed_client_app, submit
 from tests.deploy.reviews import DP_SGD, GAUSSIAN, deploy_reviews, reviews, write_csv
 from tests.errors import raises
@@ -196,9 +197,11 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
     """Observe secure aggregation. Of the random keys and shares, only sizes are compared."""
     public_id, names = fingerprint(job.public[0].transfer), json.dumps(job.clients)
     observed, seen = [], []
+    settings = {"weights": "size", "total_samples": 150, "prior_strength": 0}
+    terms = make_terms(job.clients, session=f"transfer-{public_id[:12]}", settings=settings)
 
     def step(name: str, kind: str, **fields: Any) -> RecordDict:
-        fields["session"] = f"transfer-{public_id[:12]}"
+        fields["terms"] = terms.model_dump_json()
         reply = ask(client.with_name(name), job.runs[0], f"query.secagg_{kind}", **fields)
         assert not read_refusal(reply)
         return reply
@@ -207,12 +210,13 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
         approve(client.with_name(name), job)
     keys = {name: parse_description(step(name, "keys")) for name in job.clients}
     shares = {name: parse_description(step(name, "shares", keys=json.dumps(keys))) for name in keys}
-    fields = {"participants": names, "weights": "size", "total_samples": 150, "prior_strength": 0}
+    sent = {"shares": shares}
+    for key in ("participants", "survivors"):
+        sent[key] = {n: parse_description(step(n, "confirm", **{key: names})) for n in keys}
     for start in (0, 50, 0):
-        reply = step("a", "masked", transfer_id=public_id, start=start, stop=start + 50, **fields)
+        reply = step("a", "masked", transfer_id=public_id, start=start, stop=start + 50)
         observed += observe(reply, seen)
-    sealed = json.dumps({name: json.loads(shares[name]["sealed"])["a"] for name in "bc"})
-    revealed = parse_description(step("a", "unmask", alive=names, sealed=sealed))
+    revealed = parse_description(step("a", "unmask", **inbox("a", sent)))
     texts = keys["a"] | shares["a"] | revealed | {"signature": ""}
     assert [seen.index(data) for data in seen] == [0, 1, 0]
     return [*observed, {key: len(text) for key, text in texts.items()}]

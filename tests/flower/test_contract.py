@@ -12,7 +12,6 @@ from flwr.app import Array, ArrayRecord, Message, RecordDict
 from fedkd import _flower
 from fedkd._flower.runtime import set_identity, set_message_id
 from fedkd._flower.serde import content_bytes, decode_content, encode_content
-from fedkd._flower.shamir import combine_shares, create_shares
 from fedkd._flower.superlink import FLEET_PREFIX, RUNTIME_PREFIX
 
 
@@ -39,11 +38,6 @@ def test_node_run_and_message_ids_are_set_in_flower_metadata() -> None:
     set_message_id(request, "first")
     assert (request.metadata.src_node_id, request.metadata.run_id) == (1, 42)
     assert Message(RecordDict(), reply_to=request).metadata.reply_to_message_id == "first"
-
-
-def test_threshold_many_shares_recover_the_secret() -> None:
-    secret = bytes(range(32))
-    assert combine_shares(create_shares(secret, 2, 3)[1:]) == secret
 
 
 def test_flower_superlink_routes_used_for_long_polling_exist() -> None:

@@ -42,7 +42,6 @@ def check(message: Release, kind: Any = None) -> None:
         release("statistic", bias=PROBS[0]),
         release("subclasses", subclasses=SUBCLASS_PROBS),
         release("embeddings", embeddings=EMBEDDINGS, probs=PROBS),
-        release("masked", masked=np.full((NUM_SAMPLES, NUM_CLASSES + 1), 2**32 - 1, np.uint32)),
     ],
     ids=lambda message: message.kind,
 )
@@ -77,8 +76,6 @@ def test_valid_client_reply_is_accepted(valid):
             ),
             "embeddings.shape",
         ),
-        (release("masked", masked=PROBS), "masked.dtype"),
-        (release("masked", masked=np.zeros((NUM_SAMPLES, NUM_CLASSES), np.uint32)), "masked.shape"),
     ],
 )
 def test_client_reply_with_invalid_arrays_is_rejected(message, key):

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import json
 
+import numpy as np
 import pytest
 
 from fedkd._utils.files import write_json
 from fedkd.errors import QuorumError, ReleaseError
+from fedkd.protocol.release import Release
 from fedkd.run_directory import RunDirectory
-from server.classification.secure_aggregation import (
-    check_encrypted_shares,
-    check_keys,
-    check_revealed_shares,
-    eligible_members,
-)
+from server.classification.secure_aggregation import eligible_members
+from server.secure_aggregation import MaskedStore, parse_keys, parse_messages
+from server.store import PublicSet
 from tests.errors import raises
 
 KEY, OTHER = "0a" * 32, "0b" * 32
-ROSTER = ("a", "b", "c")
 
 
 def shares_json(*names: str, value: object = "0a0b") -> str:
@@ -26,9 +24,8 @@ def shares_json(*names: str, value: object = "0a0b") -> str:
 
 
 def test_valid_secure_aggregation_replies_are_accepted():
-    check_keys("a", {"mask": KEY, "seal": OTHER})
-    check_encrypted_shares(ROSTER, "a", {"commitment": KEY, "sealed": shares_json("b", "c")})
-    check_revealed_shares(ROSTER, "a", {"shares": shares_json("a", "b", "c")})
+    parse_keys({"mask": KEY, "seal": OTHER})
+    parse_messages("bc", 2, {"messages": shares_json("b", "c")})
 
 
 def test_deployed_secure_aggregation_reuses_participants_of_first_seed(tmp_path):
@@ -53,7 +50,7 @@ def test_deployed_secure_aggregation_reuses_participants_of_first_seed(tmp_path)
 )
 def test_malformed_public_keys_are_rejected(reply):
     with pytest.raises(ReleaseError):
-        check_keys("a", reply)
+        parse_keys(reply)
 
 
 @pytest.mark.parametrize(
@@ -63,12 +60,19 @@ def test_malformed_public_keys_are_rejected(reply):
         shares_json("a", "b", "c"),
         shares_json("b", "c", value=3),
         shares_json("b", "c", value="xy"),
+        shares_json("b", "c", value="0a"),
         "[",
         "[]",
     ],
 )
 def test_incomplete_or_malformed_secret_shares_are_rejected(text):
-    with raises(ReleaseError, key="shares"):
-        check_encrypted_shares(ROSTER, "a", {"commitment": KEY, "sealed": text})
-    with raises(ReleaseError, key="shares"):
-        check_revealed_shares({"b", "c", "d"}, "a", {"shares": text})
+    with raises(ReleaseError, key="messages"):
+        parse_messages("bc", 2, {"messages": text})
+
+
+@pytest.mark.parametrize(("width", "dtype", "key"), [(3, "f4", "dtype"), (1, "u4", "shape")])
+def test_malformed_masked_arrays_are_rejected(tmp_path, width, dtype, key):
+    public = PublicSet("transfer", ["a", "b"], 2)
+    release = Release("masked", {"masked": np.zeros((2, width), dtype)}, public.id, "", (0, 2))
+    with raises(ReleaseError, key=f"masked.{key}"):
+        MaskedStore(tmp_path, public, "", 3).check("a", release, (0, 2))

@@ -189,9 +189,9 @@ TOPICS: Table = {
 }
 SECURE_AGGREGATION: Table = {
     "keys": {"truncated public key": set_fields(DESCRIPTION, mask="0a" * 16)},
-    "shares": {"missing shares": set_fields(DESCRIPTION, sealed="[]")},
+    "shares": {"missing shares": set_fields(DESCRIPTION, messages="[]")},
     "masked": {"unmasked predictions": edit_array(lambda values: values / 2.0**32, "masked")},
-    "unmask": {"boolean share": set_fields(DESCRIPTION, shares='{"food": true}')},
+    "unmask": {"boolean share": set_fields(DESCRIPTION, messages='{"food": true}')},
 }
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from clients.app import app as client_app
-from clients.classification.secure_aggregation import SecureAggregationClient
+from clients.classification.secure_aggregation import release_masked
 from clients.client import load_client
 from clients.faults import ClientCrashError
 from fedkd._flower.serde import decode_content
@@ -111,9 +111,7 @@ def secagg_event(folder):
 def test_secure_aggregate_matches_unmasked_run(plain, secure):
     folder, *_ = secure
     names = sorted(read_json(plain.result)["clients"])
-    error = secagg_event(folder)["max_quantization_error"] + 1e-7  # float32 of the store
-    assert error < 1e-6
-    assert np.abs(load_aggregate(folder) - mixture_of(plain, names)).max() <= error
+    assert np.abs(load_aggregate(folder) - mixture_of(plain, names)).max() <= 1e-7
     actual, expected = read_json(folder.result), read_json(plain.result)
     assert set(actual["methods"]) == set(expected["methods"])
     for key, scores in actual["methods"].items():
@@ -134,10 +132,7 @@ def test_class_prior_correction_is_applied_before_secure_aggregation(plain, tmp_
         AggregationConfig(**aggregation),
     )
     expected = mixture(predictions, WEIGHTS)
-    assert (
-        np.abs(load_aggregate(folder) - expected).max()
-        <= secagg_event(folder)["max_quantization_error"] + 1e-6
-    )
+    assert np.abs(load_aggregate(folder) - expected).max() <= 1e-6
     assert np.abs(expected - mixture_of(plain, names)).max() > 0.002
 
 
@@ -162,14 +157,8 @@ def test_secure_aggregate_is_correct_after_client_dropout(
     lost = {index for (index, kind) in reply_limits if kind != "query.secagg_unmask"}
     assert not any(f"client-{index}" in survivors for index in lost)
     expected = mixture_of(plain, survivors)
-    assert (
-        np.abs(load_aggregate(folder) - expected).max()
-        <= secagg_event(folder)["max_quantization_error"] + 1e-7
-    )
-    shared = not any(
-        kind in ("query.secagg_shares", "query.secagg_unmask") for _, kind in reply_limits
-    )
-    assert shared == ("secagg_dropout" in codes(folder.warnings()))
+    assert np.abs(load_aggregate(folder) - expected).max() <= 1e-7
+    assert bool(num_dropped) == ("secagg_dropout" in codes(folder.warnings()))
 
 
 def test_secure_aggregation_messages_contain_no_individual_predictions_or_secrets(secure, plain):
@@ -182,6 +171,7 @@ def test_secure_aggregation_messages_contain_no_individual_predictions_or_secret
         "train.teacher",
         "query.secagg_keys",
         "query.secagg_shares",
+        "query.secagg_confirm",
         "query.secagg_masked",
         "query.secagg_unmask",
     }
@@ -215,46 +205,38 @@ def test_secure_aggregation_is_idempotent_and_rejects_changed_weights_or_partici
     for direction, metadata, data in messages:
         if direction == "down" and metadata.dst_node_id == 10:
             request = parse_request(decode_content(data))
-            if str(request.get("session", "")).startswith("transfer"):
+            if request.get("set") == "transfer":
                 fields.setdefault(metadata.message_type, request)
-    shares, masked, unmask = (
-        fields[f"query.secagg_{kind}"] for kind in ("shares", "masked", "unmask")
-    )
-    client = SecureAggregationClient.from_request(load_client(folder.client(0)), masked)
-    one, two = client.predict_masked(masked), client.predict_masked(masked)
+    client, masked = load_client(folder.client(0)), fields["query.secagg_masked"]
+    one, two = release_masked(client, masked), release_masked(client, masked)
     assert (one.arrays["masked"] == two.arrays["masked"]).all()
-    assert client.share_secrets(shares) == client.share_secrets(shares)
-    names = json.loads(masked["participants"])
-    for change in ({"weights": "uniform"}, {"participants": json.dumps(names[:-1])}):
-        with raises(ReleaseError, key="sum"):
-            client.predict_masked(masked | change)
-    with raises(ReleaseError, key="participants", value=names[:2]):
-        client.predict_masked(masked | {"participants": json.dumps(names[:2])})
-    with raises(ReleaseError, key="members"):
-        client.reveal_shares(unmask | {"alive": json.dumps(names[:-1])})
-    sealed = json.loads(unmask["sealed"])
-    tampered = {name: f"{share[:-1]}{int(share[-1], 16) ^ 1:x}" for name, share in sealed.items()}
-    with raises(ReleaseError, code="forged_share"):
-        client.reveal_shares(unmask | {"sealed": json.dumps(tampered)})
-    owner, _ = sealed.popitem()
-    with raises(ReleaseError, key="sealed", value=owner):
-        client.reveal_shares(unmask | {"sealed": json.dumps(sealed)})
+    terms = json.loads(masked["terms"])
+    uniform = terms["settings"] | {"weights": "uniform"}
+    for change in ({"settings": uniform}, {"members": terms["members"][:-1]}):
+        with raises(ReleaseError, key="terms"):
+            release_masked(client, masked | {"terms": json.dumps(terms | change)})
+
+
+def test_simulation_without_masks_gives_the_same_integers(secure, tmp_path, monkeypatch):
+    monkeypatch.setattr("server.secure_aggregation.MAX_MASKED_SIMULATION", 9)
+    folders = secure[0], run(ten_clients(tmp_path, privacy=SECURE))
+    assert [secagg_event(folder)["masked"] for folder in folders] == [True, False]
+    assert np.array_equal(*(np.load(f.root / "secure" / _session(f) / "sum.npy") for f in folders))
 
 
 def test_run_stops_below_reconstruction_threshold_and_resumes(plain, secure, tmp_path):
     scenario = ten_clients(tmp_path, privacy=SECURE)
     reply_limits = {(index, "query.secagg_unmask"): 0 for index in range(5)}
-    with raises(QuorumError, code="too_few_shares", value=5):
+    with raises(QuorumError, code="too_few_survivors", value=5):
         run_scenario(scenario, client_app=DropoutClients(reply_limits))
     folder = run(scenario)
     names = sorted(read_json(plain.result)["clients"])
-    error = secagg_event(folder)["max_quantization_error"] + 1e-7
-    assert np.abs(load_aggregate(folder) - mixture_of(plain, names)).max() <= error
+    assert np.abs(load_aggregate(folder) - mixture_of(plain, names)).max() <= 1e-7
     fresh, *_ = secure
     # The result is independent of the random keys and of the interruption.
     assert read_json(fresh.result)["hashes"] == read_json(folder.result)["hashes"]
     app = DropoutClients({(index, "query.secagg_masked"): 1 for index in range(5)})
-    with raises(QuorumError, key="clients.quorum", value=5):
+    with raises(QuorumError, code="too_few_survivors", value=5):
         run_scenario(ten_clients(tmp_path / "few", 64, privacy=SECURE), client_app=app)
     assert all(kind != "query.secagg_unmask" for _, kind in app.seen)
 
@@ -300,11 +282,13 @@ def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
             "method.0.normalize_weights",
         ),
         ({"method": [METHODS[0], {"name": "knot", "objective": "mixture"}]}, "method.1.weights"),
+        ({"privacy": SECURE | {"max_colluding": 0.9}}, "privacy.max_colluding"),
+        ({"privacy": SECURE | {"min_clients": 11}}, "privacy.min_clients"),
         ({"clients": {"count": 2}}, "clients.count"),
     ],
 )
 def test_secure_aggregation_rejects_incompatible_settings_before_training(tmp_path, change, key):
-    scenario = ten_clients(tmp_path, privacy=SECURE, **change)
+    scenario = ten_clients(tmp_path, **{"privacy": SECURE} | change)
     with raises(ScenarioError, key=key):
         make_plan(scenario)
     with raises(ScenarioError, key=key):
@@ -325,7 +309,7 @@ def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_pat
         scenario.aggregation,
         scenario.privacy,
         scenario.clients.count,
-    ) == SecureAggregationPlan("size")
+    ) == SecureAggregationPlan(scenario.privacy, "size")
     without = ten_clients(tmp_path, method=[{"name": "knot", "objective": "sum"}])
     assert (
         plan_secure_aggregation(

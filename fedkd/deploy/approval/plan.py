@@ -35,6 +35,7 @@ from fedkd.privacy import policy as policies
 from fedkd.privacy.budget import open_budget
 from fedkd.privacy.forecast import plan_spending
 from fedkd.privacy.mechanisms import get_mechanism
+from fedkd.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.protocol.client_config import (
     CLIENT_CONFIG_FILE,
     FORECAST_FILE,
@@ -161,6 +162,8 @@ class JobPlan:
             message = f"Secure aggregation needs {len(self.job.clients)} peer keys, not $value."
             hint = "Accept the current roster on this client."
             raise DataError(message, value=count, code="missing_peer_keys", hint=hint)
+        if secure:
+            plan_tolerance(self.requested, count).check(self.policy, count)
         words = topics.vocabulary if topics and topics.vocabulary.strategy != "public" else None
         if words and words.min_client_df < rules.min_client_df:
             message = f"$key is $value, but the client's policy requires {rules.min_client_df}."

@@ -1,51 +1,43 @@
-"""Threshold secret sharing (Shamir, 1979), using Flower's implementation over GF(2^128).
+"""Threshold secret sharing (Shamir, 1979) over GF(65537), vectorized over 16-bit words.
 
->>> shares = split_secret(b"sixteen bytes ok", threshold=2, holders=["u", "v", "w"])
->>> reconstruct_secret({"u": shares["u"], "w": shares["w"]}, threshold=2, owner="x")
-b'sixteen bytes ok'
+Flower's implementation takes most of a second per secret for 100 holders.
+
+>>> shares = split_secret(b"secret", threshold=2, num_shares=3)
+>>> reconstruct_secret({0: shares[0], 2: shares[2]})
+b'secret'
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+import os
+from collections.abc import Mapping
 
-from fedkd._flower.shamir import combine_shares, create_shares
-from fedkd.errors import QuorumError, ReleaseError
+import numpy as np
 
-
-def split_secret(secret: bytes, threshold: int, holders: Sequence[str]) -> dict[str, bytes]:
-    """Split a secret into one share per holder. Fewer than ``threshold`` shares reveal nothing."""
-    if not 2 <= threshold <= len(holders):
-        raise ReleaseError(
-            f"The secret sharing $key must be between 2 and {len(holders)}, but it is $value.",
-            key="threshold",
-            value=threshold,
-        )
-    return dict(zip(holders, create_shares(secret, threshold, len(holders)), strict=True))
+_PRIME = 2**16 + 1
 
 
-def reconstruct_secret(shares: Mapping[str, bytes], threshold: int, owner: str) -> bytes:
-    """Reconstruct the secret of client ``owner`` from at least ``threshold`` shares.
+def split_secret(secret: bytes, threshold: int, num_shares: int) -> list[bytes]:
+    """Split a secret of even length into shares. Fewer than ``threshold`` reveal nothing."""
+    assert num_shares < _PRIME, "the share at a multiple of the prime would be the secret"
+    words = np.frombuffer(secret, "<u2")
+    random = np.frombuffer(os.urandom(8 * (threshold - 1) * len(words)), "<u8") % _PRIME
+    points = np.arange(1, num_shares + 1, dtype=np.uint64)[:, None]
+    shares = np.zeros((num_shares, len(words)), np.uint64)
+    for coefficient in (*random.reshape(-1, len(words)), words):
+        shares = (shares * points + coefficient) % _PRIME
+    return [share.tobytes() for share in shares.astype("<u4")]
 
-    Verify the result against the owner's commitment: a well-formed forged share goes undetected.
 
-    Raises:
-        QuorumError: If there are too few shares.
-        ReleaseError: If the shares are malformed or inconsistent.
+def reconstruct_secret(shares: Mapping[int, bytes]) -> bytes:
+    """Interpolate a secret from shares by index. Concatenated shares give concatenated secrets.
+
+    Verify the result against a commitment: too few or forged shares go undetected.
     """
-    if len(shares) < threshold:
-        raise QuorumError(
-            f"Unmasking client {owner} needs {threshold} secret shares, but only $value arrived.",
-            code="too_few_shares",
-            value=len(shares),
-            hint="Restart the unresponsive clients or start a new run.",
-        )
-    parts = [shares[holder] for holder in sorted(shares)][:threshold]
-    try:
-        if len({len(share) for share in parts}) != 1:
-            raise ValueError
-        return combine_shares(parts)
-    except (ValueError, IndexError) as error:
-        raise ReleaseError(
-            "The secret shares of client $value are inconsistent.", code="forged_share", value=owner
-        ) from error
+    weights = [
+        math.prod((j + 1) * pow(j - i, -1, _PRIME) for j in shares if j != i) % _PRIME
+        for i in shares
+    ]
+    values = np.array([np.frombuffer(share, "<u4") for share in shares.values()], np.int64)
+    return bytes((np.array(weights) @ (values % _PRIME) % _PRIME).astype("<u2").tobytes())
