@@ -56,10 +56,7 @@ POLICIES: list[dict[str, Any]] = [
     {"mechanism": {"name": "argmax"}},
     {"mechanism": {"name": "temperature", "temperature": 3}},
     {"mechanism": {"name": "top-k", "k": 2}},
-    *(
-        {"epsilon": 8, "mechanism": {"name": name}}
-        for name in ("dp-sgd", "pate", "randomized-response", "gaussian", "laplace")
-    ),
+    *({"epsilon": 8, "mechanism": {"name": name}} for name in ("dp-sgd", "pate")),
 ]
 SCENARIOS: dict[str, dict[str, Any]] = {
     "probabilities": {

@@ -133,7 +133,7 @@ class Gate:
         def draw(name: str, purpose: str, stream: NoiseStream) -> dict[str, GenericArray]:
             if (event := self._event(release, mechanism, repeated=False)) and self.budget.run:
                 self._check_budget(event)  # Do not store what can never be sent.
-                self._reserve(purpose, len(np.atleast_2d(release.arrays[name])))
+                self._reserve(purpose, len(release.arrays[name]))
             raw = release.arrays[name]
             noisy = _protect(mechanism, np.atleast_2d(np.asarray(raw, np.float64)), stream)
             return {name: noisy.reshape(raw.shape)}  # A later job may ask for a higher precision.
@@ -204,8 +204,7 @@ class Gate:
         if repeated:
             return None
         start, stop = release.row_range
-        num_queries = 1 if release.kind == "statistic" else stop - start
-        event = mechanism.event(num_queries, len(self.client.config.class_names))
+        event = mechanism.event(stop - start, len(self.client.config.class_names))
         # A replay is free in any encoding, and whether or not it is masked.
         is_replay = event and release.origin and self.budget.is_accounted(event, release.origin)
         return None if is_replay else event

@@ -159,7 +159,7 @@ EXAMPLES = (
         errors.PolicyError,
         lambda: merge_policies(
             PrivacyPolicy(allowed_mechanisms=("none", "dp-sgd")),
-            PrivacyPolicy.model_validate({"mechanism": {"name": "laplace"}}),
+            PrivacyPolicy.model_validate({"mechanism": {"name": "pate"}}),
         ),
         "The scenario requests something that a client's `policy.toml` does not allow.",
         "Change the scenario, or ask the client's operator to change the "

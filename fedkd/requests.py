@@ -30,7 +30,7 @@ RequestKind = Literal[
 FaultStage = Literal[
     "describe", "train", "predict", "bias", "evaluate", "send_consensus", "follow_up"
 ]
-Protection = Literal["dp-training", "noisy-probabilities", "noisy-labels", "heuristic"]
+Protection = Literal["dp-training", "noisy-labels", "heuristic"]
 
 
 @dataclass(frozen=True)
@@ -89,9 +89,9 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         public_set="test",
         is_individual=True,
         fault_stages=("predict",),
-        not_covered_by=("noisy-probabilities", "noisy-labels"),
+        not_covered_by=("noisy-labels",),
     ),
-    # Randomized response and voting apply to labels, not to a class distribution.
+    # Noisy voting applies to labels, not to a class distribution.
     "bias": RequestSpec(
         ("query.bias",),
         public_set="transfer",
@@ -105,14 +105,14 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         reply_description="number of consensus soft labels received",
         is_individual=True,
         fault_stages=("send_consensus",),
-        not_covered_by=("noisy-probabilities", "noisy-labels", "heuristic"),
+        not_covered_by=("noisy-labels", "heuristic"),
     ),
     "follow_up": RequestSpec(
         ("query.follow_up",),
         public_set="transfer",
         is_individual=True,
         fault_stages=("follow_up",),
-        not_covered_by=("noisy-probabilities", "noisy-labels", "heuristic"),
+        not_covered_by=("noisy-labels", "heuristic"),
     ),
     # The reply does not depend on private data, so every guarantee still holds.
     "send_student": RequestSpec(
@@ -124,7 +124,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         reply_description="metrics on the client's local test set",
         is_individual=True,
         fault_stages=("evaluate",),
-        not_covered_by=("dp-training", "noisy-probabilities", "noisy-labels"),
+        not_covered_by=("dp-training", "noisy-labels"),
     ),
     # The steps of the secure aggregation protocol.
     "secagg_keys": RequestSpec(

@@ -106,3 +106,11 @@ def make_predictions(tmp_path: Path) -> MakePredictions:
         )
 
     return make
+
+
+@pytest.fixture
+def noisy_label(monkeypatch):
+    """Register the custom privacy mechanism "noisy-label" in this process."""
+    from fedkd.privacy.mechanisms import MECHANISMS
+
+    monkeypatch.setitem(MECHANISMS.builtin_paths, "noisy-label", "tests.noisy_label:NoisyLabel")

@@ -36,10 +36,6 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
         ({"name": "argmax"}, {"send_consensus", "follow_up"}),
         ({"name": "dp-sgd"}, {"evaluate"}),
         (
-            {"name": "gaussian"},
-            {"predict_test", "send_consensus", "follow_up", "evaluate"},
-        ),
-        (
             {"name": "pate"},
             {"predict_test", "bias", "send_consensus", "follow_up", "evaluate"},
         ),

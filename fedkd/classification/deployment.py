@@ -55,8 +55,8 @@ class ClassifierClientSetup:
 
     @property
     def num_queries(self) -> int:
-        """Number of predictions to budget for, including a later job's class-bias estimate."""
-        return count_queries(self.scenario, len(self.public.transfer)) + 1
+        """Number of predictions to budget for."""
+        return count_queries(self.scenario, len(self.public.transfer))
 
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read a client's labeled data. The job only determines how the classes are numbered."""

@@ -17,7 +17,6 @@ from fedkd.models import is_pretrained
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.forecast import (
     compute_epsilon,
-    describe_noise,
     expected_vote_accuracy,
     max_queries_within_budget,
 )
@@ -130,10 +129,9 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> 
 
 
 def count_queries(scenario: Scenario, num_transfer: int) -> int:
-    """Count the predictions a client sends per seed; a teacher bias estimate counts as one."""
-    biased = needs_bias(parse_methods(scenario.method), scenario.aggregation)
+    """Count the predictions a client sends per seed."""
     rounds = scenario.rounds or RoundsConfig(count=1)
-    return rounds.count * (rounds.num_queries(num_transfer) + biased)
+    return rounds.count * rounds.num_queries(num_transfer)
 
 
 def seeds_per_budget(scenario: Scenario) -> int:
@@ -154,11 +152,12 @@ def describe_privacy_cost(
     cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
     per_seed = compute_epsilon(event, delta)
     spent = f"epsilon {per_seed:.3g}{cap}"
+    noise = f"noise multiplier {event.noise:.3g}"
     if mechanism.spends_per_release:
         single = mechanism.event(1, num_classes)
         assert single is not None
         yield Notice(
-            f"{describe_noise(event)}; one prediction costs epsilon "
+            f"{noise}; one prediction costs epsilon "
             f"{compute_epsilon(single, delta):.2g}, and all {event.count:,} of a seed cost {spent}",
             code="seed_cost",
             count=event.count,
@@ -179,7 +178,7 @@ def describe_privacy_cost(
         )
     else:
         trained = f"training in {num_rounds} rounds" if num_rounds > 1 else "training"
-        yield f"{describe_noise(event)}; {trained} costs {spent}; predictions add no privacy cost"
+        yield f"{noise}; {trained} costs {spent}; predictions add no privacy cost"
     covered, budget = num_rounds, policy.epsilon or math.inf
     while (
         covered

@@ -12,13 +12,10 @@ from fedkd.scenario.adversaries import AdversaryConfig
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.privacy import PrivacyConfig
 
-Setting = Literal[
-    "secure aggregation", "noisy-probabilities", "noisy-labels", "each teacher", "topics"
-]
+Setting = Literal["secure aggregation", "noisy-labels", "each teacher", "topics"]
 # How each setting is described in error messages.
 _SETTINGS: Mapping[Setting, str] = {
     "secure aggregation": "secure aggregation",
-    "noisy-probabilities": "a privacy mechanism that adds noise to predictions",
     "noisy-labels": "a privacy mechanism that only releases labels",
     "each teacher": "a method that uses each teacher's individual predictions",
     "topics": "topic models",

@@ -2,8 +2,7 @@
 
 Rényi DP (RDP; Mironov, 2017) is used to enforce budgets and calibrate noise. Privacy loss
 distributions (PLD; Koskela et al., 2020; Doroshenko et al., 2022) give a tighter epsilon for
-reports. This module works around two problems in the library's PLD accountant: it counts repeated
-randomized responses only once, and it takes minutes to compose thousands of Gaussians.
+reports.
 
 One query and 100 queries to a Gaussian mechanism with noise multiplier 1:
 
@@ -59,8 +58,8 @@ class PrivacyEvent:
     """One or more identical applications of a DP mechanism, as input to the accountant.
 
     Attributes:
-        name: Mechanism type.
-        noise: Noise scale divided by sensitivity. For randomized response, the per-query epsilon.
+        name: Mechanism type. "laplace" and "randomized-response" only occur in old ledgers.
+        noise: Noise scale divided by sensitivity.
         count: Number of applications.
         rate: Poisson sampling rate (sampled-gaussian only).
         labels: Number of classes (randomized-response only).
@@ -160,17 +159,12 @@ def calibrate_noise(
     return high
 
 
-def keep_probability(epsilon: float, num_classes: int) -> float:
-    """Return the probability e^ε/(e^ε + k − 1) that k-ary randomized response keeps a label."""
-    return 1 / (1 + (num_classes - 1) * math.exp(-epsilon))
-
-
 def _compose(
     events: tuple[PrivacyEvent, ...],
     delta: float,
     account: Callable[[tuple[PrivacyEvent, ...], float], float],
 ) -> float:
-    """Compose DP events: sum epsilon over dataset adjacency definitions, splitting delta evenly.
+    """Compose DP events with the accountant ``account``.
 
     Thresholding events use basic composition, and the other events share the remaining delta.
     Epsilon is infinite if no delta remains for them.
@@ -183,12 +177,19 @@ def _compose(
             return math.inf
         epsilon = sum(event.count / event.noise for event in thresholded)
         return epsilon + (_compose(rest, remaining_delta, account) if rest else 0.0)
-    relations: dict[bool, list[PrivacyEvent]] = {}
-    for single, count in count_events(events).items():
-        replaces_one = single.name == "randomized-response"
-        relations.setdefault(replaces_one, []).append(replace(single, count=count))
-    sub_delta = delta / max(len(relations), 1)
-    return sum(account(tuple(_merge_gaussians(group)), sub_delta) for group in relations.values())
+    merged = [replace(event, count=n) for event, n in count_events(map(_upgrade, events)).items()]
+    return account(tuple(_merge_gaussians(merged)), delta) if merged else 0.0
+
+
+def _upgrade(event: PrivacyEvent) -> PrivacyEvent:
+    """Bound an event of a removed ε-DP mechanism by a Gaussian one, so that it still counts.
+
+    ε-DP implies μ-Gaussian DP (Dong et al., 2022) for μ = 2Φ⁻¹(e^ε / (1 + e^ε)) ≤ ε√(π/2).
+    """
+    if event.name not in ("laplace", "randomized-response"):
+        return event
+    epsilon = 1 / event.noise if event.name == "laplace" else event.noise
+    return PrivacyEvent("gaussian", math.sqrt(2 / math.pi) / epsilon, event.count)
 
 
 def _merge_gaussians(events: list[PrivacyEvent]) -> list[PrivacyEvent]:
@@ -200,37 +201,23 @@ def _merge_gaussians(events: list[PrivacyEvent]) -> list[PrivacyEvent]:
 
 @lru_cache(maxsize=4096)
 def _rdp(events: tuple[PrivacyEvent, ...], delta: float) -> float:
-    """Return the RDP epsilon, using basic composition for pure-DP events if that is tighter."""
+    """Return the RDP epsilon at the best order."""
     # Subsampled Gaussians have a closed form only at integer orders; others may not converge.
     sampled = any(event.name == "sampled-gaussian" for event in events)
     epsilon, order = _renyi(events, delta, _INTEGER_ORDERS if sampled else None)
     if order >= _INTEGER_ORDERS[-1]:
         high_orders = _HIGH_INTEGER_ORDERS if sampled else _HIGH_ORDERS
         epsilon = min(epsilon, _renyi(events, delta, high_orders)[0])
-    rest = tuple(event for event in events if _pure_epsilon(event) is None)
-    if len(rest) == len(events):
-        return epsilon
-    pure_total = math.fsum(event.count * (_pure_epsilon(event) or 0.0) for event in events)
-    return min(epsilon, pure_total + (_rdp(rest, delta) if rest else 0.0))
-
-
-def _pure_epsilon(event: PrivacyEvent) -> float | None:
-    """Return an event's epsilon at delta 0, or None if it does not satisfy pure DP."""
-    if event.name == "laplace":
-        return 1 / event.noise
-    return event.noise if event.name == "randomized-response" else None
+    return epsilon
 
 
 def _renyi(
     events: tuple[PrivacyEvent, ...], delta: float, orders: Sequence[float] | None
 ) -> tuple[float, float]:
     """Return the RDP epsilon and the optimal order."""
-    from dp_accounting import NeighboringRelation, rdp  # noqa: PLC0415  # slow import
+    from dp_accounting import rdp  # noqa: PLC0415  # slow import
 
-    relation = NeighboringRelation.ADD_OR_REMOVE_ONE
-    if events[0].name == "randomized-response":
-        relation = NeighboringRelation.REPLACE_ONE
-    accountant = rdp.RdpAccountant(orders, neighboring_relation=relation)
+    accountant = rdp.RdpAccountant(orders)
     for event in events:
         accountant.compose(_dp_event(event), event.count)
     epsilon, order = accountant.get_epsilon_and_optimal_order(delta)
@@ -239,8 +226,6 @@ def _renyi(
 
 @lru_cache(maxsize=4096)
 def _pld(events: tuple[PrivacyEvent, ...], delta: float) -> float:
-    if events[0].name == "randomized-response":
-        return _response_pld(events, delta)
     from dp_accounting import pld  # noqa: PLC0415
 
     accountant = pld.PLDAccountant()
@@ -249,40 +234,8 @@ def _pld(events: tuple[PrivacyEvent, ...], delta: float) -> float:
     return float(accountant.get_epsilon(delta))
 
 
-def _response_pld(events: tuple[PrivacyEvent, ...], delta: float) -> float:
-    """Compose randomized response PLDs directly, since dp-accounting 0.6.0 ignores their count."""
-    from dp_accounting import NeighboringRelation  # noqa: PLC0415
-    from dp_accounting.pld import privacy_loss_distribution as losses  # noqa: PLC0415
-
-    total: Any = None
-    for event in events:
-        single = losses.from_randomized_response(
-            _response_noise(event),
-            event.labels,
-            neighboring_relation=NeighboringRelation.REPLACE_ONE,
-        )
-        repeated = single.self_compose(event.count) if event.count > 1 else single
-        total = repeated if total is None else total.compose(repeated)
-    return float(total.get_epsilon_for_delta(delta))
-
-
 def _dp_event(event: PrivacyEvent) -> dp.DpEvent:
     import dp_accounting as dp  # noqa: PLC0415
 
-    match event.name:
-        case "gaussian":
-            return dp.GaussianDpEvent(event.noise)
-        case "laplace":
-            return dp.LaplaceDpEvent(event.noise)
-        case "sampled-gaussian":
-            return dp.PoissonSampledDpEvent(event.rate, dp.GaussianDpEvent(event.noise))
-        case "randomized-response":
-            return dp.RandomizedResponseDpEvent(_response_noise(event), event.labels)
-        case "laplace-threshold":
-            return dp.EpsilonDeltaDpEvent(1 / event.noise, event.delta)
-
-
-def _response_noise(event: PrivacyEvent) -> float:
-    """Convert epsilon to dp-accounting's noise parameter, the probability of a uniform label."""
-    k = event.labels
-    return (1 - keep_probability(event.noise, k)) * k / (k - 1)
+    gaussian = dp.GaussianDpEvent(event.noise)
+    return gaussian if event.name == "gaussian" else dp.PoissonSampledDpEvent(event.rate, gaussian)

@@ -55,11 +55,11 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
 
 
 def mechanism_label(name: str) -> str:
-    """Return a privacy mechanism's display name, flagging non-DP and comparison-only mechanisms."""
+    """Return a privacy mechanism's display name, flagging post-processing without DP."""
     kind = MECHANISMS.find(name)
     if kind is not None and kind.protection == "heuristic":
         return f"none (post-processing: {name})"
-    return f"{name} (negative baseline)" if kind is not None and kind.negative_baseline else name
+    return name
 
 
 def describe_guarantee(policy: PrivacyPolicy) -> str:
@@ -72,7 +72,7 @@ def describe_guarantee(policy: PrivacyPolicy) -> str:
         return f"{claim} Post-processing: {mechanism.name} (predictions {mechanism.description})."
     budget = "no epsilon limit" if policy.epsilon is None else f"epsilon {policy.epsilon:g}"
     return (
-        f"{mechanism_label(mechanism.name)}, {budget} at delta {policy.delta:g}, "
+        f"{mechanism.name}, {budget} at delta {policy.delta:g}, "
         f"for {_UNITS[mechanism.unit]}. Method: {mechanism.rationale}."
     )
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedkd.errors import BudgetError
-from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise, epsilon_rdp, keep_probability
+from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise, epsilon_rdp
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.ledger import Ledger
 from fedkd.privacy.mechanisms import get_mechanism
@@ -20,14 +20,6 @@ from fedkd.scenario.privacy import PrivacyPolicy
 MAX_QUERIES = 10**9
 _EXHAUSTED_FRACTION = 0.95  # The rest of a budget would only buy a teacher that is all noise.
 _MAX_DRAWS = 2_000_000
-
-
-def describe_noise(event: PrivacyEvent) -> str:
-    """Describe the noise level of a privacy event."""
-    if event.name == "randomized-response":
-        flipped = 1 - keep_probability(event.noise, event.labels)
-        return f"a label is replaced with probability {flipped:.3g}"
-    return f"noise multiplier {event.noise:.3g}"
 
 
 def compute_epsilon(event: PrivacyEvent, delta: float, repeats: int = 1) -> float:

@@ -5,7 +5,7 @@ but not the reverse. A single unprotected release voids the guarantee for the un
 
 >>> def entry(unit, epsilon):
 ...     cost = {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": None}
-...     return {"kind": "probabilities", "row_range": [0, 9], "mechanism": "gaussian", **cost}
+...     return {"kind": "probabilities", "row_range": [0, 9], "mechanism": "pate", **cost}
 >>> compose_guarantee([entry("client", 2.0), entry("record", 5.625)])
 Guarantee(unit='record', delta=1e-05, epsilon_rdp=5.625, epsilon_pld=None)
 >>> compose_guarantee([entry(None, None), entry("record", 5.625)]).unit is None

@@ -241,7 +241,7 @@ def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec, *, pretrained: bool
             f"$key is $value, which must train the teacher, but {teacher.model!r} is pretrained.",
             key="mechanism",
             value=mechanism.name,
-            hint="Use a trainable teacher, or add noise to the predictions with 'gaussian'.",
+            hint="Use a trainable teacher.",
         )
     for key in {"loss", "balance_classes"} & settings.keys():
         raise PolicyError(

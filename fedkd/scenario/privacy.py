@@ -25,6 +25,18 @@ ConsentKey = Literal["allow_codistillation", "allow_pretraining", "allow_student
 MECHANISMS_PACKAGE = "fedkd.privacy.mechanisms"
 
 
+def _reject_removed(name: str, key: str) -> None:
+    removed = name in ("gaussian", "laplace", "randomized-response")
+    if removed and get_registry(MECHANISMS_PACKAGE).find(name) is None:
+        raise ScenarioError(
+            "The mechanism $value in $key was removed: its students were no better than chance.",
+            key=key,
+            value=name,
+            code="removed_mechanism",
+            hint="Set only `epsilon` and `unit`, and fedkd selects a mechanism.",
+        )
+
+
 class MechanismSpec(ExtensibleConfig):
     """The privacy mechanism applied to a teacher's training or to its predictions."""
 
@@ -34,6 +46,7 @@ class MechanismSpec(ExtensibleConfig):
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
+        _reject_removed(self.name, "mechanism.name")
         self.resolve()
         return self
 
@@ -65,18 +78,7 @@ class PrivacyPolicy(BaseConfig):
     mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
     # Only the built-in ones: a plugin must be accepted explicitly.
     allowed_mechanisms: tuple[str, ...] = Field(
-        (
-            "none",
-            "dp-sgd",
-            "pate",
-            "randomized-response",
-            "laplace",
-            "gaussian",
-            "temperature",
-            "top-k",
-            "rounding",
-            "argmax",
-        ),
+        ("none", "dp-sgd", "pate", "temperature", "top-k", "rounding", "argmax"),
         description="Privacy mechanisms that a scenario may request instead of the client's "
         "default.",
     )
@@ -136,6 +138,7 @@ class PrivacyPolicy(BaseConfig):
     def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
         registry = get_registry(MECHANISMS_PACKAGE)
         for name in names:
+            _reject_removed(name, "allowed_mechanisms")
             if registry.find(name) is None:
                 raise ScenarioError(
                     "Unknown mechanism $value in $key.",

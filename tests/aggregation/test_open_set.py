@@ -128,7 +128,7 @@ def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     override = [
         {"clients": [0], "allow_instance_weights": False},
         {"clients": [1], "mechanism": {"name": "argmax"}},
-        {"clients": [2], "mechanism": {"name": "randomized-response"}, "epsilon": 50},
+        {"clients": [2], "mechanism": {"name": "pate", "num_teachers": 2}, "epsilon": 50},
     ]
     folder = run(small(tmp_path, clients=SHARDS, privacy={"override": override}))
     sent = {(e["client"], name) for e in folder.records("ledger") for name in e["arrays"]}

@@ -24,7 +24,6 @@ from fedkd.audit.claimed_epsilon import (
 from fedkd.audit.membership import AttackInputs, run_membership_attacks
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.mechanisms.heuristics import Temperature
-from fedkd.privacy.mechanisms.randomized_response import RandomizedResponse
 from tests.errors import raises
 
 STREAM = NoiseKey(0, "a").stream("answer", "test")
@@ -75,16 +74,6 @@ def test_label_inference_inverts_known_temperature():
     assert inverted["tv_inverted"] < 1e-9
     assert inverted["tv"] > 0.1
     assert infer_label_distributions(soft, counts, {})["a"]["tv_inverted"] == inverted["tv"]
-
-
-def test_label_inference_debiases_randomized_response():
-    truth = np.array([0.6, 0.3, 0.1, 0.0])
-    labels = np.random.default_rng(0).choice(4, 40_000, p=truth)
-    mechanism = RandomizedResponse(epsilon_per_query=1)
-    released = mechanism.apply(np.eye(4)[labels], STREAM)
-    metrics = infer_label_distributions({"a": released}, {"a": truth}, {"a": mechanism})["a"]
-    assert metrics["tv"] > 0.2
-    assert metrics["tv_inverted"] < 0.03
 
 
 def test_lira_detects_memorization_better_than_confidence_attack():

@@ -28,7 +28,7 @@ from fedkd.scenario.schema import is_list
 from fedkd.task import get_task
 from fedkd.topics.method import TopicMethod
 from fedkd.validation import nested_config_type
-from tests.cache.tiny import GAUSSIAN, TOPICS, complete, outcome, tiny, write_data
+from tests.cache.tiny import PATE, TOPICS, complete, outcome, tiny, write_data
 from tests.tiny_bert import write_tiny_bert
 
 DP_SGD = {"privacy": {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}}
@@ -62,7 +62,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "privacy.*": {"privacy": {}},
     "privacy.*epsilon": DP_SGD,
     "privacy.*delta": DP_SGD,
-    "privacy.unit": GAUSSIAN,
+    "privacy.unit": PATE,
     "privacy.mechanism.*": DP_SGD,
     "privacy.override.*": {"privacy.override": [{"clients": [0], "max_queries": 999}]},
     "faults.*": {"faults": {"rate": 0.1, "kinds": ["crash-after"]}, "run.max_retries": 9},

@@ -11,7 +11,7 @@ from fedkd._utils.files import hash_directory, read_json
 from fedkd.errors import DataError, ScenarioError
 from fedkd.run_directory import RunDirectory, completed_seeds
 from fedkd.training import checkpoints
-from tests.cache.tiny import GAUSSIAN, TOPICS, complete, outcome, tiny
+from tests.cache.tiny import PATE, TOPICS, complete, outcome, tiny
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
 from tests.errors import codes, raises, run_cli
@@ -33,7 +33,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
 @pytest.mark.parametrize(
     ("task", "changes"),
     [
-        (GAUSSIAN | {"server.max_samples": 24}, {"student.hidden_size": 4, "method.0.name": "kd"}),
+        (PATE | {"server.max_samples": 24}, {"student.hidden_size": 4, "method.0.name": "kd"}),
         (SECURE, {"student.hidden_size": 4}),
         (LELP, {"student.epochs": 1}),
         (TOPICS, {"topics.student.num_topics": 4, "method.0.alpha": 0.5}),
@@ -107,7 +107,7 @@ def test_command_line_exclusions_accumulate(source, tmp_path):
     ("changes", "exclude", "fields"),
     [
         ({"teacher.epochs": 9}, [], {"key": "teacher.epochs"}),
-        (GAUSSIAN, [], {"key": "privacy.epsilon"}),
+        (PATE, [], {"key": "privacy.epsilon"}),
         ({"method": "lelp"}, [], {"code": "release_not_stored"}),
         ({"method.0.weights": "bias"}, [], {"code": "release_not_stored"}),
         ({}, ["nobody"], {"key": "exclude", "value": "nobody"}),

@@ -20,7 +20,7 @@ from fedkd.errors import DataError, FedkdError
 from fedkd.experiment import results
 from fedkd.task import check_resumable
 from fedkd.training import trainer
-from tests.cache.tiny import GAUSSIAN, TOPICS, complete, computed, outcome, tiny, write_data
+from tests.cache.tiny import PATE, TOPICS, complete, computed, outcome, tiny, write_data
 from tests.errors import codes, raises, run_cli
 from tests.fake_endpoint import listing, serve
 from tests.system.small import write_scenario
@@ -145,12 +145,12 @@ def test_added_method_trains_only_its_student_as_forecast(task, added, tmp_path)
 
 
 def test_private_releases_are_identical_after_cache_corruption(tmp_path):
-    first = outcome(complete(tiny(tmp_path, GAUSSIAN)))["ledger"]
+    first = outcome(complete(tiny(tmp_path, PATE)))["ledger"]
     assert any(epsilon and checksum for _, _, checksum, _, epsilon in first)
-    assert outcome(complete(tiny(tmp_path, GAUSSIAN, {"name": "hit"})))["ledger"] == first
+    assert outcome(complete(tiny(tmp_path, PATE, {"name": "hit"})))["ledger"] == first
     for entry in tmp_path.glob("runs/.cache/*/*"):
         entry.write_bytes(b"corrupt")
-    assert outcome(complete(tiny(tmp_path, GAUSSIAN, {"name": "miss"})))["ledger"] == first
+    assert outcome(complete(tiny(tmp_path, PATE, {"name": "miss"})))["ledger"] == first
 
 
 @pytest.mark.parametrize("version", [None, "1"])

@@ -28,7 +28,7 @@ TOPICS = {
     "teacher": None,
     "student": None,
 }
-GAUSSIAN = {"privacy": {"epsilon": 500.0, "mechanism": {"name": "gaussian"}}}
+PATE = {"privacy": {"epsilon": 500.0, "mechanism": {"name": "pate", "num_teachers": 2}}}
 
 
 def write_data(file: Path, seed: int = 0, size: int = 150) -> str:

@@ -14,9 +14,8 @@ from tests.classification.test_prepare import make_scenario, plan
 from tests.errors import codes, raises
 
 HIDDEN = {"hidden_size": 8}
-GAUSSIAN = {"epsilon": 9, "mechanism": {"name": "gaussian"}}
-RESPONSE = {"epsilon": 9, "mechanism": {"name": "randomized-response"}}
-PATE = {"epsilon": 9, "mechanism": {"name": "pate", "num_teachers": 400}}
+PATE = {"epsilon": 9, "mechanism": {"name": "pate", "num_teachers": 2}}
+LARGE_PATE = {"epsilon": 9, "mechanism": {"name": "pate", "num_teachers": 400}}
 DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
 
 
@@ -44,14 +43,14 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
             {"key": "teacher.model", "value": "transformer"},
             marks=pytest.mark.slow,  # Imports transformers.
         ),
-        ({"privacy": PATE}, {"code": "too_few_samples", "value": None}),
+        ({"privacy": LARGE_PATE}, {"code": "too_few_samples", "value": None}),
         (
-            {"privacy": RESPONSE, "method": [{"name": "knot", "weights": "bias"}]},
-            {"key": "privacy.mechanism", "value": "randomized-response"},
+            {"privacy": PATE, "method": [{"name": "knot", "weights": "bias"}]},
+            {"key": "privacy.mechanism", "value": "pate"},
         ),
         (
-            {"privacy": GAUSSIAN, "method": [{"name": "lelp"}], "teacher": {"hidden_size": 64}},
-            {"key": "privacy.mechanism", "value": "gaussian"},
+            {"privacy": PATE, "method": [{"name": "lelp"}], "teacher": {"hidden_size": 64}},
+            {"key": "privacy.mechanism", "value": "pate"},
         ),
         ({"student": {"model": "static", "name": "./gone"}}, {"key": "student.name"}),
         ({"teacher": {"model": "static", "name": "./gone"}}, {"key": "teacher.name"}),
@@ -113,16 +112,16 @@ def test_plan_only_warns_about_refusing_client_if_quorum_is_met() -> None:
 
 def test_single_round_ignores_client_and_sample_subsampling() -> None:
     """Noise calibrated to ``samples_per_round`` would exceed the budget on all samples."""
-    default = plan(privacy=GAUSSIAN)
+    default = plan(privacy=PATE)
     rounds = {"count": 1, "samples_per_round": 4, "clients_per_round": 1}
-    planned = plan(privacy=GAUSSIAN, rounds=rounds, clients={"count": 2, "quorum": 2})
+    planned = plan(privacy=PATE, rounds=rounds, clients={"count": 2, "quorum": 2})
     assert planned.releases == default.releases
     assert plan(rounds=rounds | {"samples_per_round": 4000}).num_transfer == default.num_transfer
 
 
 def test_missing_epsilon_error_points_to_the_clients_override() -> None:
     """A shared epsilon is no fix, because the other client has no DP mechanism."""
-    override = {"clients": ["client-1"], "mechanism": {"name": "randomized-response"}}
+    override = {"clients": ["client-1"], "mechanism": {"name": "pate", "num_teachers": 2}}
     with raises(FedkdError, key="privacy.override.0.epsilon"):
         plan(privacy={"override": [override]})
     plan(privacy={"override": [override | {"epsilon": 3}]})
@@ -138,7 +137,7 @@ def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
     backend: str, per_seed: float, max_queries: int, total: float
 ) -> None:
     data = {"source": "generated:moods", "transfer": {"max_samples": 50}, "max_samples": 150}
-    scenario = make_scenario(privacy=GAUSSIAN, seeds=[0, 1], run={"backend": backend}, data=data)
+    scenario = make_scenario(privacy=PATE, seeds=[0, 1], run={"backend": backend}, data=data)
     federation = build_federation(scenario, 0)
     resolved = build_policies(scenario, federation)
     policy, event = resolved.policies["client-0"], resolved.events["client-0"]

@@ -171,7 +171,13 @@ def test_plan_warns_about_suspicious_data(
         (CLEAN, {"server": {"max_samples": 99}}, {"key": "server.max_samples", "value": 99}),
         (
             CLEAN,
-            {"privacy": {"epsilon": 1, "delta": 0.2, "mechanism": {"name": "gaussian"}}},
+            {
+                "privacy": {
+                    "epsilon": 1,
+                    "delta": 0.2,
+                    "mechanism": {"name": "pate", "num_teachers": 2},
+                }
+            },
             {"key": "privacy.delta", "value": 0.2},
         ),
     ],

@@ -77,7 +77,8 @@ def test_plan_checks_min_train_samples_for_every_seed(tmp_path: Path) -> None:
     assert str(refused[0]) in error.value.hint
 
 
-@pytest.mark.parametrize("name", ["dp-sgd", "gaussian", "laplace"])
+@pytest.mark.parametrize("name", ["dp-sgd", "noisy-label"])
+@pytest.mark.usefixtures("noisy_label")
 def test_plan_rejects_noise_too_small_for_the_privacy_budget(name: str) -> None:
     for noise, refused in ((1e-3, True), (1e5, False)):
         key = "noise_multiplier" if name == "dp-sgd" else "noise_scale"

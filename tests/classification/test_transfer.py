@@ -62,7 +62,7 @@ def test_only_training_samples_are_augmented(test_size, stop):
         ({"student": {"model": "encoder", "name": "org/model"}}, 10, 40),
         ({"teacher": {"model": "encoder"}}, 10, 0),
         ({"teacher": {"model": "encoder"}, "transfer": {"num_augmented": 7}}, 10, 7),
-        ({"privacy": {"epsilon": 8, "mechanism": {"name": "laplace"}}}, 10, 0),
+        ({"privacy": {"epsilon": 8, "mechanism": {"name": "pate", "num_teachers": 2}}}, 10, 0),
         ({"privacy": {"override": [{"clients": [0], "max_queries": 10}]}}, 10, 0),
         ({"rounds": {"count": 2}}, 10, 0),
     ],

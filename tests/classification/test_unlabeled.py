@@ -102,12 +102,13 @@ def test_unlabeled_data_cannot_be_audited_or_deployed_without_class_names(run):
         {"clients.count": 3, "privacy.secure_aggregation": True, "teacher.num_train_samples": 9},
         {
             "privacy": {
-                "mechanism": {"name": "gaussian"},
+                "mechanism": {"name": "noisy-label"},
                 "epsilon": 8,
             }
         },
     ],
 )
+@pytest.mark.usefixtures("noisy_label")
 def test_callable_teacher_is_distilled_on_a_dataframe(overrides):
     data = {"source": pd.DataFrame({"text": TEXTS}), "labeled": False}
     result = fedkd.run({"data": data, "teacher": teach}, overrides)

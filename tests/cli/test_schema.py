@@ -34,7 +34,7 @@ def test_json_schema_accepts_all_example_scenarios(validator):
         {"method": [{"name": "knot", "weights": "siez"}]},
         {"teacher": {"model": "bow", "epochs": "many"}},
         {"student": {"model": "bow", "epoch": 3}},
-        {"privacy": {"mechanism": {"name": "gaussian", "delta": "x"}}},
+        {"privacy": {"mechanism": {"name": "pate", "num_teachers": 2, "delta": "x"}}},
     ],
 )
 def test_json_schema_rejects_invalid_scenarios(validator, change):

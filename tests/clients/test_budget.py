@@ -28,10 +28,10 @@ def cost(num_samples: int) -> float:
 
 
 @pytest.fixture
-def client(deployed):
+def client(deployed, noisy_label):
     """A deployed client with two runs and a privacy budget for 100 predictions in total."""
     for run in (RUN_A, RUN_B):
-        policy = {"name": "gaussian", "noise_scale": NOISE}
+        policy = {"name": "noisy-label", "noise_scale": NOISE}
         deployed.set_policy(run, epsilon=cost(100) + 1e-6, mechanism=policy)
     return deployed
 

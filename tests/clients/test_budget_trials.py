@@ -24,10 +24,11 @@ from fedkd.privacy.ledger import read_ledger
 from fedkd.protocol.messages import parse_release, read_refusal
 from fedkd.protocol.release import fingerprint
 from tests.clients.conftest import DeployedClient
+from tests.clients.test_teacher_changes import remove_teacher
 
 RUN_A, RUN_B = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/1"
 NUM_TRIALS, NUM_SOAK_TRIALS = 5, 100
-MECHANISM = {"name": "gaussian", "noise_scale": 40.0}
+MECHANISM = {"name": "pate", "num_teachers": 2, "noise_scale": 40.0}
 # Covers exactly 100 predictions.
 EPSILON = epsilon_rdp([PrivacyEvent("gaussian", 40.0 / 2**0.5, 100)], 1e-5) + 1e-6
 EXHAUSTED = ["BudgetError", "epsilon", None]
@@ -40,6 +41,7 @@ def template_client(trained, tmp_path_factory) -> DeployedClient:
     """A client with cached but unreleased predictions for two runs."""
     client = DeployedClient(tmp_path_factory.mktemp("ready") / "state", trained)
     for run in (RUN_A, RUN_B):
+        remove_teacher(client.directory(run))
         client.set_policy(run, epsilon=EPSILON, mechanism=MECHANISM)
         loaded = load_client(client.directory(run))
         texts = loaded.public_inputs("transfer")

@@ -39,9 +39,10 @@ def codistill(deployed):
     return send
 
 
+@pytest.mark.usefixtures("noisy_label")
 def test_codistillation_request_for_round_zero_is_refused(deployed):
     """A reply would reveal the initial training's epoch count, which depends on private data."""
-    deployed.set_policy(RUNS[0], epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
+    deployed.set_policy(RUNS[0], epsilon=9, mechanism={"name": "noisy-label", "noise_scale": 20.0})
     reply = deployed.request(RUNS[0], "train.codistill")
     assert parse_description(reply)["refused_key"] == "round"
 

@@ -52,8 +52,8 @@ VIOLATIONS = {
     "small client": ({"min_train_samples": 10_000}, "min_train_samples"),
     "large delta": ({"epsilon": 3, "delta": 0.2, "mechanism": {"name": "dp-sgd"}}, "delta"),
     "no mechanism": ({"epsilon": 3}, "mechanism"),
-    "gaussian over budget": (
-        {"epsilon": 0.1, "mechanism": {"name": "gaussian", "noise_scale": 5}},
+    "pate over budget": (
+        {"epsilon": 0.1, "mechanism": {"name": "pate", "num_teachers": 2, "noise_scale": 5}},
         "epsilon",
     ),
     "dp-sgd over budget": (
@@ -104,14 +104,13 @@ def test_client_with_tampered_ledger_refuses_requests(run_dir, send_request):
 
 
 MECHANISMS = {
-    "gaussian": {"name": "gaussian", "noise_scale": 20.0},
-    "laplace": {"name": "laplace", "noise_scale": 20.0},
-    "randomized-response": {"name": "randomized-response", "epsilon_per_query": 0.2},
+    "noisy-label": {"name": "noisy-label", "noise_scale": 20.0},
     "pate": {"name": "pate", "noise_scale": 20.0, "num_teachers": 4},
 }
 
 
 @pytest.mark.parametrize("name", MECHANISMS)
+@pytest.mark.usefixtures("noisy_label")
 def test_retry_returns_identical_bytes_at_no_privacy_cost(name, run_dir, send_request):
     set_policy(run_dir, epsilon=100, mechanism=MECHANISMS[name])
     first = send_request("query.predict", "one")
@@ -129,10 +128,11 @@ def test_retry_returns_identical_bytes_at_no_privacy_cost(name, run_dir, send_re
     assert last["epsilon_rdp"] == entries(run_dir)[1]["epsilon_rdp"]
 
 
-def test_gaussian_mechanism_perturbs_predictions_and_chunks_differ(run_dir, send_request):
+@pytest.mark.usefixtures("noisy_label")
+def test_dp_mechanism_perturbs_predictions_and_chunks_differ(run_dir, send_request):
     clean = expect_release(send_request("query.predict"), "query.predict").arrays["probs"]
     (run_dir.client(0) / "ledger.jsonl").unlink()
-    set_policy(run_dir, mechanism={"name": "gaussian", "noise_scale": 1.0})
+    set_policy(run_dir, mechanism={"name": "noisy-label", "noise_scale": 1.0})
     one = expect_release(send_request("query.predict", "a"), "a").arrays["probs"]
     two = expect_release(send_request("query.predict", "b", start=50, stop=100), "b").arrays[
         "probs"
@@ -142,19 +142,21 @@ def test_gaussian_mechanism_perturbs_predictions_and_chunks_differ(run_dir, send
 
 
 def test_requerying_samples_with_different_chunking_or_noise_is_refused(run_dir, send_request):
-    set_policy(run_dir, mechanism={"name": "gaussian", "noise_scale": 1.0})
+    set_policy(run_dir, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": 1.0})
     expect_release(send_request("query.predict", "a"), "a")
     assert_refused(
         send_request("query.predict", "b", start=25, stop=75), PolicyError, key="row_range"
     )
-    set_policy(run_dir, mechanism={"name": "gaussian", "noise_scale": 9.0})
+    set_policy(run_dir, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": 9.0})
     assert_refused(send_request("query.predict", "a"), PolicyError, key="row_range")
     assert len(entries(run_dir)) == 1
 
 
 def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir, send_request):
     noise = 20.0
-    set_policy(run_dir, epsilon=3, mechanism={"name": "gaussian", "noise_scale": noise})
+    set_policy(
+        run_dir, epsilon=3, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": noise}
+    )
     costs = [
         epsilon_rdp([PrivacyEvent("gaussian", noise / 2**0.5, 30 * (n + 1))], 1e-5)
         for n in range(5)
@@ -170,7 +172,9 @@ def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir,
             assert_refused(reply, BudgetError, key="epsilon")
     assert entries(run_dir)[-1]["epsilon_rdp"] == pytest.approx(costs[allowed - 1])
     assert entries(run_dir)[-1]["epsilon_rdp"] <= 3
-    set_policy(run_dir, epsilon=0.5, mechanism={"name": "gaussian", "noise_scale": noise})
+    set_policy(
+        run_dir, epsilon=0.5, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": noise}
+    )
     assert_refused(
         send_request("query.predict", "n9", start=149, stop=150), BudgetError, key="epsilon"
     )
@@ -178,6 +182,7 @@ def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir,
     assert len(entries(run_dir)) == allowed
 
 
+@pytest.mark.usefixtures("noisy_label")
 def test_record_level_and_client_level_dp_compose_to_record_level(run_dir, send_request):
     training = PrivacyEvent("sampled-gaussian", 2.0, 100, 0.2)
     cost = PrivacyCost("dp-sgd", {}, "record", 1e-5, training.to_dict(), 5.5552, 5.0)
@@ -185,7 +190,7 @@ def test_record_level_and_client_level_dp_compose_to_record_level(run_dir, send_
     earlier = Release("probabilities", {"probs": probs}, "other", "l", (0, 50), privacy_cost=cost)
     ledger = Ledger(run_dir.client(0) / "ledger.jsonl")
     ledger.append(release_entry("client-0", "earlier", earlier, 1400))
-    set_policy(run_dir, mechanism={"name": "gaussian", "noise_scale": 40.0})
+    set_policy(run_dir, mechanism={"name": "noisy-label", "noise_scale": 40.0})
     result = expect_release(send_request("query.predict"), "query.predict").privacy_cost
     noise = PrivacyEvent("gaussian", 40 / 2**0.5, 50)
     assert (result.unit, result.event) == ("record", noise.to_dict())
@@ -193,15 +198,16 @@ def test_record_level_and_client_level_dp_compose_to_record_level(run_dir, send_
     assert entries(run_dir)[-1]["unit"] == "record"
 
 
+@pytest.mark.usefixtures("noisy_label")
 def test_non_dp_release_voids_the_guarantee_of_later_releases(run_dir, send_request):
     expect_release(send_request("query.predict"), "query.predict")
-    set_policy(run_dir, mechanism={"name": "gaussian", "noise_scale": 40.0})
+    set_policy(run_dir, mechanism={"name": "noisy-label", "noise_scale": 40.0})
     rows = {"start": 50, "stop": 60}
     result = expect_release(send_request("query.predict", "later", **rows), "later")
     assert result.privacy_cost.unit is None and result.epsilon_spent is None
     assert result.privacy_cost.event == PrivacyEvent("gaussian", 40 / 2**0.5, 10).to_dict()
     assert get_privacy_unit(entries(run_dir)[-1]) == UNPROTECTED
-    set_policy(run_dir, epsilon=100, mechanism={"name": "gaussian", "noise_scale": 40.0})
+    set_policy(run_dir, epsilon=100, mechanism={"name": "noisy-label", "noise_scale": 40.0})
     assert read_refusal(send_request("query.predict", "later", **rows)) is None, (
         "retries are allowed"
     )
@@ -235,21 +241,11 @@ def test_dp_sgd_policy_rejects_teacher_trained_without_noise(run_dir, send_reque
 
 def test_dp_policy_refuses_requests_that_its_noise_does_not_cover(run_dir, send_request):
     assert read_refusal(send_request("evaluate.teacher")) is None
-    set_policy(run_dir, mechanism=MECHANISMS["gaussian"])
-    for kind in ("evaluate.teacher", "query.follow_up", "query.send_consensus"):
+    set_policy(run_dir, mechanism=MECHANISMS["pate"])
+    for kind in ("evaluate.teacher", "query.bias", "query.follow_up", "query.send_consensus"):
         assert_refused(send_request(kind), PolicyError, key="request")
     assert_refused(send_request("query.predict", set="test"), PolicyError, key="request")
     assert set(send_request("train.teacher").metric_records["metrics"]) == {"num_samples"}
-
-
-def test_teacher_class_bias_estimate_is_accounted_as_one_dp_query(run_dir, send_request):
-    set_policy(run_dir, mechanism=MECHANISMS["gaussian"])
-    release = expect_release(send_request("query.bias", "bias"), "bias")
-    (entry,) = entries(run_dir)
-    assert entry["event"]["count"] == 1 and entry["kind"] == "statistic"
-    assert float(np.asarray(release.arrays["bias"], np.float64).sum()) == pytest.approx(1, abs=1e-3)
-    set_policy(run_dir, mechanism=MECHANISMS["randomized-response"])
-    assert_refused(send_request("query.bias", "again"), PolicyError, key="request")
 
 
 def test_pate_data_dependent_epsilon_is_saved_locally_but_not_in_the_ledger(run_dir, send_request):

@@ -39,8 +39,9 @@ def events(client: DeployedClient) -> list[dict[str, object] | None]:
     return [entry["event"] for entry in read_ledger(client.state / "ledger.jsonl")]
 
 
+@pytest.mark.usefixtures("noisy_label")
 def test_teacher_retrained_on_the_same_data_spends_privacy_budget_again(deployed):
-    deployed.set_policy(RUN, epsilon=9, mechanism={"name": "gaussian", "noise_scale": 20.0})
+    deployed.set_policy(RUN, epsilon=9, mechanism={"name": "noisy-label", "noise_scale": 20.0})
     first, client_dir = deployed.request(RUN, "query.predict", "a"), deployed.directory(RUN)
     same = deployed.request(RUN, "query.predict", "a")
     np.testing.assert_array_equal(parse_probs(first, "a"), parse_probs(same, "a"))
@@ -53,9 +54,10 @@ def test_teacher_retrained_on_the_same_data_spends_privacy_budget_again(deployed
     assert other.epsilon_spent == pytest.approx(epsilon_rdp([event] * 2, 1e-5))
 
 
+@pytest.mark.usefixtures("noisy_label")
 def test_retrained_teacher_spends_budget_even_if_predictions_are_unchanged(deployed):
     """Otherwise single-sample queries would get most of its predictions at no privacy cost."""
-    deployed.set_policy(RUN, mechanism={"name": "randomized-response", "epsilon_per_query": 12.0})
+    deployed.set_policy(RUN, mechanism={"name": "noisy-label", "noise_scale": 1e-3})
 
     def predict_individually() -> list[int]:
         chunks = [(f"row {row}", {"start": row, "stop": row + 1}) for row in range(10)]

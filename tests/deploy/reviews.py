@@ -29,7 +29,7 @@ THINGS = [
     "fan",
 ]
 DP_SGD = "epsilon = 1\nmechanism = { name = 'dp-sgd', steps = 2 }\n"
-GAUSSIAN = "epsilon = 1\nmechanism = { name = 'gaussian' }\n"
+PATE = "epsilon = 1\nmechanism = { name = 'pate', num_teachers = 2 }\n"
 SCENARIO = """
 name = "reviews"
 data = { source = "public.csv", labeled = false, transfer.num_augmented = 0 }

@@ -21,7 +21,7 @@ from fedkd.task import make_plan
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import (
     DP_SGD,
-    GAUSSIAN,
+    PATE,
     WORDS,
     configure,
     deploy_reviews,
@@ -86,7 +86,7 @@ def test_standing_policy_approves_only_routine_jobs_and_respects_rejections(root
     assert log == [(True, "policy"), (False, "operator")]
 
 
-@pytest.mark.parametrize("policy", [DP_SGD, GAUSSIAN], ids=["dp-sgd", "gaussian"])
+@pytest.mark.parametrize("policy", [DP_SGD, PATE], ids=["dp-sgd", "pate"])
 def test_second_student_is_free_and_refresh_redoes_only_that_client(root, policy):
     client, other = deploy_reviews(root, policy, ["a", "b"]), root / "clients/b"
     old_job = submit(root)

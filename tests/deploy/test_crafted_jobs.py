@@ -79,7 +79,7 @@ def test_job_cannot_silence_the_other_clients_in_secure_aggregation(tmp_path):
     """If b and c send known values, the sum reveals the predictions of a."""
     client = deploy_reviews(tmp_path / "d", AUTOMATIC, "abc")
     job = forge(submit(tmp_path / "d"), **SECURE)
-    mute = {"name": "gaussian", "clip_norm": 1e-9, "noise_scale": 1e-9}
+    mute = {"name": "temperature", "temperature": 1e9}
     privacy = {"secure_aggregation": True, "override": [{"clients": ["b", "c"], "mechanism": mute}]}
     one_class = {name: {"classes": {"bad": 0, "good": 0}, "groups": [0, 0]} for name in "bc"}
     assert not receive_job(client, with_public(job, label_sets=one_class))
@@ -166,16 +166,26 @@ def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
         approve(client, job)
 
 
-def test_only_identical_releases_are_replayed_and_new_ones_stay_within_the_forecast(tmp_path):
-    client = deploy_reviews(tmp_path / "d", "mechanism = { name = 'gaussian', noise_scale = 0.01 }")
+def test_only_identical_releases_are_replayed(tmp_path):
+    client = deploy_reviews(tmp_path / "d", "mechanism = { name = 'rounding', decimals = 4 }")
 
-    def query(kind, estimator="mean", **fields):
+    def bias(estimator):
         settings = "method=[{name='knot', weights='bias'}]", f"release.bias_estimator={estimator}"
         run, public_id = offer(client, PUBLIC, *settings)
-        return ask(client, run, f"query.{kind}", transfer_id=public_id, **fields)
+        return ask(client, run, "query.bias", transfer_id=public_id)[ARRAYS]["bias"].data
 
-    mean, argmax, again = (query("bias", e)[ARRAYS]["bias"] for e in ("mean", "argmax", "mean"))
-    assert mean.data == again.data != argmax.data
-    assert not read_refusal(query("predict", stop=99))
-    assert_refused(query("predict", stop=98), BudgetError, code="unplanned")
-    assert not read_refusal(query("predict", stop=99))
+    mean, argmax, again = map(bias, ("mean", "argmax", "mean"))
+    assert mean == again != argmax
+
+
+def test_new_noisy_releases_stay_within_the_forecast(tmp_path):
+    policy = "mechanism = { name = 'pate', num_teachers = 2, noise_scale = 1 }"
+    client = deploy_reviews(tmp_path / "d", policy)
+
+    def predict(stop):
+        run, public_id = offer(client, PUBLIC)
+        return ask(client, run, "query.predict", transfer_id=public_id, stop=stop)
+
+    assert not read_refusal(predict(99))
+    assert_refused(predict(98), BudgetError, code="unplanned")
+    assert not read_refusal(predict(99))

@@ -287,7 +287,7 @@ def test_invalid_policy_aborts_client_preparation(deployment: Path) -> None:
 
 def test_client_policy_is_calibrated_and_cannot_be_relaxed_by_scenario(deployment: Path) -> None:
     client = deployment / "clients" / "food"
-    policy = "epsilon = 3\ndelta = 1e-6\nmechanism = { name = 'gaussian' }\n"
+    policy = "epsilon = 3\ndelta = 1e-6\nmechanism = { name = 'pate', num_teachers = 2 }\n"
     (client / "policy.toml").write_text(policy)
     classes = list(submit(deployment).public[0].class_names)
     for key, value in (("num_samples", 100), ("class_names", classes)):
@@ -305,7 +305,7 @@ def test_client_policy_is_calibrated_and_cannot_be_relaxed_by_scenario(deploymen
     file.write_text(relaxed)
     with raises(PolicyError, key="privacy.mechanism", value="argmax"):
         approve(client)
-    file.write_text(relaxed.replace("argmax", "gaussian"))
+    file.write_text(relaxed.replace("argmax", "pate"))
     approve(client)
     merged = read_policy(seed_dir(client))
     assert merged is not None and merged.epsilon == 3 and merged.delta == 1e-6

@@ -32,12 +32,13 @@ from fedkd.requests import REQUESTS
 from fedkd.subclass.query import encode_membership
 from tests.clients.secure_sum import inbox, make_terms
 from tests.deploy.jobs import approve, deployed_client_app, submit
-from tests.deploy.reviews import DP_SGD, GAUSSIAN, deploy_reviews, reviews, write_csv
+from tests.deploy.reviews import DP_SGD, deploy_reviews, reviews, write_csv
 from tests.errors import raises
 
 MEMBER, OUTSIDER = reviews(40, "a")[0], reviews(1, "outsider")[0]
 PUBLIC = reviews(99, "public")
 FIXED_NOISE = "mechanism = { name = 'dp-sgd', steps = 2, noise_multiplier = 9 }\n"
+NOISY_LABEL = "epsilon = 1\nmechanism = { name = 'noisy-label' }\n"
 SECURE = {"privacy": {"secure_aggregation": True}, "aggregation": {"prior_correction": "none"}}
 ROUNDS = {"data": {"source": "public.csv"}, "rounds": {"count": 3}}
 
@@ -159,11 +160,12 @@ def transcript(client: Path, jobs: list[Job], seed: int) -> list[Any]:
     ("seed", "policy"),
     [
         (0, FIXED_NOISE),
-        (1, GAUSSIAN),
+        (1, NOISY_LABEL),
         (2, "mechanism = { name = 'pate', num_teachers = 3, noise_scale = 50 }\n"),
     ],
-    ids=["dp-sgd", "gaussian", "pate"],
+    ids=["dp-sgd", "noisy-label", "pate"],
 )
+@pytest.mark.usefixtures("noisy_label")
 def test_neighboring_datasets_give_the_same_transcript_apart_from_dp_outputs(
     tmp_path, seed, policy
 ):
@@ -222,10 +224,11 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
     return [*observed, {key: len(text) for key, text in texts.items()}]
 
 
-@pytest.mark.parametrize("policy", [FIXED_NOISE, GAUSSIAN], ids=["dp-sgd", "gaussian"])
+@pytest.mark.parametrize("policy", [FIXED_NOISE, NOISY_LABEL], ids=["dp-sgd", "noisy-label"])
 @pytest.mark.parametrize(
     ("tables", "record"), [(ROUNDS, rounds_transcript), (SECURE, secure_transcript)]
 )
+@pytest.mark.usefixtures("noisy_label")
 def test_neighboring_datasets_give_the_same_transcript_in_rounds_and_secure_aggregation(
     tmp_path, policy, tables, record
 ):

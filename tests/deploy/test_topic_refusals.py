@@ -69,8 +69,10 @@ def test_topic_client_rejects_privacy_mechanism_and_teacher_table(
     topic_deployment: Path,
 ) -> None:
     client = topic_deployment / "clients" / "client-0"
-    (client / "policy.toml").write_text("epsilon = 3\nmechanism = { name = 'gaussian' }\n")
-    with raises(PolicyError, key="mechanism", value="gaussian"):
+    (client / "policy.toml").write_text(
+        "epsilon = 3\nmechanism = { name = 'pate', num_teachers = 2 }\n"
+    )
+    with raises(PolicyError, key="mechanism", value="pate"):
         approve(client)
     (client / "policy.toml").write_text("")
     file = client / "client.toml"

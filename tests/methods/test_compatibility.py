@@ -18,7 +18,6 @@ from tests.system.small import small
 PLAIN = [{"name": "cross-entropy"}]
 SCENARIOS: dict[Setting, dict[str, Any]] = {
     "secure aggregation": {"privacy": {"secure_aggregation": True}},
-    "noisy-probabilities": {"privacy": {"mechanism": {"name": "gaussian", "noise_scale": 1}}},
     "noisy-labels": {"privacy": {"mechanism": {"name": "pate"}}},
     "each teacher": {"method": [*PLAIN, {"name": "knot", "objective": "sum"}]},
     "topics": {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 
-import dp_accounting as dp
 import pytest
 from dp_accounting import pld
 from hypothesis import given, settings
@@ -18,9 +17,7 @@ from fedkd.privacy.accountant import (
     calibrate_noise,
     epsilon_pld,
     epsilon_rdp,
-    keep_probability,
 )
-from fedkd.privacy.mechanisms.randomized_response import RandomizedResponse
 from tests.errors import raises
 
 DELTA = 1e-5
@@ -83,30 +80,26 @@ def test_gaussian_epsilon_matches_closed_form(scale, count):
     assert epsilon_rdp([event], DELTA) >= exact - 1e-9
 
 
-@pytest.mark.parametrize("epsilon", [0.1, 1.0, 3.0])
-def test_pure_dp_epsilon_matches_closed_form(epsilon):
-    """As δ approaches 0, Laplace noise of scale 1/ε and ε-randomized response both cost ε."""
-    for event in (
-        PrivacyEvent("laplace", 1 / epsilon),
-        PrivacyEvent("randomized-response", epsilon, labels=4),
-    ):
-        assert epsilon_pld([event], 1e-12) == pytest.approx(epsilon, rel=1e-3, abs=2e-4)
-        assert epsilon_rdp([event], 1e-12) >= epsilon - 1e-6
-
-
 @pytest.mark.parametrize("epsilon", [0.0005, 0.004, 0.1, 3.0])
 def test_privacy_accounting_stays_tight_for_small_epsilon(epsilon):
-    """Compare with the analytic Gaussian mechanism and with basic composition for pure DP."""
+    """Compare with the analytic Gaussian mechanism."""
     noise = calibrate_noise(lambda noise: PrivacyEvent("gaussian", noise), epsilon, DELTA)
     assert epsilon >= exact_gaussian(noise, DELTA) > 0.75 * epsilon
-    for count in (1, 3):
-        laplace = PrivacyEvent("laplace", count / epsilon, count)
-        responses = PrivacyEvent("randomized-response", epsilon / count, count, labels=4)
-        for event in (laplace, responses):
-            assert epsilon_rdp([event], DELTA) <= epsilon * (1 + 1e-9)
-        gaussian_only = epsilon_rdp([PrivacyEvent("gaussian", noise)], DELTA)
-        both = epsilon_rdp([PrivacyEvent("gaussian", noise), laplace], DELTA)
-        assert gaussian_only < both <= gaussian_only + epsilon * (1 + 1e-9)
+
+
+@pytest.mark.parametrize(("epsilon", "count"), [(0.01, 1500), (0.3, 20), (2.0, 1)])
+def test_budget_spent_by_removed_mechanisms_still_counts(epsilon, count):
+    """The oracle composes the worst-case ε-DP mechanism optimally."""
+    worst_case = pld.privacy_loss_distribution.from_privacy_parameters(
+        pld.common.DifferentialPrivacyParameters(epsilon)
+    )
+    exact = worst_case.self_compose(count).get_epsilon_for_delta(DELTA)
+    for stored in (
+        {"name": "laplace", "noise": 1 / epsilon},
+        {"name": "randomized-response", "noise": epsilon, "labels": 2},
+    ):
+        spent = epsilon_pld([PrivacyEvent.from_dict(stored | {"count": count})], DELTA)
+        assert exact <= spent and (count == 1 or spent < 2 * exact)
 
 
 def test_subsampled_gaussian_reaches_small_epsilon_with_enough_noise():
@@ -114,40 +107,14 @@ def test_subsampled_gaussian_reaches_small_epsilon_with_enough_noise():
     assert epsilon_rdp([event], DELTA) < 0.001
 
 
-def test_randomized_response_epsilon_grows_under_composition():
-    """Reference values for 100 binary responses at ε = 1 are 53.65 (PLD) and 56.1 (RDP)."""
-    responses = PrivacyEvent("randomized-response", 1.0, 100, labels=2)
-    assert epsilon_rdp([responses], DELTA) > 50
-    few = repeat(responses, 30)
-    single = epsilon_pld([repeat(responses, 1)], DELTA)
-    composed = epsilon_pld([few], DELTA)
-    assert single is not None and composed is not None
-    assert composed > 10 * single
-
-
-def test_upstream_pld_accountant_still_ignores_randomized_response_count():
-    """If this fails, dp-accounting has fixed the bug and our workaround can be removed."""
-    noise = 2 * (1 - keep_probability(1.0, 2))
-    event = dp.RandomizedResponseDpEvent(noise, 2)
-    accountant = pld.PLDAccountant(neighboring_relation=dp.NeighboringRelation.REPLACE_ONE)
-    accountant.compose(event, 100)
-    assert accountant.get_epsilon(DELTA) == pytest.approx(1.0, rel=1e-2)
-
-
 @pytest.mark.parametrize("epsilon", [0.5, 3.0, 10.0])
-@pytest.mark.parametrize("name", ["gaussian", "laplace", "sampled-gaussian"])
+@pytest.mark.parametrize("name", ["gaussian", "sampled-gaussian"])
 def test_calibrate_noise_spends_just_under_target_epsilon(name, epsilon):
     def make(noise: float) -> PrivacyEvent:
         return PrivacyEvent(name, noise, 100, rate=0.1 if name == "sampled-gaussian" else 0.0)
 
     noise = calibrate_noise(make, epsilon, DELTA)
     assert 0.98 * epsilon <= epsilon_rdp([make(noise)], DELTA) <= epsilon
-
-
-def test_calibrated_randomized_response_spends_just_under_target_epsilon():
-    per_query = RandomizedResponse().calibrate(500, 4, 3.0, DELTA).event(500, 4).noise
-    spent = epsilon_rdp([PrivacyEvent("randomized-response", per_query, 500, labels=4)], DELTA)
-    assert 2.9 < spent <= 3.0
 
 
 @pytest.mark.parametrize(

@@ -7,21 +7,17 @@ import pytest
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.forecast import (
     compute_epsilon,
-    describe_noise,
     expected_vote_accuracy,
     max_queries_within_budget,
 )
-from fedkd.privacy.mechanisms.gaussian import Gaussian
 from fedkd.privacy.mechanisms.none import Unprotected
-from fedkd.privacy.mechanisms.randomized_response import RandomizedResponse
+from fedkd.privacy.mechanisms.pate import PATE
 
 DELTA = 1e-5
 
 
-@pytest.mark.parametrize(
-    "mechanism", [Gaussian(noise_scale=9), RandomizedResponse(epsilon_per_query=0.3)]
-)
-def test_max_queries_within_budget_is_tight(mechanism) -> None:
+def test_max_queries_within_budget_is_tight() -> None:
+    mechanism = PATE(noise_scale=9)
     limit = max_queries_within_budget(lambda count: mechanism.event(count, 4), 3.0, DELTA)
     spent = [epsilon_rdp([mechanism.event(count, 4)], DELTA) for count in (limit, limit + 1)]
     assert spent[0] <= 3 < spent[1]
@@ -32,17 +28,12 @@ def test_compute_epsilon_with_repeats_matches_composition() -> None:
     assert compute_epsilon(event, DELTA, 3) == epsilon_rdp([event] * 3, DELTA)
 
 
-def test_describe_noise_shows_multiplier_or_flip_probability() -> None:
-    assert "2.5" in describe_noise(PrivacyEvent("gaussian", 2.5))
-    assert "0.75" in describe_noise(PrivacyEvent("randomized-response", 0.0, labels=4))
-
-
 def test_expected_vote_accuracy_falls_with_noise_and_rises_with_clients() -> None:
     assert expected_vote_accuracy(Unprotected(), 3, 400, 4) == 1
-    assert expected_vote_accuracy(Gaussian(noise_scale=1e9), 3, 4000, 4) == pytest.approx(
+    assert expected_vote_accuracy(PATE(noise_scale=1e9), 3, 4000, 4) == pytest.approx(
         0.25, abs=0.03
     )
     few, many = (
-        expected_vote_accuracy(Gaussian(noise_scale=2), clients, 4000, 4) for clients in (2, 50)
+        expected_vote_accuracy(PATE(noise_scale=100), clients, 4000, 4) for clients in (2, 50)
     )
     assert 0.25 < few < many - 0.2

@@ -8,8 +8,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from scipy.stats import kstest, laplace, norm
 from torch.nn import functional as F
 
@@ -17,19 +15,15 @@ from fedkd.errors import ModelError, PolicyError
 from fedkd.models.base import TrainableModel
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.mlp.config import MLP
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp, keep_probability
+from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret
 from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism, pate
-from fedkd.privacy.mechanisms.additive_noise import clip_to_uniform, project_to_simplex
 from fedkd.privacy.mechanisms.base import TeacherSetup
 from fedkd.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.privacy.mechanisms.gaussian import Gaussian
 from fedkd.privacy.mechanisms.heuristics import Argmax, Rounding, Temperature, TopK
-from fedkd.privacy.mechanisms.laplace import Laplace
 from fedkd.privacy.mechanisms.none import Unprotected
 from fedkd.privacy.mechanisms.pate import PATE
-from fedkd.privacy.mechanisms.randomized_response import RandomizedResponse
 from fedkd.privacy.policy import calibrate_policy
 from fedkd.scenario.config import ModelSpec
 from fedkd.scenario.privacy import PrivacyPolicy
@@ -40,9 +34,6 @@ KEY = NoiseKey(0, "client")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(4), 3000)
 EXAMPLES: list[Mechanism] = [
     PATE(noise_scale=2, num_teachers=20),
-    RandomizedResponse(epsilon_per_query=1),
-    Laplace(noise_scale=0.5),
-    Gaussian(noise_scale=0.5, clip_norm=0.3),
     Temperature(temperature=3),
     TopK(k=2),
     Rounding(decimals=1),
@@ -50,7 +41,7 @@ EXAMPLES: list[Mechanism] = [
     DPSGD(),
     Unprotected(),
 ]
-PER_RELEASE = ("pate", "randomized-response", "laplace", "gaussian")
+PER_RELEASE = ("pate",)
 
 
 @pytest.mark.parametrize("mechanism", EXAMPLES, ids=lambda mechanism: mechanism.name)
@@ -113,44 +104,6 @@ def test_dp_noise_streams_are_correctly_distributed_and_uncorrelated(tmp_path):
     assert len(secret) == 32 and load_noise_secret(tmp_path) == secret
     (tmp_path / "noise.key").unlink()
     assert load_noise_secret(tmp_path) != secret
-
-
-@settings(deadline=None, max_examples=60)
-@given(st.integers(0, 10_000), st.integers(2, 8), st.sampled_from([None, 0.1, 0.5, 3.0]))
-def test_sensitivity_bounds_distance_between_clipped_predictions(seed, num_classes, clip):
-    rng = np.random.default_rng(seed)
-    sharp = np.eye(num_classes)[rng.integers(num_classes, size=(2, 50))]
-    soft = rng.dirichlet(np.full(num_classes, 0.2), (2, 50))
-    for one, two in (sharp, soft, (sharp[0], soft[0])):
-        for order, bound in (
-            (1, Laplace(clip_norm=clip).sensitivity),
-            (2, Gaussian(clip_norm=clip).sensitivity),
-        ):
-            difference = clip_to_uniform(one, clip, order) - clip_to_uniform(two, clip, order)
-            assert np.linalg.norm(difference, ord=order, axis=1).max() <= bound + 1e-9
-
-
-@settings(deadline=None, max_examples=40)
-@given(st.integers(0, 10_000), st.integers(2, 6))
-def test_project_to_simplex_returns_the_nearest_point(seed, num_classes):
-    rng = np.random.default_rng(seed)
-    values = rng.normal(0, 2, (5, num_classes))
-    nearest = project_to_simplex(values)
-    others = rng.dirichlet(np.ones(num_classes), (200, 5))
-    min_distance = np.linalg.norm(others - values, axis=2).min(axis=0)
-    assert (np.linalg.norm(nearest - values, axis=1) <= min_distance + 1e-9).all()
-    np.testing.assert_allclose(project_to_simplex(nearest), nearest, atol=1e-12)
-
-
-def test_randomized_response_frequencies_match_keep_probability():
-    released = RandomizedResponse(epsilon_per_query=1).apply(PROBS, KEY.stream("", ""))
-    keep_rate = (released.argmax(axis=1) == PROBS.argmax(axis=1)).mean()
-    expected = keep_probability(1, 4)
-    assert abs(keep_rate - expected) < 4 * math.sqrt(expected * (1 - expected) / len(PROBS))
-    others = (released.argmax(axis=1) - PROBS.argmax(axis=1)) % 4
-    fractions = np.bincount(others, minlength=4)[1:] / len(PROBS)
-    np.testing.assert_allclose(fractions, (1 - expected) / 3, atol=0.03)
-    assert expected / ((1 - expected) / 3) == pytest.approx(math.e)
 
 
 def test_temperature_top_k_rounding_and_argmax_match_their_definitions():

@@ -20,7 +20,7 @@ INVALID_POLICIES = {
     "epsilon zero": ("epsilon = 0\nmechanism = { name = 'dp-sgd' }\n", {"line": 1}),
     "epsilon negative": ("mechanism = { name = 'dp-sgd' }\nepsilon = -2\n", {"line": 2}),
     "delta one": ("delta = 1\n", {"line": 1}),
-    "unit": ("unit = 'record'\nmechanism = { name = 'laplace' }\n", {"key": "unit"}),
+    "removed": ("mechanism = { name = 'laplace' }\n", {"code": "removed_mechanism", "line": 1}),
     "other unit": ("unit = 'client'\nmechanism = { name = 'dp-sgd' }\n", {"key": "unit"}),
     "no such mechanism": ("mechanism = { name = 'magic' }\n", {"line": 1}),
     "parameter": (
@@ -84,7 +84,7 @@ def test_check_policy_rejects_settings_the_client_cannot_satisfy(policy, num_sam
 
 def test_scenario_can_only_tighten_a_clients_policy():
     local = PrivacyPolicy(
-        epsilon=3, delta=1e-6, max_queries=100, mechanism={"name": "gaussian", "noise_scale": 2}
+        epsilon=3, delta=1e-6, max_queries=100, mechanism={"name": "pate", "noise_scale": 2}
     )
     requested = PrivacyPolicy(
         epsilon=9,
@@ -92,7 +92,7 @@ def test_scenario_can_only_tighten_a_clients_policy():
         max_queries=5000,
         min_train_samples=7,
         allowed_requests=("predict_transfer",),
-        mechanism={"name": "gaussian", "noise_scale": 1},
+        mechanism={"name": "pate", "noise_scale": 1},
     )
     merged = merge_policies(local, requested)
     assert (merged.epsilon, merged.delta, merged.max_queries, merged.min_train_samples) == (
@@ -102,7 +102,7 @@ def test_scenario_can_only_tighten_a_clients_policy():
         7,
     )
     assert merged.mechanism.noise_scale == 2 and merged.allowed_requests == ("predict_transfer",)
-    stronger = PrivacyPolicy(epsilon=1, mechanism={"name": "gaussian", "noise_scale": 5})
+    stronger = PrivacyPolicy(epsilon=1, mechanism={"name": "pate", "noise_scale": 5})
     assert merge_policies(local, stronger).epsilon == 1
     assert merge_policies(local, stronger).mechanism.noise_scale == 5
     assert merge_policies(local, PrivacyPolicy()).mechanism == local.mechanism
@@ -134,21 +134,6 @@ def test_scenario_can_only_tighten_a_clients_policy():
             {"name": "dp-sgd", "steps": 10, "noise_multiplier": 3},
             {"name": "dp-sgd", "steps": 10, "noise_multiplier": 3},
         ),
-        (
-            {"name": "gaussian", "noise_scale": 2},
-            {"name": "gaussian", "clip_norm": 0.5},
-            {"name": "gaussian", "noise_scale": 2, "clip_norm": 0.5},
-        ),
-        (
-            {"name": "laplace", "noise_scale": 2, "clip_norm": 0.1},
-            {"name": "laplace", "clip_norm": 2},
-            {"name": "laplace", "noise_scale": 2, "clip_norm": 0.1},
-        ),
-        (
-            {"name": "randomized-response", "epsilon_per_query": 0.2},
-            {"name": "randomized-response", "epsilon_per_query": 5},
-            {"name": "randomized-response", "epsilon_per_query": 0.2},
-        ),
         ({"name": "top-k", "k": 2}, {"name": "top-k", "k": 5}, {"name": "top-k", "k": 2}),
     ],
 )
@@ -171,10 +156,10 @@ def test_merge_policies_rejects_conflicting_mechanism_or_privacy_unit():
         merge_policies(local, PrivacyPolicy(mechanism={"name": "argmax"}))
     with raises(PolicyError, key="privacy.unit", value="client"):
         merge_policies(PrivacyPolicy(unit="record"), PrivacyPolicy(unit="client"))
-    with raises(PolicyError, key="privacy.mechanism", value="laplace"):
+    with raises(PolicyError, key="privacy.mechanism", value="pate"):
         merge_policies(
             PrivacyPolicy(allowed_mechanisms=("dp-sgd",)),
-            PrivacyPolicy(mechanism={"name": "laplace"}),
+            PrivacyPolicy(mechanism={"name": "pate"}),
         )
     assert (
         merge_policies(PrivacyPolicy(allowed_mechanisms=("dp-sgd",)), local).mechanism.name
@@ -187,7 +172,7 @@ def test_merge_policies_rejects_conflicting_mechanism_or_privacy_unit():
     [
         {"epsilon": 0},
         {"delta": 1.5},
-        {"unit": "record", "mechanism": {"name": "laplace"}},
+        {"unit": "client", "mechanism": {"name": "pate"}},
         {"epsilom": 3},
     ],
 )
@@ -197,7 +182,7 @@ def test_scenario_rejects_invalid_privacy_settings(privacy, tmp_path):
 
 
 def test_per_client_dp_mechanism_disallows_inherited_requests_it_cannot_protect():
-    local = {"clients": [0], "mechanism": {"name": "randomized-response"}}
+    local = {"clients": [0], "mechanism": {"name": "pate"}}
     privacy = PrivacyConfig(
         allowed_requests=["train", "predict_transfer", "predict_test"], override=[local]
     )
@@ -209,9 +194,9 @@ def test_per_client_dp_mechanism_disallows_inherited_requests_it_cannot_protect(
 
 
 def test_mechanism_override_must_match_the_shared_privacy_unit():
-    local = {"clients": [0], "mechanism": {"name": "gaussian"}}
-    with raises(ValidationError, key="unit", value="record"):
-        PrivacyConfig(unit="record", mechanism={"name": "dp-sgd"}, override=[local])
+    local = {"clients": [0], "mechanism": {"name": "pate"}}
+    with raises(ValidationError, key="unit", value="client"):
+        PrivacyConfig(unit="client", override=[local])
 
 
 def test_override_with_mechanism_none_does_not_inherit_epsilon():
@@ -256,10 +241,8 @@ def test_privacy_disclaimers_depend_on_the_mechanism():
     assert unprotected not in disclaimers(config)
 
 
-def test_mechanism_display_name_flags_non_dp_heuristics_and_low_utility_baselines():
+def test_mechanism_display_name_flags_non_dp_heuristics():
     for name in ("rounding", "temperature", "top-k", "argmax"):
         assert mechanism_label(name).startswith("none")
-    for name in ("laplace", "gaussian", "randomized-response"):
-        assert mechanism_label(name).startswith(f"{name} (")
     for name in ("none", "dp-sgd", "pate", "not-installed"):
         assert mechanism_label(name) == name

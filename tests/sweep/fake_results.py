@@ -56,7 +56,7 @@ def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
     """Write the page of an audited sweep with no, record-level and client-level privacy."""
     results, trials = fake_results(folder, [[0.8, 0.9], [0.7, 0.8], [0.5, 0.6]], [1, 2, 3]), []
     for index, (name, unit) in enumerate(
-        {"none": None, "dp-sgd": "record", "laplace": "client"}.items()
+        {"none": None, "dp-sgd": "record", "pate": "client"}.items()
     ):
         values = {"privacy": {"mechanism": {"name": name}}}
         trial = Trial(values, small(folder, seeds=results.seeds, **values))

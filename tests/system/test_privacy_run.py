@@ -38,7 +38,7 @@ QUICK = {"model": "bow", "epochs": 1}
 
 
 def budget_scenario(out: Path) -> Scenario:
-    """Return a Gaussian-noise scenario in which client 0 can afford only one of three chunks."""
+    """Return a PATE scenario in which client 0 can afford only one of three chunks."""
     noise = calibrate_noise(lambda s: PrivacyEvent("gaussian", s / 2**0.5, 100), BUDGET, DELTA)
     return small(
         out,
@@ -48,7 +48,7 @@ def budget_scenario(out: Path) -> Scenario:
         student=QUICK,
         method=ONE_METHOD,
         privacy={
-            "mechanism": {"name": "gaussian", "noise_scale": noise},
+            "mechanism": {"name": "pate", "num_teachers": 2, "noise_scale": noise},
             "override": [{"clients": [0], "epsilon": BUDGET}],
         },
     )
@@ -112,16 +112,15 @@ MECHANISM_SETS = (
     (
         {"name": "dp-sgd", "noise_multiplier": 2, "steps": 4},
         {"name": "pate", "noise_scale": 3, "num_teachers": 3},
-        {"name": "randomized-response", "epsilon_per_query": 1},
-        {"name": "laplace", "noise_scale": 0.5},
+        {"name": "argmax"},
+        {"name": "none"},
     ),
     (
-        {"name": "gaussian", "noise_scale": 0.5, "clip_norm": 0.4},
+        {"name": "none"},
         {"name": "temperature", "temperature": 3},
         {"name": "top-k", "k": 2},
         {"name": "rounding", "decimals": 1},
     ),
-    ({"name": "argmax"}, {"name": "none"}, {"name": "none"}, {"name": "none"}),
 )
 
 
@@ -164,7 +163,7 @@ def test_clients_send_only_predictions_and_metrics_under_every_mechanism(mechani
     comparison = compare_ledgers(folder.root)
     check_ledgers_match(comparison)
     bounded = {total.mechanism for total in comparison.totals if total.guarantee.unit}
-    private = {"dp-sgd", "pate", "randomized-response", "laplace", "gaussian"}
+    private = {"dp-sgd", "pate"}
     assert bounded == set(map(mechanism_label, {spec["name"] for spec in mechanisms} & private))
 
 
@@ -180,7 +179,7 @@ def assert_no_weights_sent(folder: RunDirectory, stream: bytes) -> None:
 def test_check_command_prints_guarantees_and_rejects_large_delta(tmp_path):
     privacy = {
         "epsilon": 3,
-        "mechanism": {"name": "gaussian"},
+        "mechanism": {"name": "pate", "num_teachers": 2},
         "override": [{"clients": [1], "epsilon": 1}],
     }
     scenario = small(tmp_path, chunk_size=64, privacy=privacy)

@@ -108,7 +108,7 @@ def test_pretrained_teacher_is_rejected_as_student_and_for_dp_training() -> None
         policy = PrivacyPolicy(mechanism={"name": mechanism}, epsilon=3)
         with raises(PolicyError, key="mechanism", value=mechanism):
             check_teacher(policy, table, pretrained=True)
-    policy = PrivacyPolicy(mechanism={"name": "gaussian"}, epsilon=3)
+    policy = PrivacyPolicy(mechanism={"name": "argmax"})
     check_teacher(policy, table, pretrained=True)
 
 

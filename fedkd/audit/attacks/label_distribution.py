@@ -7,10 +7,8 @@ from collections.abc import Mapping
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax
-from fedkd.privacy.accountant import keep_probability
 from fedkd.privacy.mechanisms import Mechanism
 from fedkd.privacy.mechanisms.heuristics import Temperature
-from fedkd.privacy.mechanisms.randomized_response import RandomizedResponse
 
 PROB_FLOOR = 1e-6
 
@@ -58,24 +56,12 @@ def infer_label_distributions(
 def invert_mechanism(mechanism: Mechanism | None, probs: Float64Array) -> Float64Array:
     """Estimate the mean prediction before a privacy mechanism was applied, shape (num_classes,).
 
-    A temperature T is inverted by p^T. For randomized response, which reports the true class with
-    probability p and each other class with probability q, the unbiased estimate (mean − q)/(p − q)
-    (Kairouz et al., 2016) is clipped and renormalized. Zero-mean noise averages out, and rounding,
-    top-k and argmax are not invertible.
+    A temperature T is inverted by p^T. The other mechanisms are not invertible.
     """
-    match mechanism:
-        case Temperature(temperature=temperature):
-            with np.errstate(divide="ignore"):
-                logits: Float64Array = np.log(np.asarray(probs, np.float64)) * temperature
-            return mean_prediction(softmax(logits))
-        case RandomizedResponse(epsilon_per_query=float(epsilon)):
-            mean = mean_prediction(probs)
-            keep = keep_probability(epsilon, len(mean))
-            other = (1 - keep) / (len(mean) - 1)
-            estimate = np.maximum((mean - other) / (keep - other), 0)
-            return normalize_counts(estimate) if estimate.any() else mean
-        case _:
-            return mean_prediction(probs)
+    if isinstance(mechanism, Temperature):
+        with np.errstate(divide="ignore"):
+            probs = softmax(np.log(np.asarray(probs, np.float64)) * mechanism.temperature)
+    return mean_prediction(probs)
 
 
 def normalize_counts(counts: Float64Array) -> Float64Array:

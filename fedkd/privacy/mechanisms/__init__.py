@@ -14,11 +14,8 @@ MECHANISMS = Registry(
     {
         "argmax": "fedkd.privacy.mechanisms.heuristics:Argmax",
         "dp-sgd": "fedkd.privacy.mechanisms.dp_sgd:DPSGD",
-        "gaussian": "fedkd.privacy.mechanisms.gaussian:Gaussian",
-        "laplace": "fedkd.privacy.mechanisms.laplace:Laplace",
         "none": "fedkd.privacy.mechanisms.none:Unprotected",
         "pate": "fedkd.privacy.mechanisms.pate:PATE",
-        "randomized-response": "fedkd.privacy.mechanisms.randomized_response:RandomizedResponse",
         "rounding": "fedkd.privacy.mechanisms.heuristics:Rounding",
         "temperature": "fedkd.privacy.mechanisms.heuristics:Temperature",
         "top-k": "fedkd.privacy.mechanisms.heuristics:TopK",

@@ -106,13 +106,11 @@ class Mechanism(BaseConfig):
 
     Attributes:
         unit: Privacy unit ("record" or "client"), or None if there is no guarantee.
-        protection: "noisy-probabilities", "noisy-labels", "dp-training", "heuristic" or None.
+        protection: "noisy-labels", "dp-training", "heuristic" or None.
             :data:`fedkd.requests.REQUESTS` lists the requests that each type does not cover.
         description: Ledger phrase that follows "class probabilities for public samples".
         rationale: One-line explanation of the guarantee, shown by ``fedkd check``.
         disclaimer: Sentence that states any additional limitation.
-        negative_baseline: Whether the mechanism exists for comparison only, because its noise
-            reduces the student to chance accuracy at practical budgets.
         stricter_if_larger: Settings for which a larger value is more private.
         stricter_if_smaller: Settings for which a smaller value is more private.
         needs_linear_layers: Whether the teacher must be a ``DenseClassifier``.
@@ -123,7 +121,6 @@ class Mechanism(BaseConfig):
     description: ClassVar[str] = ""
     rationale: ClassVar[str] = ""
     disclaimer: ClassVar[str] = ""
-    negative_baseline: ClassVar[bool] = False
     stricter_if_larger: ClassVar[tuple[str, ...]] = ()
     stricter_if_smaller: ClassVar[tuple[str, ...]] = ()
     needs_linear_layers: ClassVar[bool] = False
@@ -148,7 +145,7 @@ class Mechanism(BaseConfig):
     @property
     def spends_per_release(self) -> bool:
         """Whether every released prediction consumes privacy budget."""
-        return self.protection in ("noisy-probabilities", "noisy-labels")
+        return self.protection == "noisy-labels"
 
     @property
     def perturbs_predictions(self) -> bool:
@@ -245,7 +242,9 @@ class OutputPerturbation(Mechanism):
     @property
     def scale(self) -> float:
         """The noise scale. Raises :class:`PolicyError` if it is not calibrated yet."""
-        return require_calibrated(self.noise_scale, "noise_scale")
+        if self.noise_scale is None:
+            raise PolicyError("$key must be set or calibrated first.", key="mechanism.noise_scale")
+        return self.noise_scale
 
     def with_noise(self, noise: float) -> Self:
         """Return a copy with this noise scale, unless one is set."""
@@ -254,13 +253,6 @@ class OutputPerturbation(Mechanism):
     @abstractmethod
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
         """Return the privacy event for releasing ``num_samples`` predictions."""
-
-
-def require_calibrated(setting: float | None, key: str) -> float:
-    """Return a noise setting, raising :class:`PolicyError` if it is not set or calibrated yet."""
-    if setting is None:
-        raise PolicyError("$key must be set or calibrated before use.", key=f"mechanism.{key}")
-    return setting
 
 
 def require_epsilon(epsilon: float | None, mechanism: str) -> float:
