@@ -65,7 +65,7 @@ def read(name: str, seed: int) -> tuple[LabeledTexts, LabeledTexts]:
     """Return a shuffled training subset and the test set."""
     if name == "moods":
         tables = generate_moods(ColumnNames("text", "label", "domain"), seed)[0]
-        parts = [(tables[split].text, tables[split].label) for split in ("train", "test")]
+        parts = [(tables[split].inputs, tables[split].label) for split in ("train", "test")]
     else:
         folder = fetch_dataset(name)
         parts = []

@@ -137,7 +137,7 @@ def step_costs(steps: int = 300) -> dict[str, dict[str, float]]:
 
     rng = np.random.default_rng(0)
     vectors = [" ".join(f"{v:.3f}" for v in row) for row in rng.normal(size=(4000, EMBEDDING_DIM))]
-    sentences = generate_moods(ColumnNames("text", "label", None))[0]["train"].text
+    sentences = generate_moods(ColumnNames("text", "label", None))[0]["train"].inputs
     small = {"num_layers": 2, "hidden_size": 128, "num_heads": 2, "max_length": 32}
     students: list[tuple[str, dict[str, Any], Any]] = [
         ("mlp 384-256", {"model": "mlp", "hidden_sizes": [256]}, vectors),

@@ -5,10 +5,9 @@ from __future__ import annotations
 import hashlib
 import os
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -18,12 +17,13 @@ from fedkd._utils.files import (
     hash_directory,
     hash_file,
     read_arrays,
-    read_rows,
     write_arrays,
 )
 from fedkd._utils.seeds import derive_seed, teacher_seed
 from fedkd.cache.stages import StageCache
 from fedkd.errors import DataError, ReleaseError
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.storage import StoredDataset, load_dataset
 from fedkd.models import is_pretrained
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.privacy.mechanisms import get_mechanism
@@ -232,24 +232,24 @@ class Client:
             **({"pretrains": int(self.pretrains)} if self.config.pretrain_teacher else {}),
         }
 
-    def load_private_data(self, name: str) -> dict[str, list[Any]]:
+    def load_private_data(self, name: str) -> StoredDataset:
         """Load the columns of the "private" training set or of the optional local "test" set."""
         file = self.folder / "test.jsonl" if name == "test" else self._private_file(name)
-        columns, own = read_rows(file, missing_ok=name == "test"), self.config.label_set
-        if own and columns:  # Simulations store fine-grained labels, for the baselines.
+        columns, own = load_dataset(file, missing_ok=name == "test"), self.config.label_set
+        if own:  # Simulations store fine-grained labels, for the baselines.
             return columns | {"label": [own.groups[label] for label in columns["label"]]}
         return columns
 
-    def public_inputs(self, name: str) -> list[str]:
-        """Return the texts of a public set, "transfer" or "test"."""
+    def public_inputs(self, name: str) -> Inputs:
+        """Return the samples of a public set, "transfer" or "test"."""
         return public_inputs(self.folder, self.config, name)
 
-    def texts(self, name: str) -> list[str]:
+    def texts(self, name: str) -> Sequence[str]:
         """Return the client's training ("private") or test ("own-test") texts, or a public set."""
         if name in PUBLIC_SETS:
             return self.public_inputs(name)
         columns = self.load_private_data("test" if name == "own-test" else name)
-        return columns.get("text", [])
+        return columns["inputs"]
 
     def check_codistillation(self, index: int) -> None:
         """Check that the accepted scenario and the policy allow co-distillation in a round."""
@@ -259,7 +259,7 @@ class Client:
 
     def check_public_set(
         self, name: str, public_id: str, row_range: RowRange | None = None
-    ) -> list[str]:
+    ) -> Inputs:
         """Return the public texts that a request names, after checking its hash and index range."""
         texts = self.public_inputs(name)
         if public_fingerprint(self.folder, self.config, name) != public_id:

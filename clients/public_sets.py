@@ -8,17 +8,19 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray
-from fedkd._utils.files import read_rows, write_array
+from fedkd._utils.files import write_array
 from fedkd.errors import ReleaseError
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.storage import load_dataset
 from fedkd.protocol.client_config import ClientConfig
 from fedkd.protocol.release import RowRange, fingerprint
 
 PUBLIC_SETS = ("transfer", "test")
 
 
-def public_inputs(folder: Path, config: ClientConfig, name: str) -> list[str]:
-    """Return the public "transfer" or "test" texts."""
-    return _texts(*_cache_key(folder, config, name))
+def public_inputs(folder: Path, config: ClientConfig, name: str) -> Inputs:
+    """Return the public "transfer" or "test" inputs."""
+    return _inputs(*_cache_key(folder, config, name))
 
 
 def public_fingerprint(folder: Path, config: ClientConfig, name: str) -> str:
@@ -30,7 +32,7 @@ def _cache_key(folder: Path, config: ClientConfig, name: str) -> tuple[Path, int
     """Return the path and modification time of a public set."""
     if name not in PUBLIC_SETS:
         raise ReleaseError("$key must be 'transfer' or 'test', not $value.", key="set", value=name)
-    path = (folder / config.public_dir / f"{name}.jsonl").resolve()
+    path = (folder / config.public_dir).resolve() / f"{name}.jsonl"
     return path, path.stat().st_mtime_ns
 
 
@@ -63,9 +65,9 @@ def store_array_chunk(
 
 @lru_cache(maxsize=8)
 def _fingerprint(path: Path, mtime: int) -> str:
-    return fingerprint(_texts(path, mtime))
+    return fingerprint(_inputs(path, mtime))
 
 
 @lru_cache(maxsize=8)
-def _texts(path: Path, mtime: int) -> list[str]:
-    return read_rows(path).get("text", [])
+def _inputs(path: Path, mtime: int) -> Inputs:
+    return load_dataset(path)["inputs"]

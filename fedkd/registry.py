@@ -1,4 +1,4 @@
-"""Lookup of methods, privacy mechanisms and model types by the names used in scenarios.
+"""Lookup of methods, privacy mechanisms, models and input types by the names used in scenarios.
 
 A :class:`Registry` searches its table of built-in classes, then the scenario's plugin files
 (:func:`load_plugins`), then the entry points of installed packages. Classes are imported on demand,
@@ -28,6 +28,7 @@ from fedkd.errors import ScenarioError
 from fedkd.validation import suggest, translate_errors
 
 ConfigT = TypeVar("ConfigT", bound=BaseModel)
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,7 @@ _plugins: dict[Path, Plugin] = {}
 
 
 @dataclass(frozen=True)
-class Registry(Generic[ConfigT]):
+class Registry(Generic[T]):
     """A mapping from the names used in scenarios to subclasses of one base class.
 
     Attributes:
@@ -53,26 +54,26 @@ class Registry(Generic[ConfigT]):
     """
 
     package: str
-    base: type[ConfigT]
+    base: type[T]
     builtin_paths: Mapping[str, str]
     key: str = "name"
 
-    def find(self, name: str) -> type[ConfigT] | None:
+    def find(self, name: str) -> type[T] | None:
         """Return the class registered under ``name``, or None if there is none.
 
         Raises:
             ScenarioError: If the entry point with this name cannot be loaded.
         """
         if name in self.builtin_paths:
-            builtin: type[ConfigT] = resolve_name(self.builtin_paths[name])
+            builtin: type[T] = resolve_name(self.builtin_paths[name])
             return builtin
         return self._plugin_classes().get(name) or self._load_entry_point(name)
 
-    def parse(self, table: Mapping[str, Any], path: str) -> ConfigT:
+    def parse(self: Registry[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
         """Instantiate the class named in a scenario table. See :func:`parse_config`."""
         return parse_config(self._class_for(table, path), table, path)
 
-    def check(self, table: Mapping[str, Any], path: str) -> None:
+    def check(self: Registry[ConfigT], table: Mapping[str, Any], path: str) -> None:
         """Validate a partial config table, ignoring missing keys and constraints between keys."""
         kind = self._class_for(table, path)
         try:
@@ -82,14 +83,17 @@ class Registry(Generic[ConfigT]):
             if details:
                 raise translate_errors(details, kind, path) from error
 
-    def _class_for(self, table: Mapping[str, Any], path: str) -> type[ConfigT]:
-        name = str(table[self.key])
+    def _class_for(self, table: Mapping[str, Any], path: str) -> type[T]:
+        return self.require(str(table[self.key]), f"{path}.{self.key}")
+
+    def require(self, name: str, key: str) -> type[T]:
+        """Return a registered class, or raise :class:`ScenarioError` for the setting ``key``."""
         kind = self.find(name)
         if kind is None:
             noun = self.package.rpartition(".")[2].removesuffix("s")
             raise ScenarioError(
                 f"Unknown {noun} $value in $key.",
-                key=f"{path}.{self.key}",
+                key=key,
                 value=name,
                 code="unknown_name",
                 suggestion=suggest(name, self.names()),
@@ -102,7 +106,7 @@ class Registry(Generic[ConfigT]):
         installed = metadata.entry_points(group=self.package).names
         return tuple(sorted({*self.builtin_paths, *self._plugin_classes(), *installed}))
 
-    def classes(self) -> dict[str, type[ConfigT]]:
+    def classes(self) -> dict[str, type[T]]:
         """Return all registered classes by name, skipping entry points that fail to load."""
         classes = self._plugin_classes() | self.built_in()
         for point in metadata.entry_points(group=self.package):
@@ -111,21 +115,26 @@ class Registry(Generic[ConfigT]):
                     classes[point.name] = installed
         return classes
 
-    def built_in(self) -> dict[str, type[ConfigT]]:
+    def built_in(self) -> dict[str, type[T]]:
         """Return the built-in classes, sorted by name."""
         return {name: resolve_name(path) for name, path in sorted(self.builtin_paths.items())}
 
-    def _plugin_classes(self) -> dict[str, type[ConfigT]]:
+    def _plugin_classes(self) -> dict[str, type[T]]:
         in_memory = current_session().classes.items()
         return {name: kind for name, kind in in_memory if issubclass(kind, self.base)} | {
             str(name): value
             for plugin in _plugins.values()
             for value in vars(plugin.module).values()
             if isinstance(value, type) and issubclass(value, self.base)
-            for name in get_args(value.model_fields[self.key].annotation)
+            for name in self._declared_names(value)
         }
 
-    def _load_entry_point(self, name: str) -> type[ConfigT] | None:
+    def _declared_names(self, kind: type) -> tuple[str, ...]:
+        if issubclass(kind, BaseModel):
+            return get_args(kind.model_fields[self.key].annotation)
+        return (vars(kind)[self.key],) if self.key in vars(kind) else ()
+
+    def _load_entry_point(self, name: str) -> type[T] | None:
         for point in metadata.entry_points(group=self.package, name=name):
             try:
                 value: Any = point.load()

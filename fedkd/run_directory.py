@@ -16,7 +16,6 @@ from fedkd._utils.files import (
     file_lock,
     read_json,
     read_jsonl,
-    read_rows,
     slugify,
     suggest_path,
 )
@@ -24,6 +23,8 @@ from fedkd._utils.progress import log_stage
 from fedkd.cache.stages import StageCache, shared_cache_dir
 from fedkd.errors import DataError, EngineError, Notice, ScenarioError
 from fedkd.format_version import check_version, read_marker
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.storage import load_dataset
 
 logger = logging.getLogger(__name__)
 
@@ -203,9 +204,9 @@ class RunDirectory:
         """Read the manifest of a prepared run."""
         return Manifest(**read_json(self.manifest))
 
-    def public_inputs(self, name: str) -> list[str]:
-        """Read the texts of the "transfer" or "test" set."""
-        return read_rows(self.public / f"{name}.jsonl")["text"]
+    def public_inputs(self, name: str) -> Inputs:
+        """Read the samples of the "transfer" or "test" set."""
+        return load_dataset(self.public / f"{name}.jsonl")["inputs"]
 
     def check_format(self) -> None:
         """Raise :class:`DataError` if an incompatible version of fedkd wrote this run."""

@@ -15,6 +15,7 @@ from fedkd._utils.uploads import check_output_dir
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import Samples
 from fedkd.errors import DataError
+from fedkd.inputs.base import Inputs
 from fedkd.models.runtime import default_device, use_runtime
 from fedkd.protocol.client_config import ClientConfig, check_transfer_size
 from fedkd.protocol.job import PublicData
@@ -141,8 +142,8 @@ class Task(Protocol):
     def load_student(self, folder: Path) -> Student:
         """Load a saved student for inference."""
 
-    def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
-        """Format a saved student's predictions for ``texts`` as lines of terminal output."""
+    def format_predictions(self, student: Path, inputs: Inputs, /) -> list[str]:
+        """Format a saved student's predictions for ``inputs`` as lines of terminal output."""
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a saved student to ONNX and return a line that reports the numerical error."""

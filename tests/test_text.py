@@ -11,10 +11,9 @@ import pytest
 from onnxruntime import InferenceSession
 
 from fedkd._utils import text as text_module
-from fedkd._utils.text import TOKEN, alphabetic_words, normalize, tokenize
-from fedkd.data.augmentation import augment_texts, domain_auc
-from fedkd.data.samples import normalize_text
-from fedkd.data.transfer import random_inputs
+from fedkd._utils.text import TOKEN, alphabetic_words, normalize, normalize_text, tokenize
+from fedkd.data.augmentation import domain_auc
+from fedkd.inputs.text import Texts
 from fedkd.models.bow.config import BagOfWords
 from fedkd.report.parts import render_template
 from fedkd.scenario.topics import PreprocessingConfig
@@ -98,7 +97,10 @@ def test_topics_segment_thai():
 
 def test_generated_texts_recombine_words_of_unspaced_scripts():
     texts = random_texts(SPORT, 20)
-    for new in (augment_texts(texts, 20, np.random.default_rng(0)), random_inputs(texts, 20, 0)):
+    for new in (
+        Texts(texts).augment(20, np.random.default_rng(0)),
+        Texts(texts).content_free(20, np.random.default_rng(0)),
+    ):
         assert not any(" " in text or old in text for text in new for old in texts)
         assert {word for text in new for word in alphabetic_words(text)} == set(SPORT)
 

@@ -13,10 +13,10 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import read_json, read_json_or_none, write_json
+from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
-from fedkd.data.transfer import random_inputs
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_model
@@ -172,7 +172,8 @@ class ClassifierClient:
         """Release the teacher's class bias b_k, estimated from predictions on random texts."""
         config = self.client.config
         texts = self.client.check_public_set("transfer", public_id)
-        inputs = random_inputs(texts, config.num_bias_inputs, config.seed)
+        rng = make_rng(config.seed, "", 0, "random inputs")  # the same on all clients
+        inputs = texts.content_free(config.num_bias_inputs, rng)
         probs = np.asarray(self._probabilities(f"random-{public_id[:16]}", inputs), np.float64)
         probs = probs[prediction_mask(probs)]
         if not len(probs) and get_mechanism(self.client.policy).unit:  # A refusal has no noise.
@@ -255,13 +256,13 @@ class ClassifierClient:
         """Evaluate this round's teacher on the local test set."""
         test = self.client.load_private_data("test")
         pretrained = get_pretrained_teacher(self.client)
-        if not test.get("text") or (pretrained is not None and pretrained.sends_texts):
+        if not test["inputs"] or (pretrained is not None and pretrained.sends_texts):
             return {"num_samples": 0}
         if pretrained is not None:
-            probs = predict_pretrained(self.client, pretrained, test["text"])
+            probs = predict_pretrained(self.client, pretrained, test["inputs"])
         else:
             with single_thread():
-                probs = trainer.predict_proba(self.teacher(private_inputs=True), test["text"])
+                probs = trainer.predict_proba(self.teacher(private_inputs=True), test["inputs"])
         return score_predictions(probs, test["label"], self.client.config.label_set)
 
     def _fit(self) -> Metrics:
@@ -280,7 +281,7 @@ class ClassifierClient:
         setup, checkpoint = client.teacher_setup, pretrain(client)
         if checkpoint is not None:
             setup = replace(setup, init_from=checkpoint, lr_scale=FINE_TUNE_LR_SCALE)
-        if get_mechanism(client.policy).fit_teacher(setup, data["text"], label, public):
+        if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
             return {"num_samples": len(label)}
         model, num_classes = parse_model(config.teacher, "teacher"), len(config.class_names)
         layout = OutputLayout(1, model.num_subclasses or 1)
@@ -288,9 +289,9 @@ class ClassifierClient:
         no_subclasses = layout == DEFAULT_LAYOUT
         with single_thread():
             teacher = (
-                setup.build(public, fit_inputs=data["text"], num_outputs=num_outputs)
+                setup.build(public, fit_inputs=data["inputs"], num_outputs=num_outputs)
                 if setup.init_from is None
-                else load_with_extended_vocab(setup.init_from, data["text"], client.cache_dir)
+                else load_with_extended_vocab(setup.init_from, data["inputs"], client.cache_dir)
             )
             loss = (
                 supervised_loss(label, model, np.array(config.ground_cost))
@@ -298,7 +299,9 @@ class ClassifierClient:
                 else subclass_training_loss(label, layout)
             )
             title = f"teacher {config.name}"
-            fit = partial(trainer.fit, teacher, data["text"], loss, seed=setup.seed, progress=title)
+            fit = partial(
+                trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
+            )
             history = fit(model)
             is_small = history.num_val <= trainer.MIN_VALIDATION_SAMPLES
             if is_small and not history.best_epoch and setup.init_from is None:

@@ -103,12 +103,12 @@ def train_on_consensus(
         init_dir = client.round_dir / "digested"
         teacher.save(init_dir, config.class_names)
         public = client.public_inputs("transfer")
-        mechanism.fit_teacher(replace(setup, init_from=init_dir), data["text"], label, public)
+        mechanism.fit_teacher(replace(setup, init_from=init_dir), data["inputs"], label, public)
         return None
     # FedMD's revisit phase. It reuses the validation split of the first training.
     settings, cost = _with_epochs(model, rounds.revisit_epochs), np.array(config.ground_cost)
     train, validation = trainer.train_val_split(len(label), model.validation_fraction, setup.seed)
-    inputs = trainer.as_inputs(teacher, data["text"])
+    inputs = trainer.as_inputs(teacher, data["inputs"])
     full_loss = supervised_loss(label, model, cost)
     val_loss = partial(trainer.mean_loss, teacher, inputs, full_loss, validation)
     loss = supervised_loss(label[train], model, cost)
@@ -125,9 +125,9 @@ def select_personalized_model(client: Client) -> None:
     """
     last, chosen = client.at_round(client.round - 1), client.round
     data, mechanism = client.load_private_data("private"), get_mechanism(client.policy)
-    validation = mechanism.validation_indices(client.teacher_setup, data["text"])
+    validation = mechanism.validation_indices(client.teacher_setup, data["inputs"])
     if len(validation):
-        texts, label = [data["text"][i] for i in validation], np.array(data["label"])[validation]
+        texts, label = data["inputs"][validation], np.array(data["label"])[validation]
         with single_thread():
             new, old = (
                 _predict_classes(replace(client, round=index), texts) == label

@@ -27,14 +27,14 @@ def train_open_set(client: Client) -> None:
     """Train and save the open-set model, if the client sends instance weights and has data."""
     if not client.sends_instance_weights or not (client.folder / "private.jsonl").is_file():
         return
-    if not (data := client.load_private_data("private")).get("text"):
+    if not (data := client.load_private_data("private"))["inputs"]:
         return
     public = client.public_inputs("transfer")
     public = public[: len(public) - client.config.num_augmented]
     config = open_set_config(parse_teacher(client.config.teacher, "teacher"), public)
     label, seed, cache = np.array(data["label"]), client.teacher_setup.seed, client.cache_dir
     with single_thread():
-        model = fit_open_set(config, data["text"], label, public, seed=seed, cache_dir=cache)
+        model = fit_open_set(config, data["inputs"], label, public, seed=seed, cache_dir=cache)
     model.save(_folder(client), [str(index) for index in range(model.num_classes)])
     (_folder(client) / README_FILE).unlink(missing_ok=True)
     write_array(_folder(client) / "labels.npy", label)  # Every chunk needs the class prior.

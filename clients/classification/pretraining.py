@@ -12,9 +12,10 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import read_rows
 from fedkd._utils.seeds import derive_seed
-from fedkd.data.samples import normalize_text
+from fedkd.data.samples import Samples
+from fedkd.data.transfer import exclude_samples
+from fedkd.inputs.storage import load_dataset
 from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.bow.network import BowClassifier
 from fedkd.models.determinism import single_thread
@@ -41,22 +42,19 @@ def pretrain(client: Client) -> Path | None:
         return None
     config, folder = client.config, client.folder / PRETRAINED_DIR
     uses_dp = get_mechanism(client.policy).trains_teacher
-    excluded = {normalize_text(text) for text in ([] if uses_dp else client.texts("own-test"))}
-    columns = read_rows(client.public_folder / LABELED_FILE)
-    public = client.public_inputs("transfer")
-    indices = [i for i, text in enumerate(columns["text"]) if normalize_text(text) not in excluded]
-    if not indices:
+    excluded = () if uses_dp else client.load_private_data("test")["inputs"].duplicate_keys()
+    labeled = Samples.of(**load_dataset(client.public_folder / LABELED_FILE))
+    if not (labeled := exclude_samples(labeled, set(excluded))):
         return None
-    texts = [columns["text"][i] for i in indices]
-    label = np.asarray(columns["label"], np.int64)[indices]
+    public = client.public_inputs("transfer")
     model = parse_model(config.teacher, "teacher")
     with single_thread():
         setup = replace(client.teacher_setup, cache_dir=client.public_cache_dir)
-        teacher = setup.build(public, fit_inputs=[*public, *texts])
+        teacher = setup.build(public, fit_inputs=public.concat([labeled.inputs]))
         trainer.fit(
             teacher,
-            texts,
-            supervised_loss(label, model, np.array(config.ground_cost)),
+            labeled.inputs,
+            supervised_loss(labeled.label, model, np.array(config.ground_cost)),
             model,
             seed=derive_seed(config.seed, config.name, 0, "pretraining"),
             progress=f"pretraining teacher {config.name}",

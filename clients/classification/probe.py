@@ -42,7 +42,7 @@ def probe_odds(folder: Path, texts: Sequence[str]) -> Float64Array:
 def validation_indices(folder: Path) -> Int64Array:
     """Return the indices of a client's private samples that were used only for early stopping."""
     client = load_latest_client(folder)
-    texts = client.load_private_data("private")["text"]
+    texts = client.load_private_data("private")["inputs"]
     return get_mechanism(client.policy).validation_indices(client.teacher_setup, texts)
 
 

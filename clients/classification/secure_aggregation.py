@@ -14,7 +14,6 @@ import numpy as np
 from fedkd._utils.arrays import UInt32Array
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.data.samples import normalize_text
 from fedkd.errors import ReleaseError
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.secure_aggregation.fixed_point import quantize, weighted_contribution
@@ -101,5 +100,5 @@ def _class_scales(client: Client) -> list[float]:
 def _public_sets_overlap(client: Client) -> bool:
     if not (client.public_folder / "test.jsonl").is_file():
         return False
-    first, second = (map(normalize_text, client.public_inputs(name)) for name in PUBLIC_SETS)
+    first, second = (client.public_inputs(name).duplicate_keys() for name in PUBLIC_SETS)
     return not set(first).isdisjoint(second)

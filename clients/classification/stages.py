@@ -32,7 +32,8 @@ def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) 
     files = [client.folder / "private.jsonl", client.public_folder / LABELED_FILE]
     if client.config.pretrain_teacher:
         files.append(client.folder / "test.jsonl")
-    key = [_settings(client, *_AFTER_TRAINING), files, client.public_folder / "transfer.jsonl"]
+    files += sorted(client.public_folder.glob("transfer.*"))
+    key = [_settings(client, *_AFTER_TRAINING), files]
     return client.cache.run("teachers", [key, inputs], client.round_dir, ["teacher"], fit)
 
 

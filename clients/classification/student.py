@@ -145,10 +145,10 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
     metrics: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
     try:
         test = client.load_private_data("test")
-        if test.get("text"):
+        if test["inputs"]:
             with single_thread():
                 student = classifier.load_classifier(client.folder / STUDENT_DIR, client.cache_dir)
-                probs = trainer.predict_proba(student, test["text"])
+                probs = trainer.predict_proba(student, test["inputs"])
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
             metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
             local_only = ClassifierClient(replace(client, round=0))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -265,7 +266,7 @@ class TopicClient:
         self.client.cache.run("predictions", key, folder, outputs, predict)
         return read_arrays(files[0]), read_arrays(files[1])
 
-    def _documents(self, name: str, texts: list[str], vocabulary: Vocabulary) -> DocumentInputs:
+    def _documents(self, name: str, texts: Sequence[str], vocabulary: Vocabulary) -> DocumentInputs:
         private = name in ("private", "own-test")
         is_own = private or self.client.config.deployed
         folder = self.client.teacher_dir if is_own else self.client.public_folder

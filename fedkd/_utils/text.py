@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 
 import regex
 from icu4py.breakers import WordBreaker
@@ -61,3 +61,28 @@ def alphabetic_words(text: str) -> list[str]:
         return list(filter(str.isalpha, tokenize(text)))
     words = WORD.findall(" ".join(split_words(normalize(text))))
     return [word for word in words if word.isalpha() or not re.search(r"[\d_]", word)]
+
+
+def normalize_text(text: str) -> str:
+    """Normalize a text for duplicate detection: ignore case, spacing and invisible characters."""
+    visible = text if text.isascii() else re.sub("[\u200b-\u200d]", "", text)
+    return " ".join(normalize(visible).split())
+
+
+def to_text(value: object) -> str:
+    """Convert a value to a stripped string, or to "" for None and NaN.
+
+    Raises :class:`TypeError` for lists, dictionaries and bytes that are not valid UTF-8.
+    """
+    if isinstance(value, str):
+        return value.strip()
+    if value is None or value != value:  # noqa: PLR0124  # NaN check for any type
+        return ""
+    if isinstance(value, bytes):
+        try:
+            return value.decode().strip()
+        except UnicodeDecodeError as error:
+            raise TypeError("bytes that are not UTF-8") from error
+    if isinstance(value, Mapping | Sequence):
+        raise TypeError("dictionaries" if isinstance(value, Mapping) else "lists")
+    return str(value)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import make_rng
-from fedkd.data.samples import normalize_text
+from fedkd.data.samples import Samples
+from fedkd.inputs import concat_inputs
+from fedkd.inputs.base import Inputs
 
 NUM_CONTROLS = 10  # maximum number of non-members per few-shot example
 
@@ -23,19 +23,19 @@ class ChallengeSet:
         members: Indices into the private samples.
         nonmembers: Indices into the test samples, or the private samples for a few-shot teacher.
         label: Labels of the members, followed by those of the non-members.
-        texts: Texts in the same order as ``label``.
+        inputs: Samples in the same order as ``label``.
     """
 
     members: Int64Array
     nonmembers: Int64Array
     label: Int64Array
-    texts: tuple[str, ...]
+    inputs: Inputs
 
 
 def sample_challenge_set(
-    private: Mapping[str, Sequence[Any]],
-    held_out: Mapping[str, Sequence[Any]],
-    public: Sequence[str],
+    private: Samples,
+    held_out: Samples,
+    public: Inputs,
     *,
     unseen: Int64Array,
     max_samples: int,
@@ -44,25 +44,25 @@ def sample_challenge_set(
 ) -> ChallengeSet:
     """Sample equally many members and non-members of each class. The result may be empty.
 
-    Texts that occur in more than one of ``private``, ``held_out`` and ``public`` are excluded.
+    Samples that occur in more than one of ``private``, ``held_out`` and ``public`` are excluded.
 
     Args:
-        private: The ``text`` and ``label`` columns of the client's private samples.
-        held_out: The same columns for samples that no teacher was trained on.
-        public: Texts of the transfer set.
+        private: The client's private samples.
+        held_out: Samples that no teacher was trained on.
+        public: The transfer set.
         unseen: Indices of the teacher's validation samples, which are also excluded.
         max_samples: Maximum number of members.
         seed: Seed of the run.
         client: Client name, which selects the random stream.
     """
     sides = (private, held_out)
-    texts = [[normalize_text(str(text)) for text in side.get("text", ())] for side in sides]
-    labels = [np.asarray(side.get("label", ()), np.int64) for side in sides]
-    ambiguous = (set(texts[0]) & set(texts[1])) | {normalize_text(text) for text in public}
+    keys = [side.inputs.duplicate_keys() for side in sides]
+    labels = [side.label for side in sides]
+    ambiguous = (set(keys[0]) & set(keys[1])) | set(public.duplicate_keys())
     rng = make_rng(seed, client, 0, "suspects")
     orders = [
         np.array([i for i in rng.permutation(len(side)) if side[i] not in ambiguous], np.int64)
-        for side in texts
+        for side in keys
     ]
     orders[0] = orders[0][~np.isin(orders[0], unseen)]
     samples: tuple[list[Int64Array], list[Int64Array]] = ([], [])
@@ -80,14 +80,13 @@ def sample_challenge_set(
         members,
         nonmembers,
         np.concatenate([labels[0][members], labels[1][nonmembers]]),
-        tuple(str(private["text"][row]) for row in members)
-        + tuple(str(held_out["text"][row]) for row in nonmembers),
+        concat_inputs([private.inputs[members], held_out.inputs[nonmembers]]),
     )
 
 
 def sample_few_shot_challenge(
-    private: Mapping[str, Sequence[Any]],
-    public: Sequence[str],
+    private: Samples,
+    public: Inputs,
     *,
     examples: Int64Array,
     max_samples: int,
@@ -97,23 +96,23 @@ def sample_few_shot_challenge(
     """Build a challenge set whose members are the few-shot examples in a teacher's prompt.
 
     Each member is matched with up to ten other private samples of its class. Classes with too few
-    other samples and texts that occur in the transfer set are excluded.
+    other samples and samples that occur in the transfer set are excluded.
 
     Args:
-        private: The ``text`` and ``label`` columns of the client's private samples.
-        public: Texts of the transfer set.
+        private: The client's private samples.
+        public: The transfer set.
         examples: Indices of the few-shot examples in ``private``.
         max_samples: Maximum number of non-members, although each member gets at least one.
         seed: Seed of the run.
         client: Client name, which selects the random stream.
     """
-    texts = [normalize_text(str(text)) for text in private["text"]]
-    label = np.asarray(private["label"], np.int64)
-    skip = {normalize_text(text) for text in public}
-    members = np.array([i for i in examples if texts[i] not in skip], np.int64)
-    skip |= {texts[i] for i in members}
+    keys = private.inputs.duplicate_keys()
+    label = private.label
+    skip = set(public.duplicate_keys())
+    members = np.array([i for i in examples if keys[i] not in skip], np.int64)
+    skip |= {keys[i] for i in members}
     rng = make_rng(seed, client, 0, "controls")
-    others = np.array([r for r in rng.permutation(len(texts)) if texts[r] not in skip], np.int64)
+    others = np.array([r for r in rng.permutation(len(keys)) if keys[r] not in skip], np.int64)
     by_label = {
         c: (members[label[members] == c], others[label[others] == c])
         for c in np.unique(label[members])
@@ -126,6 +125,4 @@ def sample_few_shot_challenge(
     members = np.concatenate([empty, *(shots for shots, _ in sides)])
     nonmembers = np.concatenate([empty, *(other[: ratio * len(shots)] for shots, other in sides)])
     indices = np.concatenate([members, nonmembers])
-    return ChallengeSet(
-        members, nonmembers, label[indices], tuple(str(private["text"][i]) for i in indices)
-    )
+    return ChallengeSet(members, nonmembers, label[indices], private.inputs[indices])

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd._utils.files import read_rows, write_arrays, write_text
+from fedkd._utils.files import write_arrays, write_text
 from fedkd._utils.progress import Progress
 from fedkd.audit.challenge import ChallengeSet, sample_challenge_set, sample_few_shot_challenge
 from fedkd.audit.membership import AttackInputs
 from fedkd.audit.shadow_models import shadow_predictions
+from fedkd.data.samples import Samples
 from fedkd.engines.apps import import_app_module
+from fedkd.inputs import concat_inputs
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.storage import load_dataset
 from fedkd.models import TrainableModel
 from fedkd.protocol.encoding import decode
 from fedkd.run_directory import RunDirectory
@@ -64,8 +68,8 @@ def collect_attack_inputs(
         secure_aggregation: Whether the attacker sees only the aggregate of all clients.
     """
     transfer, probe = folder.public_inputs("transfer"), import_app_module(PROBE_MODULE)
-    private = {client: read_rows(path / "private.jsonl") for client, path in client_dirs.items()}
-    sizes = [len(rows["text"]) for rows in private.values()]
+    private = {c: Samples.of(**load_dataset(p / "private.jsonl")) for c, p in client_dirs.items()}
+    sizes = list(map(len, private.values()))
     sets = {
         client: sample_few_shot_challenge(
             private[client],
@@ -78,7 +82,7 @@ def collect_attack_inputs(
         if client in few_shot
         else sample_challenge_set(
             private[client],
-            read_rows(path / "test.jsonl", missing_ok=True),
+            Samples.of(**load_dataset(path / "test.jsonl", missing_ok=True)),
             transfer,
             unseen=probe.validation_indices(path),
             max_samples=max_samples,
@@ -87,17 +91,17 @@ def collect_attack_inputs(
         )
         for client, path in client_dirs.items()
     }
-    texts = [text for challenge in sets.values() for text in challenge.texts]
-    ends = np.cumsum([len(challenge.texts) for challenge in sets.values()], dtype=np.int64)
-    spans = [slice(end - len(s.texts), end) for end, s in zip(ends, sets.values(), strict=True)]
-    teacher_probs = np.zeros((len(client_dirs), len(texts), num_classes))
+    samples = concat_inputs(challenge.inputs for challenge in sets.values())
+    ends = np.cumsum([len(challenge.inputs) for challenge in sets.values()], dtype=np.int64)
+    spans = [slice(end - len(s.inputs), end) for end, s in zip(ends, sets.values(), strict=True)]
+    teacher_probs = np.zeros((len(client_dirs), len(samples), num_classes))
     odds = np.ones(teacher_probs.shape[:2])
     with Progress("querying teachers", len(client_dirs), stage=True) as progress:
         for index, (client, path) in enumerate(client_dirs.items()):
             rows = spans[index] if client in few_shot else slice(None)
-            if texts[rows]:
-                teacher_probs[index, rows] = decode(probe.probe(path, texts[rows]), num_classes)
-                odds[index, rows] = probe.probe_odds(path, texts[rows])
+            if samples[rows]:
+                teacher_probs[index, rows] = decode(probe.probe(path, samples[rows]), num_classes)
+                odds[index, rows] = probe.probe_odds(path, samples[rows])
             progress.advance(postfix=client)
     _write_probes(folder.root / "audit", sets, teacher_probs)
     shadows = _query_shadow_models(
@@ -128,20 +132,20 @@ def _query_shadow_models(
     sets: Mapping[str, ChallengeSet],
     predictions: Mapping[str, ReceivedPredictions],
     student: TrainableModel,
-    transfer: Sequence[str],
+    transfer: Inputs,
     *,
     seed: int,
     secure_aggregation: bool,
 ) -> dict[str, Float64Array]:
-    attacked = [client for client in sets if client in predictions and sets[client].texts]
+    attacked = [client for client in sets if client in predictions and sets[client].inputs]
     shadows = {}
     with Progress("training shadow models", len(attacked), stage=True) as progress:
         for client in attacked:
             shadows[client] = shadow_predictions(
                 student,
-                [transfer[i] for i in predictions[client].indices],
+                transfer[predictions[client].indices],
                 predictions[client].probs,
-                sets[client].texts,
+                sets[client].inputs,
                 seed=seed,
                 client=AGGREGATE_NAME if secure_aggregation else client,
             )

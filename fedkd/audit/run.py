@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import read_json, read_jsonl, read_rows, write_json
+from fedkd._utils.files import read_json, read_jsonl, write_json
 from fedkd._utils.progress import LogFunction
 from fedkd.audit.attacks.embeddings import compare_embeddings
 from fedkd.audit.attacks.identification import reidentify_clients
@@ -34,6 +34,7 @@ from fedkd.audit.probes import (
 from fedkd.engines.apps import import_app_module
 from fedkd.errors import AuditError, DataError, Notice
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd.inputs.storage import load_dataset
 from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained, parse_model
 from fedkd.privacy.guarantee import guarantees_by_client
@@ -281,10 +282,10 @@ def attack_embeddings(
 
 
 def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
-    texts = read_rows(client / f"{part}.jsonl", missing_ok=True).get("text", [])[:MAX_SAMPLES]
-    if not texts:
+    inputs = load_dataset(client / f"{part}.jsonl", missing_ok=True)["inputs"][:MAX_SAMPLES]
+    if not inputs:
         return np.empty((0, 1))
-    vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, texts, split)
+    vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs, split)
     return vectors
 
 

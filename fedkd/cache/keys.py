@@ -22,6 +22,7 @@ from pydantic import BaseModel
 
 from fedkd._utils.files import BUNDLED_DIR, bundled_path, hash_directory, hash_file
 from fedkd._utils.remote_files import fetch
+from fedkd.inputs.base import Inputs
 from fedkd.registry import patching_plugins
 
 _LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus", "onnxruntime")
@@ -73,7 +74,7 @@ def _library_versions() -> list[str]:
     return sorted(name for name in found if name.partition("-")[0] in _LIBRARIES + _HF_LIBRARIES)
 
 
-def _describe(value: Any) -> object:
+def _describe(value: Any) -> object:  # noqa: PLR0911  # one return per type
     if isinstance(value, Path):
         return hash_directory(fetch(value), "")
     if isinstance(value, ModuleType):
@@ -88,6 +89,8 @@ def _describe(value: Any) -> object:
         # The model opens these paths on this node, so they are not fetched from the driver.
         files = [hash_directory(file, "") if isinstance(file, Path) else file for file in files]
         return kind.__qualname__, value.model_dump(mode="json"), files
+    if isinstance(value, Inputs):
+        return value.name, value.schema, list(value.content_keys()), inspect.getmodule(type(value))
     if is_dataclass(value):
         return fields_except(value)
     if hasattr(value, "indptr"):  # a sparse matrix

@@ -10,12 +10,14 @@ from statistics import fmean
 
 import numpy as np
 
-from fedkd._utils.files import read_arrays, read_json, read_rows, write_arrays, write_json
+from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.classification.fedavg import FedAvgTrainer
-from fedkd.data.samples import Samples, normalize_text
+from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.transfer import exclude_samples
 from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import ScenarioError, rescope_error_key
+from fedkd.inputs.storage import load_dataset
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import (
     compute_scores,
@@ -66,7 +68,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
     labels = labels[: len(labels) - folder.read_manifest().num_augmented]
     if (labels >= 0).all():
-        labeled = Samples(tuple(transfer[: len(labels)]), labels, ("",) * len(labels))
+        labeled = Samples.of(transfer[: len(labels)], labels)
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
     tasks = (
         Task(
@@ -117,17 +119,10 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
 
 def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     """Pool all clients' training data, without test texts. The domain is the client index."""
-    columns = [read_rows(folder.client(index) / "private.jsonl") for index in range(num_clients)]
-    test_texts = {normalize_text(text) for text in folder.public_inputs("test")}
-    # Sorted, so that the student does not depend on the order of the clients.
-    samples = sorted(
-        (text, label, str(index))
-        for index, column in enumerate(columns)
-        for text, label in zip(column["text"], column["label"], strict=True)
-        if normalize_text(text) not in test_texts
-    )
-    texts, labels, owners = (tuple(sample[i] for sample in samples) for i in range(3))
-    return Samples(texts, np.array(labels, np.int64), owners)
+    parts = [load_dataset(folder.client(index) / "private.jsonl") for index in range(num_clients)]
+    owners = tuple(str(index) for index, part in enumerate(parts) for _ in part["label"])
+    pooled = replace(concat_datasets(Samples.of(**part) for part in parts), domain=owners)
+    return exclude_samples(pooled, set(folder.public_inputs("test").duplicate_keys()))
 
 
 def train_baseline(  # noqa: PLR0917 (called as a task)
@@ -145,19 +140,19 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     model, output = parse_model(model_spec, "student"), f"baselines/{key}.npz"
 
     @single_thread()
-    @checkpointing(folder.root, lambda: data.text)
+    @checkpointing(folder.root, lambda: data.inputs)
     @rescope_error_key("model", "student")
     def train() -> None:
         student = model.build(
             num_classes,
             seed=student_seed,
             public_inputs=public,
-            fit_inputs=data.text,
+            fit_inputs=data.inputs,
             cache_dir=folder.cache.root,
         )
         if averaging is None:
             loss = trainer.hard_label_loss(data.label)
-            trainer.fit(student, data.text, loss, model, seed=student_seed, progress=key)
+            trainer.fit(student, data.inputs, loss, model, seed=student_seed, progress=key)
             probs = trainer.predict_proba(student, folder.public_inputs("test"))
         else:
             test = folder.public_inputs("test"), read_arrays(folder.test_labels)["test"]

@@ -13,6 +13,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import check_writable, read_json_or_none, write_json
 from fedkd.data.corpus import load_labeled
 from fedkd.errors import DataError, rescope_error_key
+from fedkd.inputs.spec import InputSpec
 from fedkd.models import classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import (
@@ -79,12 +80,16 @@ def calibrate_student(
         )
     names = classifier.load_class_names(student)
     data = DataConfig(source=source, text_column=text, label_column=label, on_bad_rows="drop")
+    if (spec := InputSpec.load(student)).input_type != "text":
+        data = data.model_copy(
+            update={"input_type": spec.input_type, "input_columns": spec.columns}
+        )
     with (
         rescope_error_key("data.source", "DATA"),
         rescope_error_key("data.text_column", "--text"),
         rescope_error_key("data.label_column", "--label"),
     ):
-        dataset, warnings = load_labeled(source, data, LabelsConfig(keep=names), names)
+        dataset, warnings = load_labeled(source, data, LabelsConfig(keep=names), names, spec)
     if (num_classes := len(set(dataset.label))) < 2 or len(dataset) < MIN_SAMPLES:
         message = (
             f"Calibration needs at least {MIN_SAMPLES} samples from two or more of the student's "
@@ -95,7 +100,7 @@ def calibrate_student(
         staging, saved = Path(folder) / "draft", Path(folder) / "saved"
         with single_thread():
             model = classifier.load_classifier(student)
-            inputs = trainer.as_inputs(model, dataset.text)
+            inputs = trainer.as_inputs(model, dataset.inputs)
             probs = trainer.predict_proba(model, inputs)
             calibrated, temperature = calibrate(model, inputs, dataset.label)
             calibrated.save(saved, names)

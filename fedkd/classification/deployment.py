@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import write_json, write_rows
+from fedkd._utils.files import write_json
 from fedkd._utils.seeds import teacher_seed
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
@@ -26,6 +26,8 @@ from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset, split_server_data
 from fedkd.data.transfer import split_transfer_set
 from fedkd.errors import DataError, ScenarioError
+from fedkd.inputs.storage import write_dataset
+from fedkd.inputs.text import Texts
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.protocol.client_config import LABELED_FILE, ClientConfig
@@ -51,7 +53,7 @@ class ClassifierClientSetup:
     @property
     def teacher_inputs(self) -> object:
         """The labeled data for pretraining."""
-        return self.public.labeled
+        return list(zip(self.public.labeled.content_keys(), self.public.labels, strict=True))
 
     @property
     def num_queries(self) -> int:
@@ -69,20 +71,11 @@ class ClassifierClientSetup:
         if data.context_turns != (turns := self.scenario.data.context_turns):
             message = "The job needs $key = $value in client.toml."
             raise DataError(message, key="data.context_turns", value=turns)
-        columns = ColumnNames(
-            data.text_column,
-            data.label_column,
-            None,
-            delimiter=data.delimiter,
-            on_bad_rows=data.on_bad_rows,
-            context=data.context_turns,
-            dialogue=data.dialogue_column,
-            turn=data.turn_column,
-        )
+        columns = ColumnNames.of(data)
         declared = data.class_names or tuple(classes)
         table, warnings = read_table(file.path, file.raw_path, columns, declared)
         label = np.array([classes[name] for name in table.label or ()], np.int64)
-        return Samples(table.text, label, table.domain), warnings
+        return Samples(table.inputs, label, table.domain), warnings
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Allow only the server requests that the job needs."""
@@ -90,13 +83,13 @@ class ClassifierClientSetup:
 
     def describe_releases(self) -> Mapping[RequestKind, str]:
         """Describe the teacher outputs that each kind of request returns."""
-        texts, test = f"{len(self.public.transfer)} transfer texts", len(self.public.test)
+        texts, test = f"{len(self.public.transfer)} transfer samples", len(self.public.test)
         outputs = ", ".join(sorted({str(query["kind"]) for query in self._follow_ups}))
         return {
             "predict_transfer": f"class probabilities for {texts}",
             "secagg_masked": f"masked class probabilities for {texts}",
-            "predict_test": f"class probabilities for {test} public test texts" if test else "",
-            "bias": "mean prediction on random texts, which reflects the class distribution",
+            "predict_test": f"class probabilities for {test} public test samples" if test else "",
+            "bias": "mean prediction on random inputs, which reflects the class distribution",
             "follow_up": f"the teacher's {outputs} for {texts}",
         }
 
@@ -112,6 +105,7 @@ class ClassifierClientSetup:
             for leaf in error.flatten():
                 leaf.file = "client.toml"
             raise
+        teacher.check_inputs(self.public.transfer, "teacher.model")
         teacher.check_files()
         notes: Sequence[str] = ()
         if isinstance(teacher, PretrainedTeacher):
@@ -125,10 +119,10 @@ class ClassifierClientSetup:
                 timeout=self.scenario.run.timeout,
             )
         if self.public.labeled:
-            text, label = zip(*self.public.labeled, strict=True)
-            write_rows(folder / config.public_dir / LABELED_FILE, {"text": text, "label": label})
+            file = folder / config.public_dir / LABELED_FILE
+            write_dataset(file, self.public.labeled, label=self.public.labels)
         write_json(folder / ALLOWED_QUERIES_FILE, self._follow_ups)
-        losses = measure_text_loss("teacher", teacher, private.text, self.public.transfer)
+        losses = measure_text_loss("teacher", teacher, private.text, self.public.transfer.as_text())
         return [*notes, *(note for note in losses if note.code)]
 
     @property
@@ -155,17 +149,19 @@ class ClassifierServerSetup:
         named = [str(client) for table in labels.override for client in table.clients]
         return PublicData(
             class_names=public.class_names,
-            transfer=public.transfer.text,
-            test=public.test.text,
+            transfer=public.transfer.inputs,
+            test=public.test.inputs,
             num_augmented=public.num_augmented,
             ground_cost=() if np.array_equal(cost, 1 - np.eye(len(cost))) else cost.tolist(),
             label_sets=resolve_label_sets(labels, public, named),
-            labeled=tuple(zip(train.text, train.label.tolist(), strict=True)) if train else (),
+            labeled=train.inputs if train else Texts(),
+            labels=train.label.tolist() if train else (),
         )
 
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Validate the student, cache the label spaces and write the server's labeled data."""
         student = parse_model(self.scenario.student, "student")
+        student.check_inputs(self.public.transfer.inputs, "student.model")
         student.check_files()
         methods = parse_methods(self.scenario.method)
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
@@ -196,5 +192,5 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
         test, classes = transfer.select([]), (check_classes(labels.keep or ()), None, None)
     check_samples_per_round(scenario.rounds, len(transfer))
     public = PublicSets(*classes, transfer, test, warnings)
-    public = augment_transfer_set(public, test.text, scenario, seed)
+    public = augment_transfer_set(public, test.inputs, scenario, seed)
     return ClassifierServerSetup(scenario, public, labeled)

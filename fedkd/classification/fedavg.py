@@ -52,7 +52,7 @@ class FedAvgTrainer:
     ) -> None:
         self.model, self.settings, self.seed = model, settings, seed
         self.initial = deepcopy(model.module.state_dict())
-        self.inputs, self.labels = model.featurize(data.text), data.label
+        self.inputs, self.labels = model.featurize(data.inputs), data.label
         self.shards, held_out, owners = [], [], np.array(data.domain)
         for indices in (np.flatnonzero(owners == owner) for owner in np.unique(owners)):
             train, val = trainer.train_val_split(len(indices), settings.validation_fraction, seed)

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache
-from heapq import nlargest
 from pathlib import Path
 
-from fedkd._utils.files import hash_files, list_files, write_rows
+from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.seeds import teacher_seed
-from fedkd.cache.keys import source_files
+from fedkd.cache.keys import digest, source_files
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
@@ -25,6 +23,8 @@ from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import ModelError, Notice, rescope_error_key
+from fedkd.inputs import concat_inputs
+from fedkd.inputs.base import Inputs
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
@@ -40,7 +40,13 @@ from fedkd.scenario.base import client_key_path
 from fedkd.scenario.config import Scenario, TeacherSpec
 from fedkd.scenario.label_sets import LabelSet
 from fedkd.subclass.assignment import SubclassConfig
-from fedkd.teachers.base import PretrainedTeacher, TeacherContext, model_errors, sample_few_shot
+from fedkd.teachers.base import (
+    PretrainedTeacher,
+    TeacherContext,
+    longest_samples,
+    model_errors,
+    sample_few_shot,
+)
 from fedkd.teachers.callable import CallableTeacher
 from fedkd.text_loss import measure_text_loss
 from fedkd.training import trainer
@@ -59,9 +65,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     if federation.server is not None:
         federation.server.write(folder.server)
         if scenario.server and scenario.server.pretrain_teachers:
-            train = federation.server.train
-            columns = {"text": train.text, "label": train.label.tolist()}
-            write_rows(folder.public / LABELED_FILE, columns)
+            federation.server.train.write(folder.public / LABELED_FILE)
     return federation
 
 
@@ -115,8 +119,8 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     datasets += [client.test for client in federation.clients]
     if federation.server is not None:
         datasets += [federation.server.train, federation.server.validation]
-    texts = [text for dataset in datasets for text in dataset.text]
-    test = [text for client in federation.clients for text in client.test.text]
+    inputs = concat_inputs(dataset.inputs for dataset in datasets)
+    test = concat_inputs(client.test.inputs for client in federation.clients)
     federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
@@ -144,7 +148,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             mechanism := get_mechanism(scenario.privacy.for_client(i, names[i]))
         ).needs_linear_layers
     }
-    _check_models(models, texts, num_classes, private)
+    _check_models(models, inputs, num_classes, private)
     _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
     notes = [
         Notice(
@@ -154,7 +158,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         if isinstance(teacher, PretrainedTeacher)
         for note in check_pretrained_teacher(
             teacher,
-            federation.transfer.text,
+            federation.transfer.inputs,
             federation.class_names,
             client.train,
             label_set=label_sets.get(client.name),
@@ -163,7 +167,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
-    losses = list(_text_losses(federation, teachers, student, test))
+    losses = list(_text_losses(federation, teachers, student, test.as_text()))
     return replace(federation, warnings=(*federation.warnings, *notes)).with_text_loss(losses)
 
 
@@ -182,24 +186,23 @@ def _text_losses(
 
 def _check_models(
     models: Mapping[TrainableModel, str],
-    texts: Sequence[str],
+    inputs: Inputs,
     num_classes: int,
     private: Mapping[TrainableModel, str],
 ) -> None:
-    """Check each model's files and smoke-test it on the two longest texts, or on all vectors.
+    """Check each model's input type and files, and smoke-test it on the two longest samples.
 
     ``models`` maps each model to its scenario table, and ``private`` maps teachers to the privacy
     mechanism that requires them to consist of linear layers.
     """
-    longest = nlargest(2, texts, key=len)
+    longest = longest_samples(inputs)
     for model, table in models.items():
+        model.check_inputs(inputs, f"{table}.model")
         with rescope_error_key("model", table):
             model.check_files()
             if not model.needs_smoke_test and model not in private:
                 continue
-            is_dense = _smoke_test(
-                model, tuple(longest if model.text_inputs else texts), num_classes
-            )
+            is_dense = _smoke_test(model, longest, num_classes)
         if model in private and not is_dense:
             raise ModelError(
                 f"The {private[model]!r} mechanism cannot train $key = $value.",
@@ -268,13 +271,17 @@ def _is_linear(model: TrainableModel) -> bool:
     return model.model == "bow" and model.feature_dim is None
 
 
-@lru_cache(maxsize=8)  # seeds and sweep trials share models and texts
-def _smoke_test(model: TrainableModel, texts: tuple[str, ...], num_classes: int) -> bool:
-    """Run the untrained model on ``texts``; return whether it consists of linear layers."""
-    with model_errors(model):
-        classifier = model.build(num_classes, seed=0, public_inputs=texts, fit_inputs=texts)
-        trainer.predict_proba(classifier, texts)
-        return isinstance(classifier, DenseClassifier)
+_smoke_tests: dict[object, bool] = {}  # seeds and sweep trials share models and samples
+
+
+def _smoke_test(model: TrainableModel, inputs: Inputs, num_classes: int) -> bool:
+    """Run the untrained model on ``inputs``; return whether it consists of linear layers."""
+    if (key := (model, digest(inputs), num_classes)) not in _smoke_tests:
+        with model_errors(model):
+            classifier = model.build(num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs)
+            trainer.predict_proba(classifier, inputs)
+        _smoke_tests[key] = isinstance(classifier, DenseClassifier)
+    return _smoke_tests[key]
 
 
 def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario: Scenario) -> None:
@@ -300,7 +307,7 @@ def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario:
 
 def check_pretrained_teacher(
     teacher: PretrainedTeacher,
-    transfer: Sequence[str],
+    transfer: Inputs,
     class_names: tuple[str, ...],
     private: Samples,
     *,
@@ -316,6 +323,7 @@ def check_pretrained_teacher(
     Raises:
         FedkdError: If the teacher fails or would need more than ``timeout`` seconds.
     """
+    teacher.check_inputs(transfer, "teacher.model")
     seconds = teacher.estimate_seconds(len(transfer))
     if timeout is not None and seconds > timeout:
         raise ModelError(
@@ -325,7 +333,7 @@ def check_pretrained_teacher(
             value=timeout,
         )
     indices = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
-    examples = tuple((private.text[i], int(private.label[i])) for i in indices)
+    examples = tuple((private.inputs[i], int(private.label[i])) for i in indices)
     with rescope_error_key("model", "teacher"), model_errors(teacher):
         return teacher.check(
             transfer, TeacherContext(class_names, examples, cache_dir).relabel(label_set)

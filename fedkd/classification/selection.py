@@ -84,7 +84,9 @@ def evaluate_students(
         validation = ServerDataset.read(folder.server).validation
         labels = read_json(folder.root / "labels.json")
         for key, values in metrics.items():
-            values.update(_score(_predict(folder, key, validation.text), validation.label, labels))
+            values.update(
+                _score(_predict(folder, key, validation.inputs), validation.label, labels)
+            )
     return {
         key: {name: value for name, value in values.items() if name in names and value is not None}
         for key, values in metrics.items()
@@ -99,7 +101,7 @@ def _predict(folder: RunDirectory, key: str, texts: Sequence[str]) -> Float64Arr
 
 def _validation_targets(
     scenario: Scenario, seed: int, folder: RunDirectory, sizes: Mapping[str, int]
-) -> tuple[list[str], Float64Array]:
+) -> tuple[Sequence[Any], Float64Array]:
     """Return the students' validation texts and the teacher ensemble's probabilities for them."""
     texts = folder.public_inputs("transfer")
     predictions = _read_predictions(folder, len(texts), sizes)
@@ -112,7 +114,7 @@ def _validation_targets(
     if not len(indices):
         indices = covered[trainer.validation_indices(len(covered), student, student_seed)]
     probs = mixture(predictions)
-    return [texts[i] for i in indices], probs[indices].astype(np.float64)
+    return texts[indices], probs[indices].astype(np.float64)
 
 
 def _read_predictions(

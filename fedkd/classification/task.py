@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 
 from rich.cells import cell_len
@@ -19,19 +18,19 @@ from fedkd.classification.transfer import check_transfer
 from fedkd.classification.unlabeled import check_without_test_set
 from fedkd.distillation.students import TrainedClassifier
 from fedkd.errors import DeployError, ScenarioError
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.spec import InputSpec
 from fedkd.methods import parse_methods
 from fedkd.methods.compatibility import check_compatibility
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import check_model_specs, classifier, parse_model
 from fedkd.models.safe_load import check_portable
-from fedkd.models.serialization import read_metadata
 from fedkd.report.formatting import pad, sanitize
 from fedkd.report.results import load_results, read_result
 from fedkd.report.summary import Summary, summarize
 from fedkd.report.summary_text import headline, print_results
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
-from fedkd.student import find_text_column
 
 
 class ClassificationTask:
@@ -110,12 +109,13 @@ class ClassificationTask:
         return TrainedClassifier(
             classifier.load_classifier(folder),
             classifier.load_class_names(folder),
-            read_metadata(folder).values.get("input_column") or find_text_column(folder),
+            InputSpec.load(folder),
         )
 
-    def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
-        """Return ``label  probability  text`` for each text."""
-        prediction = self.load_student(student).predict(texts)
+    def format_predictions(self, student: Path, inputs: Inputs) -> list[str]:
+        """Return ``label  probability  text`` for each sample, numbering those without text."""
+        prediction = self.load_student(student).predict(inputs)
+        texts = inputs.as_text() or [f"sample {row + 1}" for row in range(len(inputs))]
         width = max(map(cell_len, prediction.labels))
         rows = zip(prediction.labels, prediction.probabilities, texts, strict=True)
         return [f"{pad(label, width)}  {p.max():.3f}  {sanitize(text)}" for label, p, text in rows]

@@ -6,7 +6,7 @@ test set) and augmented samples. These derive from the second group alone, so no
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
@@ -17,12 +17,13 @@ from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.chunks import iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.open_set import known_samples
-from fedkd.data.augmentation import augment_texts, domain_auc, select_per_class
+from fedkd.data.augmentation import domain_auc, select_per_class
 from fedkd.data.federation import Federation, PublicSets
-from fedkd.data.samples import Samples, concat_datasets, normalize_text
+from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, ScenarioError
-from fedkd.models import parse_model
+from fedkd.inputs.base import Inputs
+from fedkd.models import MODELS
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyOverride, PrivacyPolicy
 from fedkd.training.trainer import MIN_VALIDATION_SAMPLES
@@ -84,8 +85,6 @@ def _conflicts(scenario: Scenario) -> dict[str, str]:
     """Map the keys of ``data.transfer`` that cannot be used to the reason."""
     if scenario.rounds and scenario.rounds.samples_per_round:
         return dict.fromkeys(("num_augmented", "num_selected"), "`rounds.samples_per_round`")
-    if not parse_model(scenario.student, "student").text_inputs:
-        return {"num_augmented": "feature vectors"}
     if "predictions" in _teacher_models(scenario):
         return {"num_augmented": "a predictions file as a teacher"}
     if any(getattr(method, "splitter", None) == "oracle" for method in scenario.method):
@@ -93,22 +92,26 @@ def _conflicts(scenario: Scenario) -> dict[str, str]:
     return {}
 
 
-def augment_transfer_set(data: _Data, test: Sequence[str], scenario: Scenario, seed: int) -> _Data:
-    """Append augmented texts to the transfer set, omitting duplicates and ``test`` texts."""
-    texts: Sequence[str] = data.transfer.text
+def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: int) -> _Data:
+    """Append augmented samples to the transfer set, omitting duplicates and ``test`` samples."""
+    inputs: Inputs = data.transfer.inputs
     count = scenario.data.transfer.num_augmented
-    data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, texts, test)))
+    data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, inputs, test)))
     if count is None and _has_cheap_queries(scenario) and not _conflicts(scenario):
-        count = min(AUGMENTATION_RATIO * len(texts), MAX_AUGMENTED)
+        count = min(AUGMENTATION_RATIO * len(inputs), MAX_AUGMENTED)
     if not count:
         return data
-    roles = StudentSamples.of(scenario, len(texts) + count, count)
-    sources, rng = texts[roles.num_val : roles.held_out.start], make_rng(seed, "", 0, "augment")
-    unique = {normalize_text(text): text for text in augment_texts(sources, count, rng)}
-    taken = set(map(normalize_text, (*texts, *test)))
-    new = tuple(text for key, text in unique.items() if key not in taken)
-    extra = Samples(new, np.full(len(new), -1, np.int64), ("",) * len(new))
-    return replace(data, transfer=concat_datasets([data.transfer, extra]), num_augmented=len(new))
+    roles = StudentSamples.of(scenario, len(inputs) + count, count)
+    sources, rng = inputs[roles.num_val : roles.held_out.start], make_rng(seed, "", 0, "augment")
+    if (augmented := sources.augment(count, rng)) is None:
+        if scenario.data.transfer.num_augmented:
+            message = f"$key is $value, but {inputs.name!r} inputs cannot be augmented. Remove it."
+            raise ScenarioError(message, key="data.transfer.num_augmented", value=count)
+        return data
+    unique = {key: index for index, key in enumerate(augmented.duplicate_keys())}
+    taken = {*inputs.duplicate_keys(), *test.duplicate_keys()}
+    new = Samples.of(augmented[[index for key, index in unique.items() if key not in taken]])
+    return replace(data, transfer=concat_datasets([data.transfer, new]), num_augmented=len(new))
 
 
 def _teacher_models(scenario: Scenario) -> set[str]:
@@ -127,13 +130,13 @@ def _has_cheap_queries(scenario: Scenario) -> bool:
         if privacy.max_bytes:
             return False
     one_shot = scenario.rounds is None or scenario.rounds.count == 1
-    return _teacher_models(scenario) == {"bow"} and one_shot
+    kinds = map(MODELS.find, _teacher_models(scenario))
+    return one_shot and all(kind and kind.cheap_queries for kind in kinds)
 
 
-def _check_domain(scenario: Scenario, texts: Sequence[str], test: Sequence[str]) -> Iterator[str]:
+def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterator[str]:
     """Warn if a separate transfer set is unlike the test texts. Both are public."""
-    is_text = parse_model(scenario.student, "student").text_inputs
-    auc = domain_auc(texts, test) if scenario.data.transfer.source and is_text else 0.5
+    auc = domain_auc(transfer.as_text(), test.as_text()) if scenario.data.transfer.source else 0.5
     if auc > OFF_DOMAIN_AUC:
         advice = "Add in-domain or more varied texts to `data.transfer.source`"
         if "bow" in {scenario.student.model, *_teacher_models(scenario)}:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from fedkd.data.corpus import load_unlabeled
 from fedkd.data.federation import ClientDataset, Federation
 from fedkd.data.partition import numbered_clients
-from fedkd.data.samples import Samples, normalize_text
+from fedkd.data.samples import Samples
 from fedkd.data.transfer import unique_indices
 from fedkd.errors import ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, TrainableModel, parse_teachers
@@ -58,7 +58,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
             )
             raise ScenarioError(message, key="teacher.model", value=teacher.model, hint=hint)
     transfer, warnings = load_transfer_set(data, seed)
-    classes = scenario.labels.keep or _infer_classes(teachers, transfer.text[:NUM_PROBE_TEXTS])
+    classes = scenario.labels.keep or _infer_classes(teachers, transfer.inputs[:NUM_PROBE_TEXTS])
     check_classes(classes)
     for key in ("values", "coordinates"):
         if isinstance(getattr(scenario.labels, key), tuple) and not scenario.labels.keep:
@@ -71,7 +71,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
 def load_transfer_set(data: DataConfig, seed: int) -> tuple[Samples, tuple[str, ...]]:
     """Return the shuffled distinct texts of an unlabeled ``data.source``, and any warnings."""
     samples, warnings = load_unlabeled(data.source, data)
-    indices = unique_indices(samples, list(map(normalize_text, samples.text)), seed, set())
+    indices = unique_indices(samples, samples.inputs.duplicate_keys(), seed, set())
     transfer = samples.select(indices[: data.max_samples][: data.transfer.max_samples])
     return transfer, warnings
 

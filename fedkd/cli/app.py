@@ -30,7 +30,7 @@ from fedkd.cli.init import init
 from fedkd.cli.listing import list_results, show
 from fedkd.cli.push import push
 from fedkd.cli.sweep import sweep
-from fedkd.errors import FedkdError, rescope_error_key
+from fedkd.errors import FedkdError
 from fedkd.logs import configure_logging
 
 logger = logging.getLogger(__name__)
@@ -191,37 +191,26 @@ def check(file: ScenarioFile, overrides: Overrides = None) -> None:
 @app.command()
 def predict(
     run_folder: StudentPath,
-    text: Annotated[
-        list[str], typer.Argument(help="Input texts, or data files that contain them.")
+    inputs: Annotated[
+        list[str], typer.Argument(help="Data files, texts, or one value per input column.")
     ],
     method: MethodName = None,
     plugin: Annotated[list[Path] | None, typer.Option(help="File defining a custom model.")] = None,
-    column: Annotated[str, typer.Option("--text", help="Text column of data files.")] = "text",
+    column: Annotated[str | None, typer.Option("--text", help="Text column of data files.")] = None,
 ) -> None:
-    """Predict the classes or topics of texts with a trained student."""
+    """Predict the classes or topics of new samples with a trained student."""
     from fedkd._utils.progress import spinner
 
     with spinner("loading the student"):
         from fedkd.experiment.integrity import report_corruption
-        from fedkd.experiment.results import predict_texts
+        from fedkd.experiment.results import predict_arguments
         from fedkd.registry import load_plugins
 
         load_plugins(plugin or ())
         with report_corruption(run_folder):
-            lines = predict_texts(run_folder, [t for x in text for t in _texts(x, column)], method)
+            lines = predict_arguments(run_folder, inputs, method, column)
     for line in lines:
         typer.echo(line)
-
-
-def _texts(argument: str, column: str) -> tuple[str, ...]:
-    """Return the texts of a data file, or the argument itself if it is not a file name."""
-    from fedkd.data.readers.sources import read_table
-    from fedkd.data.readers.tables import SUFFIXES, ColumnNames
-
-    if argument.lower().endswith(SUFFIXES) and (" " not in argument or os.path.lexists(argument)):
-        with rescope_error_key("data.text_column", "--text"):
-            return read_table(Path(argument), argument, ColumnNames(column))[0].text
-    return (argument,)
 
 
 @app.command()

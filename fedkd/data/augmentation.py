@@ -1,4 +1,4 @@
-"""Augmentation of the transfer set, selection from a public pool, and domain shift detection."""
+"""Selection of transfer samples from a public pool, and domain shift detection."""
 
 from __future__ import annotations
 
@@ -10,26 +10,9 @@ from sklearn.linear_model import RidgeClassifier
 from sklearn.model_selection import cross_val_score
 
 from fedkd._utils.arrays import FloatArray, Int64Array
-from fedkd._utils.text import join_words, split_words, tokenize
+from fedkd._utils.text import tokenize
 
 MIN_DOMAIN_SAMPLES, MAX_DOMAIN_SAMPLES = 50, 500
-
-
-def augment_texts(texts: Sequence[str], count: int, rng: np.random.Generator) -> list[str]:
-    """Return ``count`` texts that each join random word spans, up to half a text, of two ``texts``.
-
-    Predictions on them show which words decide the label (cf. n-gram sampling, Tang et al., 2019).
-
-    Example:
-        >>> augment_texts(["hello"], 1, np.random.default_rng(0))
-        ['hello hello']
-    """
-    sources = [split_words(texts[i]) or [""] for i in rng.integers(len(texts), size=2 * count)]
-    lengths = np.array([len(words) for words in sources], np.int64)
-    sizes = rng.integers(1, np.maximum(lengths // 2, 1), endpoint=True)
-    starts = rng.integers(lengths - sizes, endpoint=True)
-    spans = [words[i : i + size] for words, i, size in zip(sources, starts, sizes, strict=True)]
-    return [join_words(spans[i] + spans[count + i]) for i in range(count)]
 
 
 def select_per_class(scores: FloatArray, count: int) -> Int64Array:

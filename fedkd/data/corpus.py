@@ -27,10 +27,11 @@ from fedkd.data.samples import (
     hash_order,
     hash_texts,
     largest_remainder,
-    normalize_text,
     unknown_name_error,
 )
 from fedkd.errors import DataError, Notice, ScenarioError
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.spec import InputSpec
 from fedkd.scenario.data import DataConfig, LabelsConfig
 
 
@@ -70,7 +71,7 @@ def load_corpus(
         ScenarioError: If class positions are given as a list, but the classes have no order.
     """
     domain = None if data.domain_column == "source" else data.domain_column
-    columns = _columns(data, data.text_column, data.label_column, domain)
+    columns = ColumnNames.of(data, domain=domain)
     transfer_split = "train" if data.transfer.source else data.transfer.from_
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
     sources = [
@@ -93,10 +94,10 @@ def load_corpus(
     if missing:
         message = f"The transfer split {transfer_split!r} is missing from {', '.join(missing)}."
         warnings.append(Notice(message, code="missing_transfer_split", sources=missing))
-    parts = []
+    parts, spec = [], _input_spec(sources[0].tables["train"].inputs, data)
     for source in encoded:
         datasets, dropped = _to_datasets(
-            source, names, source_as_domain=data.domain_column == "source"
+            source, names, spec, source_as_domain=data.domain_column == "source"
         )
         warnings += dropped
         if data.context_turns and data.test_size and "test" not in datasets:
@@ -135,30 +136,23 @@ def load_corpus(
 
 
 def load_unlabeled(
-    source: str | Sequence[str] | dict[str, str], data: DataConfig
+    source: str | Sequence[str] | dict[str, str], data: DataConfig, spec: InputSpec | None = None
 ) -> tuple[Samples, tuple[str, ...]]:
-    """Read the training split of ``source`` without labels, and return it with any warnings."""
+    """Read the training split of ``source`` without labels, conforming to ``spec`` if given."""
     parts, warnings = [], list[str]()
     for resolved in resolve_sources(source):
         text = "text" if resolved.has_default_columns else data.text_column
-        content = read_source(resolved, _columns(data, text, None, None), ("train",))
+        content = read_source(resolved, ColumnNames.of(data, text=text, label=None), ("train",))
         table = content.tables["train"]
-        parts.append(Samples(table.text, np.full(len(table.text), -1, np.int64), table.domain))
+        spec = spec or _input_spec(table.inputs, data)
+        parts.append(Samples.of(spec.conform(table.inputs, table.origin)))
         warnings += [*content.warnings, *quality_checks.find_missing_value_markers([content])]
     return concat_datasets(parts), tuple(warnings)
 
 
-def _columns(data: DataConfig, text: str, label: str | None, domain: str | None) -> ColumnNames:
-    return ColumnNames(
-        text,
-        label,
-        domain,
-        delimiter=data.delimiter,
-        on_bad_rows=data.on_bad_rows,
-        context=data.context_turns,
-        dialogue=data.dialogue_column,
-        turn=data.turn_column,
-    )
+def _input_spec(first: Inputs, data: DataConfig) -> InputSpec:
+    """All splits and sources must have the configured type and the schema of the first one."""
+    return InputSpec(data.input_type or first.name, schema=first.schema)
 
 
 def load_labeled(
@@ -166,6 +160,7 @@ def load_labeled(
     data: DataConfig,
     labels_config: LabelsConfig,
     names: tuple[str, ...],
+    spec: InputSpec,
     *,
     domains: bool = False,
 ) -> tuple[Samples, tuple[str, ...]]:
@@ -181,7 +176,7 @@ def load_labeled(
         ("text", "label") if resolved.has_default_columns else (data.text_column, data.label_column)
     )
     domain = data.domain_column if domains and data.domain_column != "source" else None
-    columns = _columns(data, text, label, domain)
+    columns = ColumnNames.of(data, text=text, label=label, domain=domain)
     content = read_source(resolved, columns, ("train",))
     encoded = encode_labels(content, labels_config.rename)
     unknown = {encoded.class_names[label] for label in encoded.labels["train"]} - set(names)
@@ -189,7 +184,9 @@ def load_labeled(
         message = f"$key has classes that `data.source` lacks: {format_truncated(sorted(unknown))}."
         hint = "Map them with `labels.rename`, or drop them with `labels.keep`."
         raise DataError(message, key="server.source", value=source, hint=hint)
-    splits, warnings = _to_datasets(encoded, names, source_as_domain=data.domain_column == "source")
+    splits, warnings = _to_datasets(
+        encoded, names, spec, source_as_domain=data.domain_column == "source"
+    )
     warnings += quality_checks.find_missing_value_markers([content])
     seen = [*names, *sorted(unknown)] if unknown else []
     warnings += quality_checks.find_similar_names("classes", seen, "Use one spelling.")
@@ -214,7 +211,7 @@ def _reject_position_lists(labels_config: LabelsConfig, names: tuple[str, ...]) 
 
 
 def _to_datasets(
-    encoded: EncodedSource, names: tuple[str, ...], *, source_as_domain: bool
+    encoded: EncodedSource, names: tuple[str, ...], spec: InputSpec, *, source_as_domain: bool
 ) -> tuple[dict[str, Samples], list[str]]:
     """Re-encode a source's labels as indices into ``names``, dropping all other classes."""
     index = np.array(
@@ -230,7 +227,8 @@ def _to_datasets(
             others = format_truncated([n for n in encoded.class_names if n not in names])
             message = f"Dropped {count} samples of {table.origin} with unused classes: {others}."
             warnings.append(Notice(message, code="excluded_classes", count=count))
-        splits[split] = Samples(table.text, label, domain).select(indices)
+        inputs = spec.conform(table.inputs, table.origin)
+        splits[split] = Samples(inputs, label, domain).select(indices)
     return splits, warnings
 
 
@@ -239,11 +237,11 @@ def _train_test_split(
 ) -> dict[str, Samples]:
     """Create a stratified test split from the training set, selecting samples by content hash.
 
-    Samples with the same normalized text stay together to prevent leakage. Such a group is
+    Samples with the same duplicate key stay together to prevent leakage. Such a group is
     stratified by its smallest label.
     """
     train = splits["train"]
-    keys = [normalize_text(text) for text in train.text]
+    keys = train.inputs.duplicate_keys()
     group_label: dict[str, int] = {}
     for key, label in zip(keys, train.label.tolist(), strict=True):
         group_label[key] = min(label, group_label.get(key, label))
@@ -291,13 +289,16 @@ def _check_no_split_is_empty(
     if not len(splits["train"]) or (data.test_size and not len(splits["test"])):
         empty = "train" if not len(splits["train"]) else "test"
         samples = concat_datasets(splits[name] for name in ("train", "test"))
-        num_texts, num_classes = len(set(samples.text)), len(np.unique(samples.label))
-        if empty == "test" and round(data.test_size * num_texts) == 0 < round(0.2 * num_texts):
-            message = f"$key is $value, too small to hold out any of the {num_texts} texts."
+        num_distinct = len(set(samples.inputs.content_keys()))
+        num_classes = len(np.unique(samples.label))
+        if empty == "test" and round(data.test_size * num_distinct) == 0 < round(
+            0.2 * num_distinct
+        ):
+            message = f"$key is $value, too small to hold out any of the {num_distinct} samples."
             raise DataError(message, key="data.test_size", value=data.test_size, hint="Try 0.2.")
         raise DataError(
             f"The {empty} split of $key is empty: the dataset has {len(samples)} samples with "
-            f"{num_texts} distinct texts and {num_classes} classes.",
+            f"{num_distinct} distinct inputs and {num_classes} classes.",
             key="data.source",
             value=data.source,
             hint="Use a larger dataset, or check `data.text_column` and `data.label_column`.",

@@ -17,9 +17,9 @@ from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.quality_checks import find_similar_names
 from fedkd.data.readers.sources import resolve_sources
-from fedkd.data.samples import Samples, format_truncated, normalize_text
+from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
-from fedkd.data.transfer import normalized_texts, split_transfer_set
+from fedkd.data.transfer import duplicate_keys, split_transfer_set
 from fedkd.errors import DataError, Notice, rescope_error_key
 from fedkd.scenario.config import ClientsConfig
 from fedkd.scenario.data import DataConfig, LabelsConfig
@@ -204,8 +204,8 @@ def _find_unassigned(
 
 
 def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
-    private_texts = normalized_texts(private)
-    count = sum(normalize_text(text) in private_texts for text in test.text)
+    private_keys = duplicate_keys(private)
+    count = sum(key in private_keys for key in test.inputs.duplicate_keys())
     message = f"{count} test samples also occur in the clients' training data."
     return [Notice(message, code="train_test_overlap", count=count)] if count else []
 

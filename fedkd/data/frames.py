@@ -40,12 +40,12 @@ class FrameWriter:
 
     Attributes:
         root: Directory of all snapshots.
-        columns: The columns that the scenario reads. Of the others, only the names are saved.
+        columns: The columns to save, or None for all. Of the others, only the names are saved.
         keys: The scenario key of each saved file, for error messages.
     """
 
     root: Path
-    columns: Collection[str]
+    columns: Collection[str] | None
     keys: dict[str, str] = field(default_factory=dict)
 
     def save(self, source: Any, key: str, name: str = "data") -> str:
@@ -81,7 +81,9 @@ class FrameWriter:
         names = [str(name) for name, _ in columns]
         try:
             arrays = [
-                column if str(name) in self.columns else pa.nulls(len(frame))
+                column
+                if self.columns is None or str(name) in self.columns
+                else pa.nulls(len(frame))
                 for name, column in columns
             ]
             table = pa.table(arrays, names=names, metadata=metadata)

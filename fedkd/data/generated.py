@@ -14,6 +14,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, Table
+from fedkd.inputs.text import Texts
 
 SPLIT_SIZES = {"train": 4000, "test": 1000}
 # Tuned so that a linear n-gram model trained on 2,000 samples reaches about 75% accuracy.
@@ -43,7 +44,7 @@ def generate_moods(
         samples = _sample_sentences(grammar, make_rng(seed, "moods", 0, split), seen)
         text, label, domain = zip(*islice(samples, size), strict=True)
         rows, names = tuple(range(1, size + 1)), ("text", "label", "domain")
-        tables[split] = Table(f"generated:moods {split}", text, label, domain, rows, names)
+        tables[split] = Table(f"generated:moods {split}", Texts(text), label, domain, rows, names)
     coordinates = {name: tuple(point) for name, point in grammar["coordinates"].items()}
     return tables, tuple(coordinates), coordinates
 

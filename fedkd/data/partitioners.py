@@ -76,7 +76,7 @@ def apply_partitioner(
     """
     from datasets import Dataset  # noqa: PLC0415  # slow import
 
-    fields: dict[str, Any] = vars(samples).copy()
+    fields: dict[str, Any] = vars(samples) | {"text": list(samples.inputs.content_keys())}
     try:
         if type(partitioner).__name__ == "ContinuousPartitioner" and all(samples.domain):
             fields["domain"] = np.array(samples.domain, np.float64)  # domains are read as strings

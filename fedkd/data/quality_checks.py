@@ -9,10 +9,11 @@ from itertools import combinations
 
 import numpy as np
 
+from fedkd._utils.text import normalize_text
 from fedkd.data.class_names import EncodedSource
 from fedkd.data.readers.cleaning import NA_MARKERS, to_class_name
 from fedkd.data.readers.sources import Source
-from fedkd.data.samples import Samples, format_truncated, normalize_text
+from fedkd.data.samples import Samples, format_truncated
 from fedkd.errors import Notice
 from fedkd.scenario.data import LabelsConfig
 
@@ -54,7 +55,7 @@ def find_missing_value_markers(sources: Sequence[Source]) -> list[str]:
     for source in sources:
         for table in source.tables.values():
             labels = () if source.class_names is not None else table.label or ()
-            columns = {"text": table.text, "label": labels, "domain": table.domain}
+            columns = {"text": table.inputs.as_text(), "label": labels, "domain": table.domain}
             for key, column in columns.items():
                 hint = "clear them and set `data.on_bad_rows = 'drop'`"
                 if key == "domain":
@@ -131,11 +132,11 @@ def find_unused_splits(
 
 
 def find_duplicates(train: Samples) -> list[str]:
-    """Warn if many training texts are duplicated or have conflicting labels."""
+    """Warn if many training samples are duplicated or have conflicting labels."""
     labels: dict[str, int] = {}
     conflicting = {
         text
-        for text, label in zip(train.text, train.label.tolist(), strict=True)
+        for text, label in zip(train.inputs.content_keys(), train.label.tolist(), strict=True)
         if labels.setdefault(text, label) != label
     }
     warnings: list[str] = []
@@ -146,7 +147,7 @@ def find_duplicates(train: Samples) -> list[str]:
         )
         warnings.append(Notice(message, code="duplicate_samples", count=count))
     if (count := len(conflicting)) > _MAX_CONFLICT_RATE * len(labels):
-        message = f"Conflicting labels on {count} of {len(labels)} training texts limit accuracy."
+        message = f"Conflicting labels on {count} of {len(labels)} training samples limit accuracy."
         warnings.append(Notice(message, code="conflicting_labels", count=count))
     return warnings
 

@@ -1,18 +1,20 @@
-"""The in-memory text dataset, and hash-based sampling that is independent of sample order."""
+"""The in-memory dataset, and hash-based sampling that is independent of sample order."""
 
 from __future__ import annotations
 
 import hashlib
-import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
-from fedkd._utils.text import normalize
 from fedkd.errors import DataError, closest
+from fedkd.inputs import concat_inputs, to_inputs
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.storage import write_dataset
 
 MAX_LISTED = 10
 
@@ -22,42 +24,50 @@ class Samples:
     """The samples of one split or one client.
 
     Attributes:
-        text: Text of each sample.
+        inputs: The texts, table rows, images or other inputs.
         label: Class indices, or -1 for unlabeled samples, shape (num_samples,).
         domain: Domain of each sample, or "" if the source has no domains.
     """
 
-    text: tuple[str, ...]
+    inputs: Inputs
     label: Int64Array
     domain: tuple[str, ...]
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "inputs", to_inputs(self.inputs))
+
     def __len__(self) -> int:
-        return len(self.text)
+        return len(self.label)
+
+    @classmethod
+    def of(cls, inputs: Inputs, label: Int64Array | Sequence[int] | None = None) -> Samples:
+        """Create samples without domains and, by default, without labels."""
+        labels = np.asarray([-1] * len(inputs) if label is None else label, np.int64)
+        return cls(inputs, labels, ("",) * len(inputs))
+
+    @property
+    def text(self) -> tuple[str, ...]:
+        """The samples as text, or () if they are not language."""
+        return tuple(self.inputs.as_text())
+
+    def write(self, path: Path) -> None:
+        """Save the inputs and labels for :func:`fedkd.inputs.storage.load_dataset`."""
+        write_dataset(path, self.inputs, label=self.label.tolist())
 
     def select(self, indices: Int64Array | Sequence[int]) -> Samples:
         """Return the samples at ``indices``, in that order."""
         rows = np.asarray(indices, dtype=np.int64)
-        return Samples(
-            tuple(self.text[i] for i in rows),
-            self.label[rows],
-            tuple(self.domain[i] for i in rows),
-        )
+        return Samples(self.inputs[rows], self.label[rows], tuple(self.domain[i] for i in rows))
 
 
 def concat_datasets(parts: Iterable[Samples]) -> Samples:
     """Concatenate datasets in order."""
     parts = tuple(parts)
     return Samples(
-        tuple(text for part in parts for text in part.text),
+        concat_inputs(part.inputs for part in parts),
         np.concatenate([part.label for part in parts] or [np.empty(0, np.int64)]),
         tuple(domain for part in parts for domain in part.domain),
     )
-
-
-def normalize_text(text: str) -> str:
-    """Normalize a text for duplicate detection: ignore case, spacing and invisible characters."""
-    visible = text if text.isascii() else re.sub("[\u200b-\u200d]", "", text)
-    return " ".join(normalize(visible).split())
 
 
 def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> list[bytes]:
@@ -69,10 +79,11 @@ def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> list[bytes]:
 def hash_order(dataset: Samples, seed: int, purpose: str) -> Int64Array:
     """Return a pseudorandom permutation that sorts the samples by their salted hash.
 
-    The resulting order is independent of the input order, since ties between equal texts are
+    The resulting order is independent of the input order, since ties between equal inputs are
     broken by label and domain. Each ``purpose`` gives a different permutation.
     """
-    keys = np.frombuffer(b"".join(hash_texts(dataset.text, seed, purpose)), ">u8").reshape(-1, 4)
+    hashes = hash_texts(dataset.inputs.content_keys(), seed, purpose)
+    keys = np.frombuffer(b"".join(hashes), ">u8").reshape(-1, 4)
     ranks = {name: rank for rank, name in enumerate(sorted(set(dataset.domain)))}
     domain = np.array([ranks[name] for name in dataset.domain], np.int64)
     return np.lexsort((domain, dataset.label, *keys.T[::-1]))

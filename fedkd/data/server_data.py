@@ -6,13 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
-
-from fedkd._utils.files import read_rows, write_rows
 from fedkd.data.corpus import Corpus, load_labeled
-from fedkd.data.samples import Samples, format_truncated, normalize_text, unknown_name_error
-from fedkd.data.transfer import TransferSplit, exclude_texts, normalized_texts, unique_indices
+from fedkd.data.samples import Samples, format_truncated, unknown_name_error
+from fedkd.data.transfer import TransferSplit, duplicate_keys, exclude_samples, unique_indices
 from fedkd.errors import DataError, Notice
+from fedkd.inputs.spec import InputSpec
+from fedkd.inputs.storage import load_dataset
 from fedkd.scenario.data import DataConfig, LabelsConfig
 from fedkd.scenario.server import ServerConfig
 
@@ -31,15 +30,14 @@ class ServerDataset:
 
     def write(self, folder: Path) -> None:
         """Write both splits to a directory as JSON Lines."""
-        for name, split in (("train", self.train), ("validation", self.validation)):
-            write_rows(
-                folder / f"{name}.jsonl", {"text": split.text, "label": split.label.tolist()}
-            )
+        self.train.write(folder / "train.jsonl")
+        self.validation.write(folder / "validation.jsonl")
 
     @classmethod
     def read(cls, folder: Path) -> ServerDataset:
         """Load a dataset saved with :meth:`write`."""
-        return cls(_read(folder / "train.jsonl"), _read(folder / "validation.jsonl"))
+        splits = (load_dataset(folder / f"{name}.jsonl") for name in ("train", "validation"))
+        return cls(*(Samples.of(**split) for split in splits))
 
 
 @dataclass(frozen=True)
@@ -67,9 +65,9 @@ def split_server_data(
     """
     train = corpus.splits["train"]
     if server.source is not None:
-        by_domain = server.domain is not None
+        spec, by_domain = InputSpec.of(train.inputs), server.domain is not None
         candidates, load_warnings = load_labeled(
-            server.source, data, labels_config, corpus.class_names, domains=by_domain
+            server.source, data, labels_config, corpus.class_names, spec, domains=by_domain
         )
         origin, warnings = repr(server.source), list(load_warnings)
     elif server.from_ == "test" or server.from_ not in corpus.splits:
@@ -79,15 +77,15 @@ def split_server_data(
         candidates, origin, warnings = corpus.splits[server.from_], repr(server.from_), []
     if server.domain is not None:
         candidates = _select_domain(candidates, server.domain)
-    keys = [normalize_text(text) for text in candidates.text]
+    keys = candidates.inputs.duplicate_keys()
     excluded = {
-        "the test set": normalized_texts(corpus.splits["test"]),
-        "the transfer set": normalized_texts(transfer_split.transfer),
+        "the test set": duplicate_keys(corpus.splits["test"]),
+        "the transfer set": duplicate_keys(transfer_split.transfer),
     }
-    for other, other_texts in excluded.items():
-        overlap = len(set(keys) & other_texts)
+    for other, other_keys in excluded.items():
+        overlap = len(set(keys) & other_keys)
         if overlap and not (candidates is train and other == "the transfer set"):
-            message = f"{overlap} texts of {origin} are in {other}, so the server skips them."
+            message = f"{overlap} samples of {origin} are in {other}, so the server skips them."
             warnings.append(Notice(message, code="server_data_overlap", count=overlap))
     pool = unique_indices(candidates, keys, seed, set().union(*excluded.values()), "server")
     samples = candidates.select(pool[: server.max_samples])
@@ -95,7 +93,7 @@ def split_server_data(
         message = f"The server has only $value samples for {len(corpus.class_names)} classes."
         hint = "Increase `server.max_samples`, or use a larger split."
         raise DataError(message, key="server.max_samples", value=len(samples), hint=hint)
-    private = exclude_texts(transfer_split.private, normalized_texts(samples))
+    private = exclude_samples(transfer_split.private, duplicate_keys(samples))
     if server.source is not None or server.from_ != "train":
         overlap = len(transfer_split.private) - len(private)
         if overlap:
@@ -133,9 +131,3 @@ def _select_domain(dataset: Samples, domain: str) -> Samples:
             error.hint = "Set `data.domain_column`."
         raise error
     return dataset.select(index)
-
-
-def _read(file: Path) -> Samples:
-    columns = read_rows(file)
-    text = tuple(columns.get("text", ()))
-    return Samples(text, np.array(columns.get("label", ()), np.int64), ("",) * len(text))

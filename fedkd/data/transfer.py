@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import numpy as np
-
-from fedkd._utils.seeds import make_rng
-from fedkd._utils.text import join_words, split_words
 from fedkd.data.corpus import Corpus, load_unlabeled
-from fedkd.data.samples import Samples, hash_order, normalize_text
+from fedkd.data.samples import Samples, hash_order
 from fedkd.errors import DataError, Notice
+from fedkd.inputs.spec import InputSpec
 from fedkd.scenario.data import DataConfig
 
 MAX_HELD_OUT = 2000
@@ -34,10 +31,10 @@ class TransferSplit:
 
 
 def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferSplit:
-    """Select up to ``data.transfer.max_samples`` distinct texts as the transfer set.
+    """Select up to ``data.transfer.max_samples`` distinct samples as the transfer set.
 
-    Texts are taken in hash order, so the order of samples and sources does not matter, and are
-    removed from the private data. Test texts are never selected, and neither are private texts if
+    They are taken in hash order, so the order of samples and sources does not matter, and are
+    removed from the private data. Test samples are never selected, and neither are private ones if
     ``data.transfer.source`` is set.
 
     Raises:
@@ -45,37 +42,37 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     """
     train, config = corpus.splits["train"], data.transfer
     if config.source is not None:
-        candidates, load_warnings = load_unlabeled(config.source, data)
+        candidates, load_warnings = load_unlabeled(config.source, data, InputSpec.of(train.inputs))
         origin, warnings = repr(config.source), list(load_warnings)
     elif config.from_ == "test":
         message = "$key cannot be 'test', because the student would be trained on the test set."
         raise DataError(message, key="data.transfer.from", value="test", hint="Use 'train'.")
     else:
         candidates, origin, warnings = corpus.splits[config.from_], repr(config.from_), []
-    keys = [normalize_text(text) for text in candidates.text]
-    excluded = {"the test set": normalized_texts(corpus.splits["test"])}
+    keys = candidates.inputs.duplicate_keys()
+    excluded = {"the test set": duplicate_keys(corpus.splits["test"])}
     if config.source is not None:
-        excluded["the private data"] = normalized_texts(train)
-    for other, other_texts in excluded.items():
-        if count := len(set(keys) & other_texts):
-            message = f"{count} texts of {origin} are in {other}, so the transfer set omits them."
+        excluded["the private data"] = duplicate_keys(train)
+    for other, other_keys in excluded.items():
+        if count := len(set(keys) & other_keys):
+            message = f"{count} samples of {origin} are in {other}, so the transfer set omits them."
             warnings.append(Notice(message, code="transfer_overlap", count=count))
     pool = unique_indices(candidates, keys, seed, set().union(*excluded.values()))
     if not pool:
         key, value = ("from", config.from_) if config.source is None else ("source", config.source)
         others = " or ".join(
-            other for other, other_texts in excluded.items() if other_texts & set(keys)
+            other for other, other_keys in excluded.items() if other_keys & set(keys)
         )
         message = (
-            f"The transfer set is empty: all {len(set(keys))} texts of $value are in {others}."
+            f"The transfer set is empty: all {len(set(keys))} samples of $value are in {others}."
         )
-        hint = "Set `data.transfer.source` to a file with different texts."
+        hint = "Set `data.transfer.source` to a file with different samples."
         raise DataError(message, key=f"data.transfer.{key}", value=value, hint=hint)
     if config.max_samples is not None and config.max_samples > len(pool):
         message = f"Only {len(pool)} of the {config.max_samples} requested transfer samples exist."
         warnings.append(Notice(message, code="small_transfer_set", count=len(pool)))
     transfer = candidates.select(pool[: config.max_samples])
-    private = exclude_texts(train, normalized_texts(transfer))
+    private = exclude_samples(train, duplicate_keys(transfer))
     if candidates is not train and (count := len(train) - len(private)):
         message = f"Dropped {count} private samples that also occur in the transfer set."
         warnings.append(Notice(message, code="private_transfer_overlap", count=count))
@@ -94,14 +91,14 @@ def held_out_start(num_transfer: int) -> int:
     The transfer set is shuffled, so its last fifth (at most ``MAX_HELD_OUT``) is a random sample.
     """
     if num_transfer < 5:
-        message = "A run without a test set needs at least 5 distinct transfer texts, not $value."
+        message = "A run without a test set needs at least 5 distinct transfer samples, not $value."
         raise DataError(message, value=num_transfer, code="too_few_transfer_samples")
     return num_transfer - min(num_transfer // 5, MAX_HELD_OUT)
 
 
-def normalized_texts(dataset: Samples) -> set[str]:
-    """Return the set of normalized texts in a dataset."""
-    return {normalize_text(text) for text in dataset.text}
+def duplicate_keys(dataset: Samples) -> set[str]:
+    """Return the set of duplicate keys in a dataset."""
+    return set(dataset.inputs.duplicate_keys())
 
 
 def unique_indices(
@@ -113,7 +110,7 @@ def unique_indices(
 ) -> list[int]:
     """Return indices of deduplicated samples not in ``excluded``, in seeded pseudorandom order.
 
-    ``keys`` are the normalized texts of ``dataset``.
+    ``keys`` are the duplicate keys of ``dataset``.
     """
     first: dict[str, int] = {}
     for index in hash_order(dataset, seed, purpose).tolist():
@@ -122,22 +119,7 @@ def unique_indices(
     return list(first.values())
 
 
-def exclude_texts(dataset: Samples, excluded: set[str]) -> Samples:
-    """Drop the samples whose normalized text is in ``excluded``."""
-    indices = [i for i, text in enumerate(dataset.text) if normalize_text(text) not in excluded]
+def exclude_samples(dataset: Samples, excluded: set[str]) -> Samples:
+    """Drop the samples whose duplicate key is in ``excluded``."""
+    indices = [i for i, key in enumerate(dataset.inputs.duplicate_keys()) if key not in excluded]
     return dataset.select(indices)
-
-
-def random_inputs(texts: Sequence[str], count: int, run_seed: int) -> list[str]:
-    """Generate random texts for estimating a teacher's class bias.
-
-    Words are drawn uniformly from the vocabulary of ``texts``, and lengths from their length
-    distribution. All clients of a run get the same texts.
-    """
-    words = np.array(sorted({word for text in texts for word in split_words(text)}), dtype=object)
-    lengths = np.array([max(1, len(split_words(text))) for text in texts])
-    generator = make_rng(run_seed, "", 0, "random inputs")
-    sizes = generator.choice(lengths, size=count)
-    sample = words[generator.integers(0, len(words), size=int(sizes.sum()))]
-    ends = np.cumsum(sizes)
-    return [join_words(sample[end - size : end]) for end, size in zip(ends, sizes, strict=True)]

@@ -12,6 +12,7 @@ from fedkd._utils.files import read_arrays
 from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table, to_python_values
 from fedkd.errors import DataError
+from fedkd.inputs.text import Texts
 
 CLASS_NAMES = ("even", "odd")
 DATASET_NAMES = ("digits", "clusters", "round-clusters")
@@ -46,7 +47,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
         split_subclasses = subclasses[part].tolist()
         tables[split] = Table(
             origin=f"generated:{name} {split}",
-            text=tuple(" ".join(f"{value:.6g}" for value in row) for row in rows[part].tolist()),
+            inputs=Texts(" ".join(f"{value:.6g}" for value in row) for row in rows[part].tolist()),
             label=tuple(CLASS_NAMES[subclass % 2] for subclass in split_subclasses),
             domain=tuple(map(str, split_subclasses)),
             row_numbers=tuple(range(1, size + 1)),

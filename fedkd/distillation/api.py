@@ -8,7 +8,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from inspect import getfullargspec
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal
 
 import numpy as np
 import pandas as pd
@@ -17,12 +17,11 @@ from torch import Tensor, nn
 
 from fedkd._utils.array_checks import as_array, as_non_negative, check_literal
 from fedkd._utils.arrays import Float32Array
-from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.progress import disable_progress, track
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import known_indices, soft_labels
 from fedkd.aggregation.robust import check_variation
-from fedkd.distillation.inputs import read_inputs
+from fedkd.distillation.inputs import read_inputs, read_typed
 from fedkd.distillation.students import (
     ModuleClassifier,
     ModuleConfig,
@@ -38,13 +37,12 @@ from fedkd.distillation.teachers import (
     predict_teacher,
 )
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
+from fedkd.inputs.base import Inputs
 from fedkd.losses import SubclassProjection, kd_loss, knot_loss, lelp_loss
 from fedkd.losses.kd import soften
 from fedkd.methods.decoupled import subclass_balance
 from fedkd.models import Classifier, TrainableModel
 from fedkd.models.determinism import fork_rng
-from fedkd.models.mlp.network import MLPNetwork, parse_vectors
-from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, OutputLayout
 from fedkd.student import Prediction
@@ -76,8 +74,7 @@ class DistillResult:
 
     def predict(self, inputs: Any) -> Prediction:
         """Predict ``labels`` and ``probabilities`` for inputs like the transfer set."""
-        trained = self._classifier
-        return trained.predict(read_inputs(inputs, trained.input_column, "inputs"))
+        return self._classifier.predict(inputs)
 
     def save(self, folder: str | Path) -> None:
         """Save a built-in student for ``load_student``, or your module's weights as safetensors."""
@@ -87,8 +84,7 @@ class DistillResult:
             ModuleClassifier(len(self.class_names), self.student).save(folder, self.class_names)
         else:
             trained.model.save(folder, self.class_names)
-            metadata = read_json_or_none(folder / METADATA_FILE)
-            write_json(folder / METADATA_FILE, metadata | {"input_column": trained.input_column})
+            trained.spec.save(folder)
             make_standalone(folder)
 
 
@@ -121,14 +117,14 @@ def distill(
             num_teachers, num_classes). A teacher is an array or DataFrame of probabilities, a
             function that returns one, a scikit-learn classifier, a module that returns logits, a
             fedkd student, a Transformers pipeline, or a Hugging Face Hub ID or model directory.
-        transfer: Texts, an array or tensor of shape (num_samples, ...), a DataFrame or a Dataset.
+        transfer: A list of texts, text pairs or images, an array or tensor, a DataFrame or Dataset.
         student: A built-in model type, a module that returns logits and is trained in place, or a
-            dict of ``[student]`` keys. The default is ``bow`` for texts and ``mlp`` for numbers.
+            dict of ``[student]`` keys. The default depends on the input type: ``bow`` for texts.
         method: ``knot`` (Bhardwaj et al., 2022), ``cross-entropy``, ``kd`` (Hinton et al., 2015)
             or ``lelp`` (Loo et al., 2024).
         class_names: Classes in the order of the student's outputs, ``cost`` and unnamed teacher
             columns. By default, they are inferred from the teachers if that is unambiguous.
-        input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
+        input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         sizes: Each teacher's training set size, for weighting. Equal by default.
         cost: KNOT's ground cost, shape (num_classes, num_classes). The default is uniform,
             which also adds a cross-entropy term.
@@ -169,12 +165,12 @@ def distill(
     if method == "lelp" and embeddings is None:
         raise ArgumentError("$key is required with `method='lelp'`.", key="embeddings")
     temperature = DEFAULT_TEMPERATURES.get(method, 1.0) if temperature is None else temperature
-    column = input_column if isinstance(input_column, str) else list(input_column)
-    if not len(inputs := read_inputs(transfer, column, "transfer")):
+    if not len(inputs := read_inputs(transfer, input_column, "transfer")):
         raise ArgumentError("$key must not be empty.", key="transfer")
     training = {"epochs": epochs, "learning_rate": learning_rate, "batch_size": batch_size}
-    config = parse_student(student, inputs, **training)
-    is_movable = isinstance(config, ModuleConfig) or config.model == "transformer"
+    data = transfer if isinstance(transfer, Inputs) else inputs
+    config, samples, spec = parse_student(student, data, input_column, **training)
+    is_movable = not config.cpu_only and config.model != "encoder"
     if torch.device("cpu" if device is None else device).type != "cpu" and not is_movable:
         raise ArgumentError(f"$key must be 'cpu' for a {config.model!r} student.", key="device")
     teachers = by_teacher(teachers, "teachers")
@@ -202,16 +198,16 @@ def distill(
         else:
             loss = _kd_loss(targets, temperature)
         num_outputs = layout.num_outputs(len(classes))
-        known: Any = inputs
+        known = samples
         if (odds := aggregation.get("odds")) is not None:
             rows = known_indices(probs, odds, aggregation.get("class_counts"))
-            known = known[rows] if hasattr(known, "shape") else [known[row] for row in rows]
+            known = [known[row] for row in rows] if isinstance(known, list) else known[rows]
             loss = reindex(loss, rows)
         model, history = _train(config, known, loss, num_outputs, seed=seed, device=device)
     if method == "lelp":
         model = MarginalizedClassifier(len(classes), model, layout)
-    trained = TrainedClassifier(model, classes, column)
-    _warn_if_untrained(trained, inputs, labels, history)
+    trained = TrainedClassifier(model, classes, spec)
+    _warn_if_untrained(trained, samples, labels, history)
     result = model.module if isinstance(config, ModuleConfig) else trained
     return DistillResult(result, labels, classes, history, trained)
 
@@ -235,7 +231,7 @@ def open_set_odds(
         labels: Their class names or indices, shape (num_private,).
         transfer: The public transfer set.
         model: A built-in model type or its settings, by default ``bow`` or ``mlp``.
-        input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
+        input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         seed: Seed of initialization and shuffling.
 
     Raises:
@@ -246,17 +242,15 @@ def open_set_odds(
         >>> bool(odds[0] > odds[1])
         True
     """
-    own: Any = read_inputs(private, input_column, "private")
-    public: Any = read_inputs(transfer, input_column, "transfer")
-    if not (len(own) and len(public)) or np.shape(own[0]) != np.shape(public[0]):
+    config, public, spec = parse_student(model, transfer, input_column)
+    own, _ = read_typed(private, input_column, "private")
+    if isinstance(config, ModuleConfig):
+        raise ArgumentTypeError("$key must be a built-in model type.", key="model")
+    if not (own and public) or own.name != public.name:
         raise ArgumentError("$key and `transfer` need samples of the same kind.", key="private")
     if np.shape(labels) != (len(own),):
         raise ArgumentError(f"$key must have shape ({len(own)},).", key="labels")
-    if isinstance(config := parse_student(model, public), ModuleConfig):
-        raise ArgumentTypeError("$key must be a built-in model type.", key="model")
-    if not config.text_inputs:
-        ranges = np.ptp(public := parse_vectors(public), axis=0)
-        own, public = (parse_vectors(x) / np.where(ranges > 0, ranges, 1) for x in (own, public))
+    own = spec.conform(own, "private")
     with torch.enable_grad():
         trained = fit_open_set(open_set_config(config, public), own, labels, public, seed=seed)
     return predict_odds(trained, public).astype(np.float32)
@@ -355,14 +349,8 @@ def _lelp_loss(targets: Tensor, probs: Tensor, layout: OutputLayout, tau: float)
 def _train(
     config: TrainableModel, inputs: Any, loss: LossFunction, width: int, *, seed: int, device: Any
 ) -> tuple[Classifier, History]:
-    if config.model == "mlp":
-        # Columns differ in their units. Unlike the std, the range does not amplify sparse features.
-        ranges = np.ptp(inputs := parse_vectors(inputs), axis=0)
-        inputs = inputs / (ranges := np.where(ranges > 0, ranges, 1))
     model = config.build(width, seed=seed, public_inputs=inputs, fit_inputs=inputs)
     model.module.to(device=device)
     with torch.enable_grad():
         history = fit(model, inputs, loss, config, seed=seed, progress="student", retry=True)
-    if config.model == "mlp":
-        cast(MLPNetwork, model.module).fold_input_scale(torch.from_numpy(ranges))
     return model, history

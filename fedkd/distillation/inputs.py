@@ -2,42 +2,49 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import DataLoader
 
 from fedkd._utils.array_checks import as_array
-from fedkd.errors import ArgumentError, ArgumentTypeError
-from fedkd.student import column_names
+from fedkd.inputs import to_inputs
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.spec import InputSpec, as_rows, select_samples
+from fedkd.inputs.text import Texts, is_pair
 
 
 def read_inputs(data: Any, column: str | Sequence[str], key: str) -> Any:
-    """Return a list of texts or a finite array, selecting ``column`` if ``data`` is a table."""
-    if (names := column_names(data)) is not None:
-        wanted = [column] if isinstance(column, str) else list(column)
-        if not wanted or any(names.count(name) != 1 for name in wanted):
-            message = f"$key must have the input columns {wanted}, but its columns are $value."
-            hint = "Select one or more columns with `distill(..., input_column=...)`."
-            raise ArgumentError(message, key=key, value=names, hint=hint)
-        if len(wanted) == 1:
-            data = data[wanted[0]]
-        else:
-            data = np.column_stack([as_array(key, data[name]) for name in wanted])
-    if isinstance(data, str | bytes | Set | DataLoader) or not isinstance(data, Iterable):
-        message = "$key must be a list of texts, an array, a DataFrame or a Dataset, not $value."
-        raise ArgumentTypeError(message, key=key, value=type(data).__name__)
-    if not isinstance(data, Tensor) and not (type(data) is np.ndarray and data.ndim > 1):
+    """Return the samples as a user's own models take them: a numeric array, or else a list."""
+    if isinstance(data, Inputs):
+        return data.to_python()
+    data = as_rows(select_samples(data, as_columns(column), key))
+    if not isinstance(data, Tensor) and not (
+        type(data) is np.ndarray and data.dtype.kind in "biuf"
+    ):
         data = list(data)
-        is_text = [isinstance(item, str) for item in data]
-        if all(is_text):
-            return list(map(str, data))
-        if any(is_text):
-            message = "Sample $value of $key is missing or not a string."
-            raise ArgumentTypeError(message, key=key, value=is_text.index(False))
+        if not data or any(isinstance(item, str) for item in data):
+            return list(Texts.from_python(data, key))
+        if (
+            is_pair(data[0])
+            or hasattr(data[0], "getbands")
+            or np.asarray(data[0]).dtype.kind in "OU"
+        ):
+            return data  # text pairs, PIL images or rows with categories
     array = as_array(key, data)
-    if not np.isfinite(array).all():
-        raise ArgumentError("$key contains NaN or infinity.", key=key, code="not_finite")
     return array[:, None] if array.ndim == 1 else array
+
+
+def read_typed(data: Any, column: str | Sequence[str], key: str) -> tuple[Inputs, InputSpec]:
+    """Return the samples for a built-in model, and the specification for reading similar ones."""
+    if not isinstance(data, Inputs):
+        inputs = to_inputs(samples := read_inputs(data, column, key), key)
+        is_named = "columns" in inputs.schema and not isinstance(column, str)
+        data = InputSpec(inputs.name, column).read(samples, key) if is_named else inputs
+    return data, InputSpec.of(data, as_columns(column))
+
+
+def as_columns(column: str | Sequence[str]) -> list[str]:
+    """Normalize an ``input_column`` argument."""
+    return [column] if isinstance(column, str) else list(column)

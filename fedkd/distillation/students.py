@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from safetensors.torch import save_model
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
-from fedkd.distillation.inputs import read_inputs
+from fedkd.distillation.inputs import as_columns, read_inputs, read_typed
 from fedkd.errors import ArgumentError, ArgumentTypeError
+from fedkd.inputs.spec import InputSpec
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import as_indices
-from fedkd.models.mlp.network import MLPClassifier
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.registry import parse_config
-from fedkd.student import Prediction, check_texts
+from fedkd.student import Prediction
 from fedkd.training.trainer import EVAL_BATCH_SIZE, predict_proba
 
 MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
@@ -51,15 +52,14 @@ class TrainedClassifier:
 
     model: Classifier
     class_names: tuple[str, ...]
-    input_column: str | Sequence[str] = "text"
+    spec: InputSpec = field(default_factory=InputSpec)
 
-    def predict(self, texts: Iterable[Any]) -> Prediction:
-        """Return the class probabilities of each text, or of each row for a numeric model."""
-        column = self.input_column
-        if isinstance(getattr(self.model, "inner", self.model), MLPClassifier | ModuleClassifier):
-            inputs = read_inputs(texts, column, "texts")
+    def predict(self, inputs: Any) -> Prediction:
+        """Return the class probabilities of each sample."""
+        if isinstance(getattr(self.model, "inner", self.model), ModuleClassifier):
+            inputs = read_inputs(inputs, self.spec.columns, "inputs")
         else:
-            inputs = check_texts(texts, column if isinstance(column, str) else column[0])
+            inputs = self.spec.read(inputs, "inputs")
         with single_thread():
             return Prediction(self.class_names, predict_proba(self.model, inputs))
 
@@ -67,6 +67,9 @@ class TrainedClassifier:
 def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
     """Return a module's logits for a list of texts or an array, which is moved to its device."""
     if not isinstance(batch, list):
+        if not np.isfinite(batch := np.asarray(batch)).all():
+            message = "The inputs of $key contain NaN or infinity."
+            raise ArgumentError(message, key=key, code="not_finite")
         batch, like = torch.from_numpy(batch.copy()), next(module.parameters(), torch.empty(0))
         batch = batch.to(like) if batch.is_floating_point() else batch.to(like.device)
     try:
@@ -150,27 +153,28 @@ class ModuleConfig(TrainableModel):
         raise NotImplementedError
 
 
-def parse_student(student: Any, inputs: Any, **overrides: Any) -> TrainableModel:
-    """Validate the ``student`` argument and apply the ``overrides`` that are not None."""
-    is_text = isinstance(inputs, list)
+def parse_student(
+    student: Any, data: Any, column: str | Sequence[str], **overrides: Any
+) -> tuple[TrainableModel, Any, InputSpec]:
+    """Return the ``student`` with all set ``overrides``, its inputs and their specification."""
     given = student if isinstance(student, Mapping) else {"model": student}
-    table: dict[str, Any] = {"model": "bow" if is_text else "mlp"}
-    table |= {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
+    table = {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
     if unused := table.keys() & {"loss", "balance_classes", "num_subclasses"}:
         raise ArgumentError("$key only applies to teachers.", key=f"student.{min(unused)}")
-    model = table["model"]
+    model = table.get("model")
     if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
-        return _extend(parse_config(ModuleConfig, table, "student"), "patience", len(inputs))
+        inputs = read_inputs(data, column, "transfer")
+        module = _extend(parse_config(ModuleConfig, table, "student"), "patience", len(inputs))
+        return module, inputs, InputSpec(columns=as_columns(column))
+    inputs, spec = read_typed(data, column, "transfer")
+    model = table.setdefault("model", inputs.default_model)
     config = MODELS.parse(table, "student") if isinstance(model, str) else None
     if not isinstance(config, TrainableModel):
         message = "$key must be a trainable `nn.Module` or model type such as 'bow', got $value."
         raise ArgumentTypeError(message, key="student", value=str(model))
-    if config.text_inputs != is_text:
-        message = "$key is $value, which does not accept the inputs in `transfer`."
-        hint = "Use 'bow' for texts and 'mlp' for numbers."
-        raise ArgumentError(message, key="student", value=model, hint=hint)
+    config.check_inputs(inputs, "student")
     config.check_files()
-    return _extend(config, "epochs", len(inputs)) if model == "bow" else config
+    return _extend(config, "epochs", len(inputs)) if model == "bow" else config, inputs, spec
 
 
 def _extend(config: TrainableModel, key: str, num_samples: int) -> TrainableModel:

@@ -18,6 +18,7 @@ from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.distillation.students import TrainedClassifier, eval_logits
 from fedkd.errors import ArgumentError, ArgumentTypeError, rescope_error_key
+from fedkd.inputs.text import is_pair
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.student import Prediction
 from fedkd.teachers.base import parse_predictions
@@ -75,7 +76,7 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         names, probs = _parse(teacher.predict_proba(features), key)
         names = names or getattr(teacher, "classes_", None)
     elif isinstance(teacher, TrainedClassifier):
-        by_name = isinstance(transfer, pd.DataFrame) and not isinstance(teacher.input_column, str)
+        by_name = isinstance(transfer, pd.DataFrame) and len(teacher.spec.columns) > 1
         names, probs = _parse(teacher.predict(transfer if by_name else inputs), key)
     elif callable(teacher):
         copy = transfer.clone() if isinstance(transfer, Tensor) else inputs.copy()
@@ -104,7 +105,8 @@ def _unwrap(teacher: Any) -> Any:
 
 
 def _predict_pipeline(pipeline: Any, texts: list[str]) -> Any:
-    outputs = pipeline(texts, top_k=None, truncation=True)  # sorted by score, not by class
+    inputs = [{"text": x[0], "text_pair": x[1]} if is_pair(x) else x for x in texts]
+    outputs = pipeline(inputs, top_k=None, truncation=True)  # sorted by score, not by class
     scores = pd.DataFrame([{item["label"]: item["score"] for item in row} for row in outputs])
     return scores[[name for _, name in sorted(pipeline.model.config.id2label.items())]]
 

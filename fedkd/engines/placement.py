@@ -23,7 +23,6 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.runtime import ExecutionConfig
 
-_CPU_MODELS = ("bow", "mlp", "static", "endpoint", "predictions")  # never use a GPU
 _RAY_UNITS = {"CPU": ("num_cpus", 1.0), "GPU": ("num_gpus", 1.0), "memory": ("memory_gb", 1e9)}
 _GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL
 
@@ -60,7 +59,7 @@ def ray_request(
 ) -> dict[str, Demand]:
     """Return a task's demand for "CPU", "GPU" and "memory", each from the most specific table."""
     kind, devices = model.get("model", "bow"), model.get("num_devices", 1)
-    on_gpu = kind not in _CPU_MODELS and (
+    on_gpu = not getattr(MODELS.find(kind), "cpu_only", False) and (
         run.device == "cuda" or (run.device == "auto" and has_gpus)
     )
     defaults = {"CPU": max(devices, run.threads or 1), "GPU": devices * on_gpu, "memory": 0}

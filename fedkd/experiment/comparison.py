@@ -6,10 +6,10 @@ import string
 from collections.abc import Sequence
 from pathlib import Path
 
-from fedkd._utils.files import read_rows
 from fedkd.errors import DataError
 from fedkd.experiment.results import find_config_dir
 from fedkd.experiment.settings import diff_settings, flatten_settings, read_scenario_values
+from fedkd.inputs.storage import read_keys
 from fedkd.report.comparison import ComparedRun
 from fedkd.report.results import SeedResult, load_results
 from fedkd.task import task_from_results
@@ -73,5 +73,5 @@ def _test_set(result: SeedResult) -> object:
     """Identify a test set by its class names and sorted texts, or its source if it was deleted."""
     file = result.folder.public / "test.jsonl"
     if file.is_file():
-        return tuple(result.class_names), sorted(map(str, read_rows(file).get("text", ())))
+        return tuple(result.class_names), sorted(read_keys(file))
     return tuple(result.class_names), _settings(result).get("data.source")

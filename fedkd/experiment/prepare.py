@@ -11,12 +11,14 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import write_arrays, write_json, write_rows, write_text
+from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import Samples
 from fedkd.format_version import write_marker
+from fedkd.inputs import concat_inputs
+from fedkd.inputs.storage import write_dataset
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import default_device, describe_device, num_threads
 from fedkd.protocol.client_config import ClientConfig
@@ -55,9 +57,8 @@ def write_federation(
         client_dir = folder.client(index)
         client_dir.mkdir(parents=True, exist_ok=True)
         for name, split in (("private", client.train), ("test", client.test)):
-            columns = {"text": split.text, "label": split.label.tolist()}
             if len(split) or name == "private":  # Avoid many empty files in large federations.
-                write_rows(client_dir / f"{name}.jsonl", columns)
+                split.write(client_dir / f"{name}.jsonl")
         config = build_client_config(
             scenario,
             seed,
@@ -103,8 +104,8 @@ def write_server_files(
     The test set is the concatenation of ``tests``. ``truth`` holds further per-sample annotations;
     ``clients`` and ``inputs`` go into the :class:`~fedkd.run_directory.Manifest`.
     """
-    write_rows(folder.public / "transfer.jsonl", {"text": data.transfer.text})
-    write_rows(folder.public / "test.jsonl", {"text": [t for split in tests for t in split.text]})
+    write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
+    write_dataset(folder.public / "test.jsonl", concat_inputs(split.inputs for split in tests))
     labels = np.concatenate([split.label for split in tests])
     write_arrays(folder.test_labels, {"test": labels, "transfer": data.transfer.label, **truth})
     size = len(data.transfer)

@@ -137,7 +137,7 @@ def profile_sources(
         hint = f"Choose another with `--label`: {', '.join(others)}."
         raise DataError(message, key="--label", value=roles.label, hint=hint if others else None)
     return DataProfile(
-        num_samples=sum(len(table.text) for table in tables),
+        num_samples=sum(len(table.inputs) for table in tables),
         text=roles.text,
         label=roles.label,
         class_counts=labels,

@@ -22,6 +22,7 @@ from fedkd.data.frames import FrameWriter, client_frames, is_frame
 from fedkd.data.partitioners import apply_partitioner
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.experiment.settings import flatten_keys
+from fedkd.inputs.text import TextPairs
 from fedkd.methods import METHODS, Method
 from fedkd.registry import plugin_hash
 from fedkd.scenario.config import Scenario
@@ -213,7 +214,9 @@ def _save_frames(values: Table) -> dict[str, str]:
     output_dir = str(_table(values, "run").get("output_dir", ExecutionConfig().output_dir))
     check_output_dir(output_dir)
     columns, transfer = _columns(data), _table(data, "transfer")
-    writer = FrameWriter(local_output_dir(output_dir).resolve() / ".data", list(columns.values()))
+    inputs, kind = data.get("input_columns", ()), data.get("input_type") or "text"
+    saved = [*columns.values(), *inputs] if inputs or kind == "text" else None
+    writer = FrameWriter(local_output_dir(output_dir).resolve() / ".data", saved)
     if not data.get("labeled", True):
         clients.setdefault("count", 1)
     if frames := client_frames(data.get("source")):
@@ -224,7 +227,8 @@ def _save_frames(values: Table) -> dict[str, str]:
             raise ArgumentError(message, key="clients.partition.by", hint=hint)
         data["source"] = [writer.save(f, f"data.source.{name}", name) for name, f in frames.items()]
     if isinstance(transfer.get("source"), list):
-        transfer["source"] = pd.DataFrame({columns["text"]: transfer["source"]})
+        names = inputs or (TextPairs.columns if kind == "pair" else [columns["text"]])
+        transfer["source"] = pd.DataFrame(transfer["source"], columns=list(names))
     tables = {"data": data, "data.transfer": transfer, "server": values.get("server")}
     for key, table in tables.items():
         source = table.get("source") if isinstance(table, dict) else None

@@ -35,7 +35,7 @@ _SERVER_SIDE = re.compile(
 # What the server had before it trained students, and the simulated clients' ledgers.
 _COPIED = (
     "federation.json deployment.json round*.json ledger.jsonl wire.jsonl reference.jsonl *.npz "
-    "public/*.* nodes/* server/*.jsonl *_predictions/*/* clients/*/ledger.jsonl"
+    "public/*.* nodes/* server/*.jsonl server/*.inputs *_predictions/*/* clients/*/ledger.jsonl"
 )
 
 

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from html import escape
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import read_stamps
-from fedkd.errors import ModelError, Notice, closest
+from fedkd.data.readers.sources import read_table
+from fedkd.data.readers.tables import SUFFIXES, ColumnNames
+from fedkd.errors import DataError, ModelError, Notice, closest, rescope_error_key
+from fedkd.inputs import concat_inputs, get_input_type
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.spec import InputSpec
+from fedkd.inputs.text import Texts
 from fedkd.models.serialization import check_model_format
 from fedkd.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.student import Student
@@ -80,10 +88,33 @@ class RunResults:
         return table + "".join(f"<p>{escape(note)}</p>" for note in notes)
 
 
-def predict_texts(run: Path, texts: Sequence[str], method: str | None = None) -> list[str]:
-    """Return a student's predictions for texts, formatted for the terminal."""
+def predict_arguments(
+    run: Path, arguments: Sequence[str], method: str | None = None, text: str | None = None
+) -> list[str]:
+    """Format a student's predictions for data files, or for one value per input column."""
     student = find_student_dir(run, method)
-    return task_from_student(student).format_predictions(student, texts)
+    task, spec, parts = task_from_student(student), InputSpec.load(student), list[Inputs]()
+    kind = get_input_type(spec.input_type)
+    names = spec.columns or kind.default_columns(["x"])
+    inputs = () if kind is Texts else spec.columns
+    columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
+    for is_file, (*group,) in groupby(arguments, _is_data_file):
+        if is_file:
+            with rescope_error_key("data.text_column", "--text"):
+                tables = [read_table(Path(file), file, columns)[0] for file in group]
+            parts += [spec.conform(table.inputs, table.origin) for table in tables]
+        elif len(group) % len(names):
+            message = "$key must be a data file, or one value for each of the columns $value."
+            raise DataError(message, key="INPUTS", value=list(names))
+        else:
+            cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
+            parts.append(replace(spec, columns=names).read(cells, "INPUTS"))
+    return task.format_predictions(student, concat_inputs(parts))
+
+
+def _is_data_file(argument: str) -> bool:
+    is_path = " " not in argument or os.path.lexists(argument)
+    return is_path and argument.lower().endswith(SUFFIXES)
 
 
 def find_student_dir(run: Path, method: str | None) -> Path:

@@ -17,6 +17,7 @@ from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.distillation.inputs import read_inputs
 from fedkd.distillation.teachers import align_classes, as_names, predict_teacher
 from fedkd.errors import ArgumentError, ReleaseError, StructuredError
+from fedkd.inputs import to_inputs
 
 # Flower displays only the records of its own logger.
 logger = logging.getLogger("flwr.fedkd")
@@ -46,7 +47,7 @@ def reply_with_predictions(
         class_names: The server's classes, in the same order, which the model's outputs must follow.
             Named outputs, such as an estimator's ``classes_``, are matched by name instead.
         num_examples: Training set size, sent for weighting. Pass 1 on all clients to hide it.
-        input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
+        input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         odds: The result of ``fedkd.open_set_odds``, to send as instance weights.
         class_counts: Training samples per class, to send for calibrating ``odds``.
 
@@ -86,8 +87,9 @@ def reply_with_predictions(
 
 def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> ConfigRecord:
     """Return the class order and transfer set hash that the server and the clients must share."""
-    if isinstance(inputs, list):
-        hasher = hashlib.sha256(json.dumps(inputs).encode())
+    if not isinstance(inputs, np.ndarray):
+        keys = to_inputs(getattr(inputs, "values", inputs)).content_keys()
+        hasher = hashlib.sha256(json.dumps(list(keys)).encode())
     else:
         hasher = hashlib.sha256(str(inputs.shape).encode())
         # The same features are often float64 for scikit-learn and float32 for PyTorch.

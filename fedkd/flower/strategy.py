@@ -23,6 +23,7 @@ from fedkd.distillation.students import parse_student
 from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredError
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
+from fedkd.inputs.base import Inputs
 
 TRIAL_SAMPLES = 16
 
@@ -81,7 +82,9 @@ class DistillationStrategy(Strategy):
         self._task, self._shape = describe_task(inputs, classes), (len(inputs), len(classes))
         self._node_ids: list[int] = []
         self._timeout = 3600.0
-        self._model = parse_student(student, inputs, epochs=options.get("epochs")).model
+        inputs = transfer if isinstance(transfer, Inputs) else inputs
+        config, *_ = parse_student(student, inputs, input_column, epochs=options.get("epochs"))
+        self._model = config.model
         options |= {"class_names": classes, "input_column": input_column}
         self._distill = partial(distill, transfer=inputs, student=student, **options)
         # A short trial rejects invalid options before any client trains its teacher.

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import numpy as np
+
 from fedkd.inputs.base import Inputs
+from fedkd.inputs.text import TextPairs, Texts, is_pair
 from fedkd.registry import Registry
 
 INPUT_TYPES: Registry[Inputs] = Registry(
@@ -13,3 +19,25 @@ INPUT_TYPES: Registry[Inputs] = Registry(
         "text": "fedkd.inputs.text:Texts",
     },
 )
+
+
+def get_input_type(name: str) -> type[Inputs]:
+    """Return the registered class, or raise :class:`ScenarioError` for an unknown name."""
+    return INPUT_TYPES.require(name, "data.input_type")
+
+
+def to_inputs(data: Any, key: str = "inputs") -> Inputs:
+    """Wrap a list or array as texts, text pairs, table rows or images, judging by its samples."""
+    if isinstance(data, Inputs):
+        return data
+    first = next(iter(data), "")
+    if isinstance(first, str) or is_pair(first):
+        return (TextPairs if is_pair(first) else Texts).from_python(data, key)
+    return get_input_type("table" if np.ndim(first) == 1 else "image").from_python(data, key)
+
+
+def concat_inputs(parts: Iterable[Sequence[Any]]) -> Inputs:
+    """Concatenate inputs with the same schema. Empty parts may have any type."""
+    wrapped = list(map(to_inputs, parts)) or [Texts()]
+    first, *others = list(filter(len, wrapped)) or wrapped[:1]
+    return first.concat(others) if others else first

@@ -70,7 +70,8 @@ from pydantic import Field, model_validator
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.errors import ScenarioError
+from fedkd.errors import ModelError, ScenarioError
+from fedkd.inputs.base import Inputs
 from fedkd.models.inputs import ModelInputs
 from fedkd.scenario.base import BaseConfig, Fraction, PositiveInt
 
@@ -117,15 +118,15 @@ class ModelConfig(BaseConfig):
 
     Attributes:
         relative_cost: Rank by compute cost. Ray schedules the most expensive teachers first.
-        input_types: Names of the input types that the model accepts.
+        input_types: Names of the input types that the model accepts, or None for any.
         cpu_only: Whether the model is too small to benefit from a GPU.
-        text_inputs: Whether the inputs are human-readable, so that reports can show examples.
+        cheap_queries: Whether it predicts fast enough to augment the transfer set by default.
     """
 
     relative_cost: ClassVar[int] = 0
-    input_types: ClassVar[tuple[str, ...]] = ("text",)
+    input_types: ClassVar[tuple[str, ...] | None] = ("text",)
     cpu_only: ClassVar[bool] = False
-    text_inputs: ClassVar[bool] = True
+    cheap_queries: ClassVar[bool] = False
 
     model: str
 
@@ -137,6 +138,13 @@ class ModelConfig(BaseConfig):
     def files(self) -> Iterable[Path]:
         """Return the files and directories whose content the model depends on, for cache keys."""
         return ()
+
+    def check_inputs(self, inputs: Inputs, key: str) -> None:
+        """Raise :class:`ModelError` for the setting ``key`` if the input type is not accepted."""
+        if self.input_types is not None and inputs.name not in self.input_types:
+            message = f"$key is $value, which does not accept {inputs.name!r} inputs."
+            hint = f"Use a model such as {inputs.default_model!r}, or check `data.input_type`."
+            raise ModelError(message, key=key, value=self.model, code="wrong_input_type", hint=hint)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a required model file is missing."""
@@ -224,6 +232,10 @@ class TrainableModel(ModelConfig):
     def step_config(self) -> StepConfig:
         """Gradient accumulation, clipping and warmup settings."""
         return StepConfig()
+
+    def open_set_model(self) -> TrainableModel | None:
+        """Return this teacher's open-set model, or None for the input type's default model."""
+        return self
 
     @abstractmethod
     def build(

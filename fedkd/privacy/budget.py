@@ -23,12 +23,12 @@ from fedkd._utils.files import (
     fsync,
     hash_file,
     read_json_or_none,
-    read_rows,
     write_json,
     write_text,
 )
 from fedkd.errors import BudgetError, LedgerError
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
+from fedkd.inputs.storage import read_keys
 from fedkd.privacy.accountant import PrivacyEvent, count_events, epsilon_rdp
 from fedkd.privacy.guarantee import UNPROTECTED, get_privacy_unit
 from fedkd.privacy.keystream import KEY_FILE, load_noise_secret
@@ -131,7 +131,7 @@ class Budget:
         root, prefix = self.ledger.path.parent, f"{self.ledger.budget_start}-"
         file = root / _HASH_DIR / f"{prefix}{hash_file(private)[:16]}.txt"
         if not file.is_file():
-            hashes = _hash_samples(root, read_rows(private).get("text", ()))
+            hashes = _hash_samples(root, read_keys(private))
             if hashes & _used_hashes(root, skip=prefix):
                 raise BudgetError(
                     "Private samples were already used under an earlier privacy budget.",

@@ -6,15 +6,26 @@ import hashlib
 from functools import cached_property
 from typing import Annotated, Any, Self
 
-from pydantic import Field, NonNegativeInt, ValidationError, model_validator
+from pydantic import (
+    Field,
+    NonNegativeInt,
+    PlainSerializer,
+    PlainValidator,
+    ValidationError,
+    model_validator,
+)
 
 from fedkd.errors import DeployError, ScenarioError
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.storage import decode_inputs, encode_inputs
+from fedkd.inputs.text import Texts
 from fedkd.scenario.base import BaseConfig
 from fedkd.scenario.client import ClientName
 from fedkd.scenario.label_sets import LabelSet
 
 JOB_FILE = "job.json"
 MAX_SEEDS, MAX_CLASSES = 100, 10_000
+JobInputs = Annotated[Inputs, PlainValidator(decode_inputs), PlainSerializer(encode_inputs)]
 
 
 class PublicData(BaseConfig):
@@ -24,24 +35,28 @@ class PublicData(BaseConfig):
         num_augmented: Number of augmented samples at the end of ``transfer``.
         ground_cost: Cost matrix between classes. Empty if all errors cost the same.
         label_sets: Classes of the clients that have their own.
-        labeled: Texts and class indices that teachers are pretrained on.
+        labeled: Samples that teachers are pretrained on.
+        labels: Their class indices.
         pretokenized: Whether a topic model's documents are only split on whitespace.
     """
 
     class_names: Annotated[tuple[str, ...], Field(max_length=MAX_CLASSES)]
-    transfer: tuple[str, ...]
-    test: tuple[str, ...]
+    transfer: JobInputs
+    test: JobInputs
     num_augmented: NonNegativeInt = 0
     ground_cost: tuple[tuple[Annotated[float, Field(ge=0, le=1e12)], ...], ...] = ()
     label_sets: dict[str, LabelSet] = Field(default_factory=dict)
-    labeled: tuple[tuple[str, int], ...] = ()
+    labeled: JobInputs = Texts()
+    labels: tuple[int, ...] = ()
     pretokenized: bool = False
 
     @model_validator(mode="after")
     def _check_class_indices(self) -> Self:
         # An invalid index or cost would make training fail only on clients that have that class.
         valid = range(len(self.class_names))
-        if any(label not in valid for _, label in self.labeled):
+        if len(self.labels) != len(self.labeled) or any(
+            label not in valid for label in self.labels
+        ):
             raise ScenarioError("$key refers to an unknown class.", key="labeled")
         if self.ground_cost and list(map(len, self.ground_cost)) != [len(valid)] * len(valid):
             raise ScenarioError("$key needs one row and column per class.", key="ground_cost")

@@ -35,6 +35,7 @@ from pydantic import ConfigDict, Field
 from fedkd._utils.array_checks import SIMPLEX_TOLERANCE
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd.errors import ReleaseError
+from fedkd.inputs.base import Inputs
 from fedkd.protocol.encoding import check_quantized, is_quantized, prediction_mask
 
 ReleaseKind = Literal[
@@ -125,9 +126,9 @@ class Release:
 
 
 def fingerprint(items: Iterable[str]) -> str:
-    """Return the SHA-256 hash of a sequence of length-prefixed strings."""
+    """Return the SHA-256 hash of a sequence of length-prefixed strings, or of content keys."""
     hasher = hashlib.sha256()
-    for item in items:
+    for item in items.content_keys() if isinstance(items, Inputs) else items:
         data = item.encode("utf-8")
         hasher.update(len(data).to_bytes(8, "big"))
         hasher.update(data)

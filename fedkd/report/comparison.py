@@ -9,7 +9,8 @@ from statistics import fmean
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.files import read_arrays, read_rows
+from fedkd._utils.files import read_arrays
+from fedkd.inputs.storage import read_keys
 from fedkd.metrics.bootstrap import make_bootstrap, paired_bootstrap_errors
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL, PairedDifference, holm_correction
 from fedkd.report.metrics import Metric, MetricStats, compare_rows
@@ -158,7 +159,7 @@ def _load_test_set(result: SeedResult) -> dict[str, AnyArray] | None:
         return None
     arrays = read_arrays(result.folder.predictions_file)
     y_true = arrays["y_true"].astype(np.int64)
-    samples = read_rows(file)["text"]
+    samples = read_keys(file)
     order = sorted(range(len(samples)), key=lambda i: (str(samples[i]), y_true[i]))
     probs = {name: values[order] for name, values in arrays.items() if name.startswith("probs/")}
     return {"y_true": y_true[order], **probs}

@@ -81,7 +81,8 @@ class SeedResult:
     @property
     def training_bytes(self) -> tuple[int, int]:
         """Total bytes (sent, received) by the clients, without messages that only evaluate."""
-        transfer = self.folder.public / "transfer.jsonl"  # Every client needs a copy.
+        transfer = self.folder.public / "transfer.inputs"  # Every client needs a copy.
+        transfer = transfer if transfer.is_file() else transfer.with_suffix(".jsonl")
         totals = {"up": 0, "down": transfer.stat().st_size * len(self.clients)}
         for record in self.folder.records("wire"):
             if "bytes" in record and not _EVALUATION_REQUEST.match(record["request"]):

@@ -13,6 +13,7 @@ from fedkd.errors import DataError
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.base import BaseConfig, PositiveInt
 from fedkd.scenario.config import ModelSpec
+from fedkd.scenario.data import InputColumns, InputType
 from fedkd.scenario.label_sets import LabelName
 from fedkd.scenario.topics import TopicModelConfig
 
@@ -25,6 +26,8 @@ class ClientDataConfig(BaseConfig):
     """A client's private data files. Paths are relative to the client directory."""
 
     path: str = Field("", description="CSV, JSON Lines or Parquet file with the training data.")
+    input_type: InputType = None
+    input_columns: InputColumns = ()
     text_column: str = "text"
     label_column: str = "label"
     num_samples: PositiveInt | None = Field(

@@ -11,6 +11,18 @@ from fedkd.scenario.base import BaseConfig, PositiveFloat, PositiveInt
 from fedkd.scenario.label_sets import LabelName, LabelSetConfig
 from fedkd.transport.ground_cost import Geometry
 
+InputType = Annotated[
+    str | None,
+    Field(
+        description="What a sample is: 'text', 'pair', 'table', 'image' or a plugin's type. The "
+        "default is 'text', except for arrays and image folders."
+    ),
+]
+InputColumns = Annotated[
+    tuple[str, ...],
+    Field(description="Columns that make up a sample, in order. The default depends on the type."),
+]
+
 
 class TransferConfig(BaseConfig):
     """The public, unlabeled transfer set on which teachers are queried."""
@@ -43,6 +55,8 @@ class DataConfig(BaseConfig):
         "directory, 'hub:owner/name[:configuration][@revision]', a list of these, or a table of "
         "files by split. `fedkd datasets` lists the datasets that are downloaded by name."
     )
+    input_type: InputType = None
+    input_columns: InputColumns = ()
     text_column: str = Field("text", description="Name of the text column.")
     label_column: str = Field("label", description="Name of the label column.")
     domain_column: str | None = Field(

@@ -19,6 +19,8 @@ from pydantic import Field
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import FedkdError, ModelError, closest
+from fedkd.inputs import to_inputs
+from fedkd.inputs.base import Inputs
 from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
 from fedkd.scenario.base import PositiveInt
@@ -89,7 +91,7 @@ class PretrainedTeacher(ModelConfig):
         Raises:
             FedkdError: If the teacher cannot predict on these texts.
         """
-        require_predictions(self, query_teacher(self, sorted(texts, key=len)[-2:], context)[0])
+        require_predictions(self, query_teacher(self, longest_samples(texts), context)[0])
         return ()
 
     def estimate_seconds(self, num_texts: int) -> float:
@@ -167,6 +169,12 @@ class LabelMappedTeacher(PretrainedTeacher):
                     suggestion=closest(name, names),
                 )
         return {i: class_names.index(name) for i, name in enumerate(mapped) if name in class_names}
+
+
+def longest_samples(samples: Sequence[Any]) -> Inputs:
+    """Return the two longest samples, on which a model is most likely to fail."""
+    inputs = to_inputs(samples)
+    return inputs[np.argsort(list(map(len, inputs.content_keys())), kind="stable")[-2:]]
 
 
 def sample_few_shot(
@@ -247,7 +255,7 @@ def model_errors(model: ModelConfig) -> Iterator[None]:
             key, name = "model.model", model.model
         cause = f"{type(error).__name__}: {' '.join(str(error).split())}"
         if model.model == "callable":
-            message = f"$key did not return probabilities for a list of texts ({cause})."
+            message = f"$key did not return probabilities for the inputs ({cause})."
             raise ModelError(message, key="teacher.function", code="invalid_predictions") from error
-        message = f"$key = $value failed on a long text ({cause}). Use another model or tokenizer."
+        message = f"$key = $value failed on a sample ({cause}). Use another model or tokenizer."
         raise ModelError(message, key=key, value=name) from error

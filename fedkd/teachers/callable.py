@@ -14,15 +14,18 @@ from torch import Tensor
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.session import SESSION_MODULE, current_session
 from fedkd.errors import ModelError
+from fedkd.inputs import to_inputs
 from fedkd.teachers.base import LabelMappedTeacher, parse_predictions
 
 
 class CallableTeacher(LabelMappedTeacher):
-    """A Python function that maps a list of texts to class probabilities.
+    """A Python function that maps a list of texts, or other inputs, to class probabilities.
 
     It returns either a list of ``{class: probability}`` dicts, or an array of shape
     (num_texts, num_classes) whose columns are named by ``class_names``.
     """
+
+    input_types = None
 
     model: Literal["callable"] = "callable"
     function: Annotated[str, Field(pattern=r"^\w+(\.\w+)*:\w+$")] = Field(
@@ -41,7 +44,7 @@ class CallableTeacher(LabelMappedTeacher):
     def predict_raw(self, texts: Sequence[str]) -> tuple[tuple[str, ...] | None, Float64Array]:
         """Call the function and return its class names, if any, and probabilities."""
         function = self._function()
-        output = function(list(texts))
+        output = function(to_inputs(texts).to_python())
         if hasattr(output, "columns"):  # a DataFrame with one column per class
             output = output.to_dict("records")
         names, probs = parse_predictions(output.tolist() if isinstance(output, Tensor) else output)

@@ -40,6 +40,7 @@ class EndpointTeacher(PromptedTeacher):
     Only public texts are sent. Responses are cached so that no text is paid for twice.
     """
 
+    cpu_only = True
     sends_texts = True
 
     model: Literal["endpoint"] = "endpoint"

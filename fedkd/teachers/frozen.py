@@ -16,6 +16,8 @@ from fedkd._utils.files import modification_stamp
 from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError, rescope_error_key
+from fedkd.inputs import to_inputs
+from fedkd.inputs.spec import InputSpec
 from fedkd.models import classifier
 from fedkd.models.base import MaxLength
 from fedkd.models.hf import transformer_network
@@ -35,6 +37,7 @@ PredictFunction = Callable[[Sequence[str]], NamedProbs]
 class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
     """A trained classifier from a Transformers or fedkd directory, or an ONNX or skops file."""
 
+    input_types = None
     relative_cost = 1
     is_self_contained = True
 
@@ -93,7 +96,8 @@ def _open(path: Path, version: object, settings: str) -> PredictFunction:
         return _open_skops(path, teacher.trusted_types)
     if (path / METADATA_FILE).is_file():
         student, names = classifier.load_classifier(path), classifier.load_class_names(path)
-        return lambda texts: (names, trainer.predict_proba(student, texts, teacher.batch_size))
+        read, size = InputSpec.load(path).read, teacher.batch_size
+        return lambda x: (names, trainer.predict_proba(student, read(x, "The dataset"), size))
     return _open_transformer(path, teacher.name, teacher)
 
 
@@ -140,4 +144,7 @@ def _open_skops(file: Path, trusted: tuple[str, ...]) -> PredictFunction:
         message = "The model $value has no `predict_proba`. Wrap it in `CalibratedClassifierCV`."
         raise ModelError(message, key="teacher.name", value=str(file))
     names = tuple(str(name) for name in pipeline.classes_)
-    return lambda texts: (names, np.asarray(pipeline.predict_proba(list(texts)), np.float64))
+    return lambda texts: (
+        names,
+        np.asarray(pipeline.predict_proba(to_inputs(texts).to_python()), np.float64),
+    )

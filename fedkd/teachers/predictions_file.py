@@ -15,10 +15,12 @@ from pydantic import Field
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays
 from fedkd._utils.remote_files import fetch_input
-from fedkd.data.readers.cleaning import to_class_name, to_number, to_text
+from fedkd._utils.text import to_text
+from fedkd.data.readers.cleaning import to_class_name, to_number
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns
 from fedkd.errors import DataError, ModelError, Notice
+from fedkd.inputs import to_inputs
 from fedkd.protocol.release import fingerprint
 from fedkd.teachers.base import LabelMappedTeacher, TeacherContext, require_predictions
 
@@ -35,6 +37,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
     the remaining probability of their row equally. Texts without a row have no prediction.
     """
 
+    input_types, cpu_only = None, True
     accepts_any_text = False
     is_self_contained = True
 
@@ -72,7 +75,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
     def predict_raw(self, texts: Sequence[str]) -> tuple[tuple[str, ...], Float64Array]:
         """Return the class names and probabilities, with zeros for texts missing from the file."""
         table = self._table()
-        keys: Iterable[str | int] = texts
+        keys: Iterable[str | int] = to_inputs(texts).as_text()
         if not table.by_text:
             keys = range(len(texts)) if self._matches_hash(texts) else ()
         probs = np.zeros((len(texts), len(table.names)))

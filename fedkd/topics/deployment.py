@@ -15,6 +15,7 @@ from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.errors import DataError, Notice
+from fedkd.inputs.text import Texts
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.policy import restrict_requests
 from fedkd.protocol.client_config import ClientConfig
@@ -84,7 +85,7 @@ class TopicClientSetup:
                 data.text_column, None, None, delimiter=data.delimiter, on_bad_rows=data.on_bad_rows
             )
             table, warnings = read_table(file.path, file.raw_path, columns)
-            documents = [" ".join(self.tokenize(text)) for text in table.text]
+            documents = [" ".join(self.tokenize(text)) for text in table.inputs]
             texts, notices = [text for text in documents if text], list(warnings)
             numbered = zip(table.row_numbers, documents, strict=True)
             empty = [number for number, text in numbered if not text]
@@ -103,7 +104,7 @@ class TopicClientSetup:
                 key=file.key,
                 value=file.raw_path,
             )
-        return Samples(tuple(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)), notices
+        return Samples(Texts(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)), notices
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Validate a client's privacy policy and restrict it to the requests this run needs."""
@@ -128,7 +129,7 @@ class TopicClientSetup:
         model, public = teacher_settings(self.config.model, self.config.encoder), self.public
         _check_topics(model, private.text, "private documents", "topics.num_topics")
         sets = {"private": private.text, "own-test": test.text}
-        sets |= {"transfer": public.transfer, "test": public.test}
+        sets |= {"transfer": tuple(public.transfer), "test": tuple(public.test)}
         _embed(model, (folder / config.teacher_dir).resolve(), sets)
         self.config.write(folder)
         queries = distinct_queries(parse_topic_methods(self.scenario.method))

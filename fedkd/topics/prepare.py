@@ -17,10 +17,12 @@ from fedkd._utils.files import (
     write_rows,
 )
 from fedkd._utils.seeds import make_rng
+from fedkd._utils.text import normalize_text
 from fedkd.data.federation import ClientDataset, Federation
 from fedkd.data.partition import partition
-from fedkd.data.samples import Samples, normalize_text
+from fedkd.data.samples import Samples
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
+from fedkd.inputs.text import Texts
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.hub import local_model_files
 from fedkd.privacy.policy import (
@@ -168,7 +170,7 @@ def corpus_to_dataset(corpus: TopicCorpus) -> Samples:
     """Convert a corpus to a dataset, assigning unlabeled documents to class 0."""
     count = len(corpus.texts)
     labels = np.zeros(count, np.int64) if corpus.labels is None else corpus.labels
-    return Samples(tuple(corpus.texts), np.maximum(labels, 0), ("",) * count)
+    return Samples(Texts(corpus.texts), np.maximum(labels, 0), ("",) * count)
 
 
 def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:

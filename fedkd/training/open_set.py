@@ -15,37 +15,27 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
-from fedkd.errors import DataError
+from fedkd.inputs.base import Inputs
+from fedkd.models import parse_model
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
-from fedkd.models.bow.config import BagOfWords
-from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.mlp.config import MLP
-from fedkd.models.mlp.network import parse_vectors
+from fedkd.scenario.config import ModelSpec
 from fedkd.training import trainer
 
 MIN_BACKGROUND, BACKGROUND_RATIO = 500, 4  # background samples, in total and per private sample
 MIN_EPOCHS = 8
 
 
-def open_set_config(teacher: ModelConfig, public: Sequence[str]) -> TrainableModel:
+def open_set_config(teacher: ModelConfig, public: Inputs) -> TrainableModel:
     """Choose a teacher's open-set model, which must be too small to memorize the background."""
-    if isinstance(teacher, EncoderModel):
-        encoder = teacher.model_dump(include={"name", "max_length", "dtype"})
-        return EncoderModel(**encoder, learning_rate=0.003)
-    if isinstance(teacher, TrainableModel):
-        return BagOfWords() if teacher.model in ("bow", "transformer") else teacher
-    try:
-        parse_vectors(public)
-    except DataError:
-        return BagOfWords()
-    return MLP()
+    own = teacher.open_set_model() if isinstance(teacher, TrainableModel) else None
+    return own or parse_model(ModelSpec(model=public.default_model), "teacher")
 
 
 def fit_open_set(
     model: TrainableModel,
-    private: Sequence[str],
+    private: Inputs,
     label: AnyArray,
-    public: Sequence[str],
+    public: Inputs,
     *,
     seed: int,
     cache_dir: Path | None = None,
@@ -53,22 +43,21 @@ def fit_open_set(
     """Train a classifier on the classes in ``label`` and, as its last output, the background."""
     size = min(len(public), max(MIN_BACKGROUND, BACKGROUND_RATIO * len(private)))
     rows = np.linspace(0, len(public), size, endpoint=False, dtype=int)
-    texts: Any = [*private, *(public[row] for row in rows)]
-    texts = texts if isinstance(texts[0], str) else np.stack(texts)
+    inputs = private.concat([public[rows]])
     classes, targets = np.unique(label, return_inverse=True)
     loss = trainer.hard_label_loss(np.append(targets, np.full(size, len(classes))))
     classifier = model.build(
-        len(classes) + 1, seed=seed, public_inputs=public, fit_inputs=texts, cache_dir=cache_dir
+        len(classes) + 1, seed=seed, public_inputs=public, fit_inputs=inputs, cache_dir=cache_dir
     )
     # The background overlaps the classes, so a validation loss is too noisy for early stopping.
-    steps = max(MIN_EPOCHS, model.epochs // 4) * math.ceil(len(texts) / model.batch_size)
+    steps = max(MIN_EPOCHS, model.epochs // 4) * math.ceil(len(inputs) / model.batch_size)
     settings = model.model_copy(update={"max_steps": steps})
-    trainer.fit(classifier, texts, loss, settings, seed=seed, progress="open-set model")
+    trainer.fit(classifier, inputs, loss, settings, seed=seed, progress="open-set model")
     return classifier
 
 
-def predict_odds(classifier: Classifier, texts: Sequence[str]) -> Float64Array:
-    """Return an open-set model's odds against the background class, shape (num_texts,)."""
-    probs = trainer.predict_proba(classifier, texts)
+def predict_odds(classifier: Classifier, inputs: Sequence[Any]) -> Float64Array:
+    """Return an open-set model's odds against the background class, shape (num_samples,)."""
+    probs = trainer.predict_proba(classifier, inputs)
     odds: Float64Array = probs[:, :-1].sum(axis=1) / np.maximum(probs[:, -1], 1 / MAX_ODDS)
     return np.maximum(odds, MIN_ODDS)

@@ -21,6 +21,8 @@ from fedkd.classification.transfer import StudentSamples
 from fedkd.data.samples import Samples
 from fedkd.engines.tasks import Task, run_tasks
 from fedkd.errors import ModelError, Notice, rescope_error_key
+from fedkd.inputs import to_inputs
+from fedkd.inputs.spec import InputSpec
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.metrics.calibration import negative_log_likelihood
@@ -80,7 +82,8 @@ class StudentTrainer:
         validation: Labeled data for model selection. If None, held-out soft labels are used.
         calibration_set: Labeled data for temperature scaling. If None, calibration is skipped.
         previous_round: Directory of the previous round, whose students are trained further.
-        vocab_texts: Texts to fit the featurizer on, if ``transfer`` is only this round's subset.
+        fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
+        input_columns: The columns that saved students read.
         samples: Which transfer samples to train and validate on.
         code_version: The user's version of custom code, for cache keys.
     """
@@ -95,9 +98,10 @@ class StudentTrainer:
     validation: Samples | None = None
     calibration_set: Samples | None = None
     previous_round: RunDirectory | None = None
-    vocab_texts: Sequence[str] | None = None
+    fit_inputs: Sequence[str] | None = None
     samples: StudentSamples = field(default_factory=StudentSamples)
     code_version: str | None = None
+    input_columns: Sequence[str] = ()
     _inputs: dict[str, ModelInputs] = field(default_factory=dict, init=False, repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -159,13 +163,14 @@ class StudentTrainer:
             targets,
             class_names=self.class_names,
             clients=predictions.clients,
-            texts=self.transfer if self.model.text_inputs else [],
+            texts=to_inputs(self.transfer).as_text(),
         )
         student, history = self.train_student(tuned, targets, predictions, space)
         with single_thread():
             student, temperature = self._calibrate(method, student)
             probs = predict_proba(student, self._featurize(student, "test", self.test))
         student.save(folder, self.class_names)
+        InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
         self._log_history(method, folder, history, temperature)
         for warning in (*targets.warnings, *history.warnings):
             self.folder.warn(Notice(f"{method.key}: {warning}", code=getattr(warning, "code", "")))
@@ -181,7 +186,7 @@ class StudentTrainer:
         """Apply temperature scaling if there is calibration data; return (student, temperature)."""
         if self.calibration_set is None:
             return student, 1.0
-        inputs = self._featurize(student, "validation", self.calibration_set.text)
+        inputs = self._featurize(student, "validation", self.calibration_set.inputs)
         try:
             return calibrate(student, inputs, self.calibration_set.label)
         except ModelError as error:
@@ -287,7 +292,7 @@ class StudentTrainer:
             history = read_json_or_none(self.init_from / HISTORY_FILE) or {}
             temperature = history.get("temperature", 1.0)
             return student if temperature == 1 else fold_temperature(student, 1 / temperature)
-        texts = self.transfer if self.vocab_texts is None else self.vocab_texts
+        texts = self.transfer if self.fit_inputs is None else self.fit_inputs
         return self.model.build(
             layout.num_outputs(len(self.class_names)),
             seed=self.student_seed,
@@ -326,7 +331,7 @@ class StudentTrainer:
         """Return a function that computes the NLL on the labeled validation set, if any."""
         if self.validation is None:
             return None
-        inputs = self._featurize(student, "validation", self.validation.text)
+        inputs = self._featurize(student, "validation", self.validation.inputs)
         label = self.validation.label
         return lambda: negative_log_likelihood(predict_proba(student, inputs), label)
 
@@ -345,7 +350,7 @@ class StudentTrainer:
     def _transfer_inputs(self, student: Classifier, indices: Int64Array) -> ModelInputs:
         """Featurize the transfer samples at ``indices``. Most of a pool is never featurized."""
         if self.samples.num_selected:
-            return as_inputs(student, [self.transfer[i] for i in indices])
+            return as_inputs(student, to_inputs(self.transfer)[indices])
         inputs = self._featurize(student, "transfer", self.transfer)
         return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
 

@@ -11,6 +11,7 @@ from fedkd.aggregation.robust import AgreementScores, check_variation, compute_a
 from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.transfer import StudentSamples
+from fedkd.inputs import to_inputs
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.secure_aggregation import adapt_to_secure_aggregation, plan_secure_aggregation
@@ -62,13 +63,17 @@ class ClassificationServer:
         self.label_sets = {client: label_set.groups for client, label_set in own.items()}
         self.method_spaces = {m.key: spaces[m.requirements.geometry or geometry] for m in methods}
         student = parse_model(scenario.student, "student")
-        texts = context.transfer.texts, context.test.texts
-        trainer = StudentTrainer(folder, student, self.settings.class_names, context.seed, *texts)
-        samples = StudentSamples.of(scenario, len(texts[0]), context.manifest.num_augmented)
+        data, transfer, test = scenario.data, to_inputs(context.transfer.texts), context.test.texts
+        trainer = StudentTrainer(
+            folder, student, self.settings.class_names, context.seed, transfer, test
+        )
+        columns = data.input_columns or ([data.text_column] if transfer.name == "text" else ())
+        trainer = replace(trainer, input_columns=columns)
+        samples = StudentSamples.of(scenario, len(transfer), context.manifest.num_augmented)
         trainer = replace(trainer, samples=samples, code_version=scenario.run.code_version)
         if held_out := samples.held_out:
-            train = [text for i, text in enumerate(trainer.transfer) if i not in held_out]
-            trainer = replace(trainer, test=[texts[0][i] for i in held_out], vocab_texts=train)
+            train = transfer[[i for i in range(len(transfer)) if i not in held_out]]
+            trainer = replace(trainer, test=transfer[held_out], fit_inputs=train)
         self.trainer = trainer
         self.teacher: ServerTeacher | None = None
         if scenario.server is not None:
@@ -85,9 +90,7 @@ class ClassificationServer:
         trainer = replace(self.trainer, folder=folder, previous_round=last.folder if last else None)
         if settings.transfer.query_range is not None:
             rows = slice(*settings.transfer.query_range)
-            trainer = replace(
-                trainer, transfer=trainer.transfer[rows], vocab_texts=trainer.transfer
-            )
+            trainer = replace(trainer, transfer=trainer.transfer[rows], fit_inputs=trainer.transfer)
         students = trainer.distill_all(self.methods, views, self.method_spaces)
         test = self.teacher.add_predictions(replies.test, "test") if self.teacher else replies.test
         ensembles = method_ensembles(self.methods, test, views, self.method_spaces)

@@ -10,12 +10,12 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_array, write_arrays
-from fedkd._utils.seeds import derive_seed
+from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.weights import bias_vector
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_data import ServerDataset
-from fedkd.data.transfer import random_inputs
 from fedkd.engines.tasks import Task, run_tasks
+from fedkd.inputs import concat_inputs, to_inputs
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, classifier
 from fedkd.models.determinism import single_thread
@@ -88,7 +88,7 @@ class ServerTeacher:
         """Return a saved student's mean log-likelihood on the server's validation set."""
         with single_thread():
             model = classifier.load_classifier(student, self.trainer.folder.cache.root)
-            probs = predict_proba(model, self.validation.text)
+            probs = predict_proba(model, self.validation.inputs)
         return -negative_log_likelihood(probs, self.validation.label)
 
     def _prepare(self, data: ServerDataset, file: Path) -> None:
@@ -123,17 +123,16 @@ class ServerTeacher:
             len(trainer.class_names),
             seed=seed,
             public_inputs=trainer.transfer,
-            fit_inputs=[*trainer.transfer, *dataset.text],
+            fit_inputs=concat_inputs([trainer.transfer, dataset.inputs]),
             cache_dir=trainer.folder.cache.root,
         )
         loss = hard_label_loss(dataset.label)
-        fit(model, dataset.text, loss, trainer.model, seed=seed, progress=name)
+        fit(model, dataset.inputs, loss, trainer.model, seed=seed, progress=name)
         return model
 
     def _bias(self) -> Float64Array:
-        inputs = random_inputs(
-            self.trainer.transfer, self.release.num_bias_inputs, self.trainer.seed
-        )
+        rng = make_rng(self.trainer.seed, "", 0, "random inputs")  # the same as on the clients
+        inputs = to_inputs(self.trainer.transfer).content_free(self.release.num_bias_inputs, rng)
         with single_thread():
             probs = predict_proba(classifier.load_classifier(self.model_dir), inputs)
         return bias_vector(probs, self.release.bias_estimator)

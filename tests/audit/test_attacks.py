@@ -22,6 +22,8 @@ from fedkd.audit.claimed_epsilon import (
     used_mechanisms,
 )
 from fedkd.audit.membership import AttackInputs, run_membership_attacks
+from fedkd.data.samples import Samples
+from fedkd.inputs.text import Texts
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.mechanisms.heuristics import Temperature
 from tests.errors import raises
@@ -166,23 +168,23 @@ def test_embedding_attack_interval_keeps_coverage_with_few_private_samples():
 
 
 def test_membership_inference_challenge_set_is_class_matched_and_disjoint():
-    private = {"text": [f"row {i}" for i in range(60)], "label": [i % 3 for i in range(60)]}
-    held_out = {
-        "text": ["ROW  1", "row 2", *(f"new {i}" for i in range(20))],
-        "label": [1, 2, *([0] * 4), *([1] * 16)],
-    }
+    private = Samples.of(Texts(f"row {i}" for i in range(60)), [i % 3 for i in range(60)])
+    texts = Texts(["ROW  1", "row 2", *(f"new {i}" for i in range(20))])
+    held_out = Samples.of(texts, [1, 2, *([0] * 4), *([1] * 16)])
     kwargs = {"unseen": np.array([3, 4]), "seed": 0, "client": "p"}
-    samples = sample_challenge_set(private, held_out, ["new 19"], max_samples=100, **kwargs)
+    samples = sample_challenge_set(private, held_out, Texts(["new 19"]), max_samples=100, **kwargs)
     half = len(samples.members)
     assert half == len(samples.nonmembers) == 4 + 15
     assert (np.sort(samples.label[:half]) == np.sort(samples.label[half:])).all()
     assert not {0, 1} & set(samples.nonmembers)
     assert not {1, 2, 3, 4} & set(samples.members)
-    few = sample_challenge_set(private, held_out, [], max_samples=5, **kwargs)
+    few = sample_challenge_set(private, held_out, Texts(), max_samples=5, **kwargs)
     assert len(few.members) == 5
-    again = sample_challenge_set(private, held_out, [], max_samples=5, **kwargs)
+    again = sample_challenge_set(private, held_out, Texts(), max_samples=5, **kwargs)
     assert (few.members == again.members).all()
-    assert not len(sample_challenge_set(private, {}, [], max_samples=5, **kwargs).members)
+    assert not len(
+        sample_challenge_set(private, Samples.of(Texts()), Texts(), max_samples=5, **kwargs).members
+    )
 
 
 def test_used_mechanisms_parses_ledger_and_skips_unknown_names():

@@ -13,10 +13,10 @@ from fedkd.classification.plan import plan
 from fedkd.classification.prepare import build_federation
 from fedkd.classification.selection import evaluate_students
 from fedkd.classification.transfer import StudentSamples, augment_transfer_set
-from fedkd.data.augmentation import augment_texts
 from fedkd.data.federation import PublicSets
 from fedkd.data.samples import Samples
 from fedkd.errors import ScenarioError
+from fedkd.inputs.text import Texts
 from fedkd.task import get_task
 from server.classification import distill
 from server.classification.result import check_against_local
@@ -39,7 +39,7 @@ def augment(config, size=100, test=()):
 
 def test_augmentation_joins_any_two_spans_of_up_to_half_a_text():
     spans = ["a", "b", "c", "d", "a b", "b c", "c d", "x"]
-    texts = augment_texts(["a b c d", "x"], 5000, np.random.default_rng(0))
+    texts = Texts(["a b c d", "x"]).augment(5000, np.random.default_rng(0))
     assert set(texts) == {f"{first} {second}" for first in spans for second in spans}
 
 

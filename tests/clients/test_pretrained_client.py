@@ -120,7 +120,7 @@ def test_private_data_is_read_once_and_only_for_few_shot_examples(
     assert len(read) == 1
     counts = Counter(label for _, label in context.examples)
     assert counts == {label: min(2, private["label"].count(label)) for label in counts}
-    assert set(context.examples) <= set(zip(private["text"], private["label"], strict=True))
+    assert set(context.examples) <= set(zip(private["inputs"], private["label"], strict=True))
 
 
 def test_missing_predictions_are_masked_as_abstentions_on_the_server(

@@ -6,8 +6,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fedkd._utils.text import normalize_text
 from fedkd.data.corpus import Corpus, load_corpus
-from fedkd.data.samples import normalize_text
 from fedkd.errors import DataError, ScenarioError
 from fedkd.scenario.data import DataConfig, LabelsConfig
 from tests.errors import codes, raises

@@ -37,8 +37,8 @@ def test_dialogue_turns_of_excluded_classes_remain_as_context(write) -> None:
     folder = str(write("talk/labels.csv", []).parent)
     data = DataConfig(source=folder, context_turns=8, transfer={"from": "validation"})  # type: ignore[arg-type]
     federation = split_federation(data, LabelsConfig(keep=("x", "z")), ClientsConfig(count=1), 0)
-    assert "train end 3 [SEP] train mid 3 [SEP] train low 3" in federation.clients[0].train.text
-    assert not any(text.startswith("train mid") for text in federation.clients[0].train.text)
+    assert "train end 3 [SEP] train mid 3 [SEP] train low 3" in federation.clients[0].train.inputs
+    assert not any(text.startswith("train mid") for text in federation.clients[0].train.inputs)
     tables = {
         "name": "talk",
         "data": {"source": folder, "context_turns": 2, "transfer": {"from": "validation"}},

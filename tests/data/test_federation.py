@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from fedkd._utils.text import normalize_text
 from fedkd.data.federation import Federation, split_federation
-from fedkd.data.samples import normalize_text
 from fedkd.scenario.config import ClientsConfig
 from fedkd.scenario.data import DataConfig, LabelsConfig
 from tests.errors import codes

@@ -92,5 +92,5 @@ def test_fuzzed_file_loads_or_raises_data_error(tmp_path: Path, suffix, write, t
             assert error.key or error.code, trial
         else:
             read += 1
-            assert len(table.text) == len(table.label or ()) and all(table.text)
+            assert len(table.inputs) == len(table.label or ()) and all(table.inputs)
     assert 0 < read < trials

@@ -28,10 +28,10 @@ def test_synthetic_corpus_is_determined_by_seed(corpus) -> None:
     again, *_ = generate_moods(COLUMNS)
     other, *_ = generate_moods(COLUMNS, seed=1)
     assert again["train"] == tables["train"] and again["test"] == tables["test"]
-    assert other["train"].text != tables["train"].text
+    assert other["train"].inputs != tables["train"].inputs
     assert set(names) == set(coordinates) and len(names) >= 5
     assert len(set(tables["train"].domain)) >= 4
-    texts = [*tables["train"].text, *tables["test"].text]
+    texts = [*tables["train"].inputs, *tables["test"].inputs]
     assert len(set(texts)) == len(texts) == 5000
     assert not any("{" in text for text in texts)
 
@@ -39,8 +39,8 @@ def test_synthetic_corpus_is_determined_by_seed(corpus) -> None:
 def test_synthetic_data_is_moderately_hard_and_nearby_classes_get_confused(corpus) -> None:
     tables, names, coordinates = corpus
     train, test = tables["train"], tables["test"]
-    vectorizer, model = fit(list(train.text[:2000]), np.array(train.label[:2000]))
-    truth, predicted = np.array(test.label), model.predict(vectorizer.transform(test.text))
+    vectorizer, model = fit(list(train.inputs[:2000]), np.array(train.label[:2000]))
+    truth, predicted = np.array(test.label), model.predict(vectorizer.transform(test.inputs))
     assert 0.6 < (predicted == truth).mean() < 0.9
     points = np.array([coordinates[name] for name in names])
     distance = np.linalg.norm(points[:, None] - points[None], axis=-1)
@@ -56,8 +56,8 @@ def test_in_domain_accuracy_exceeds_out_of_domain_accuracy(corpus) -> None:
     domains = np.array(train.domain)
     for domain in sorted(set(train.domain)):
         rows = np.flatnonzero(domains == domain)
-        vectorizer, model = fit([train.text[i] for i in rows], np.array(train.label)[rows])
-        correct = model.predict(vectorizer.transform(test.text)) == np.array(test.label)
+        vectorizer, model = fit([train.inputs[i] for i in rows], np.array(train.label)[rows])
+        correct = model.predict(vectorizer.transform(test.inputs)) == np.array(test.label)
         in_domain = np.array(test.domain) == domain
         assert correct[in_domain].mean() > correct[~in_domain].mean() + 0.05
 

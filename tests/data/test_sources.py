@@ -53,7 +53,7 @@ def test_all_file_formats_load_identical_tables(tmp_path: Path, write) -> None:
     datasets.DatasetDict({"train": frame}).save_to_disk(str(tmp_path / "splits"))
     for folder in ("csv", *folders[:-1], "shards", "saved", "splits"):
         table = read(str(tmp_path / folder)).tables["train"]
-        assert (table.text, table.label) == tuple(zip(*words, strict=True)), folder
+        assert (table.inputs, table.label) == tuple(zip(*words, strict=True)), folder
         assert table.row_numbers == (1, 2, 3), folder
 
 
@@ -77,14 +77,14 @@ def test_all_file_formats_load_identical_tables(tmp_path: Path, write) -> None:
 def test_reads_nonstandard_csv_files(tmp_path: Path, content: str, rows: str) -> None:
     (tmp_path / "a.csv").write_text(content)
     columns = ColumnNames("text", None, None)
-    assert " ".join(read(str(tmp_path / "a.csv"), columns).tables["train"].text) == rows.strip()
+    assert " ".join(read(str(tmp_path / "a.csv"), columns).tables["train"].inputs) == rows.strip()
 
 
 def test_reads_unicode_encodings_and_windows_line_endings(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     for encoding in ("utf-16", "utf-16-le", "utf-32", "utf-8-sig"):
         (tmp_path / "A.CSV").write_text("text\tlabel\r\nschön\ta\r\n", encoding=encoding)
-        assert read("~/A.CSV").tables["train"].text == ("schön",)
+        assert read("~/A.CSV").tables["train"].inputs == ("schön",)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_spark_part_files_are_concatenated(tmp_path: Path) -> None:
         (tmp_path / "out" / file).write_text(f"text,label\nrow {index},a\n")
     (tmp_path / "out" / "._part-00000-f1.c000.csv").write_bytes(b"\0")
     for source in (str(tmp_path / "out"), {"train": str(tmp_path / "out")}):
-        assert read(source).tables["train"].text == ("row 0", "row 1")
+        assert read(source).tables["train"].inputs == ("row 0", "row 1")
 
 
 def test_custom_delimiter_must_be_configured(tmp_path: Path) -> None:
@@ -166,20 +166,20 @@ def test_custom_delimiter_must_be_configured(tmp_path: Path) -> None:
     with raises(DataError, key="data.delimiter", mentions="':'"):
         read(str(tmp_path / "a.csv"))
     columns = ColumnNames("text", "label", None, delimiter=":")
-    assert read(str(tmp_path / "a.csv"), columns).tables["train"].text == ("one, two",)
+    assert read(str(tmp_path / "a.csv"), columns).tables["train"].inputs == ("one, two",)
 
 
 def test_missing_value_markers_are_read_as_text(write) -> None:
     path = write("a.csv", [("null", "NA"), ("1.0", "nan"), ('line\nbreak, "quoted"', "x")])
     table = read(str(path)).tables["train"]
-    assert table.text == ("null", "1.0", 'line\nbreak, "quoted"')
+    assert table.inputs == ("null", "1.0", 'line\nbreak, "quoted"')
     assert table.label == ("NA", "nan", "x")
 
 
 def test_csv_byte_order_mark_is_ignored(tmp_path: Path) -> None:
     path = tmp_path / "a.csv"
     path.write_text("text,label\nhello,0\n", encoding="utf-8-sig")
-    assert read(str(path)).tables["train"].text == ("hello",)
+    assert read(str(path)).tables["train"].inputs == ("hello",)
 
 
 def test_reading_creates_no_cache_files(write, tmp_path: Path, monkeypatch) -> None:
@@ -214,7 +214,7 @@ def test_bad_rows_are_reported_together_or_dropped_with_warnings(tmp_path: Path)
     with raises(DataError, code="bad_rows", value=[2, 6, 4, 5]):
         read(str(path))
     source = read(str(path), ColumnNames("text", "label", None, on_bad_rows="drop"))
-    assert source.tables["train"].text == ("one", "three")
+    assert source.tables["train"].inputs == ("one", "three")
     assert source.tables["train"].row_numbers == (1, 3)
     assert codes(source.warnings) == ["bad_rows"] * 3
     assert [warning.details["rows"] for warning in source.warnings] == [[2, 6], [4], [5]]
@@ -273,7 +273,7 @@ def test_directory_requires_exactly_one_training_file(tmp_path: Path, write) -> 
 def test_source_path_is_relative_to_current_directory(tmp_path: Path, write, monkeypatch) -> None:
     write("meld/train.csv", ROWS)
     monkeypatch.chdir(tmp_path)
-    assert read("./meld").tables["train"].text == ("one", "two", "three")
+    assert read("./meld").tables["train"].inputs == ("one", "two", "three")
 
 
 def test_duplicate_source_names_get_numeric_suffixes(tmp_path: Path, write) -> None:

@@ -4,8 +4,9 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedkd._utils.text import normalize_text
 from fedkd.data.corpus import Corpus
-from fedkd.data.samples import Samples, normalize_text
+from fedkd.data.samples import Samples
 from fedkd.data.transfer import TransferSplit, split_transfer_set
 from fedkd.errors import DataError
 from fedkd.scenario.data import DataConfig

@@ -17,17 +17,17 @@ ALL = ColumnNames("text", "label", "domain")
 def test_synthetic_vectors_are_determined_by_name_and_seed(name):
     first, again, other = (generate_vectors(name, ALL, seed) for seed in (0, 0, 1))
     assert first == again
-    assert first["train"].text != other["train"].text
+    assert first["train"].inputs != other["train"].inputs
     for table in first.values():
         assert [("even", "odd")[int(d) % 2] for d in table.domain] == list(table.label)
-    texts = [text for table in first.values() for text in table.text]
+    texts = [text for table in first.values() for text in table.inputs]
     assert len(set(texts)) == len(texts)
 
 
 def test_synthetic_cluster_datasets_have_expected_centroid_norm_and_anisotropy():
     for name, norm, anisotropic in (("clusters", 3.2, True), ("round-clusters", 4.4, False)):
         table = generate_vectors(name, ALL, 0)["train"]
-        rows = np.array([text.split() for text in table.text], float)
+        rows = np.array([text.split() for text in table.inputs], float)
         fine = np.array(table.domain)
         centers = np.stack([rows[fine == cluster].mean(axis=0) for cluster in np.unique(fine)])
         assert np.linalg.norm(centers, axis=1).mean() == pytest.approx(norm, rel=0.03)

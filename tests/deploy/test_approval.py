@@ -161,4 +161,4 @@ def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
     assert [path.parents[3] for path in root.rglob("pretrained")] == [client]
     assert (root / "clients/b/state" / job.id / "0/personal").is_dir()
     with raises(DeployError, code="malformed_job"):
-        receive_job(client, job.to_bytes().replace(b'"labeled": [', b'"labeled": [["x", 7],'))
+        receive_job(client, job.to_bytes().replace(b'"labels": [\n    ', b'"labels": [7'))

@@ -86,7 +86,7 @@ def test_results_are_reused_only_for_equal_data(capsys):
     assert resolve(BASE, {"data.source": FRAME.assign(label=LABELS[::-1])}).folder() != first.folder
     for table in (FRAME.assign(text="bad"), FRAME.review, Dataset.from_pandas(FRAME[["review"]])):
         assert list(first.student.predict(table).labels) == LABELS
-    with raises(ValueError, key="texts"):
+    with raises(ValueError, key="inputs"):
         first.student.predict(FRAME[["label"]])
 
 

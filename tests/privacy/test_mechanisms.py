@@ -126,7 +126,7 @@ MODELS = [BagOfWords(), BagOfWords(hidden_size=4), MLP(hidden_sizes=(5,))]
 
 
 def texts_for(model: TrainableModel) -> list[str]:
-    if not model.text_inputs:
+    if model.model == "mlp":
         return [f"{1 - 2 * y} {i % 7} 1" for i, y in enumerate(LABEL)]
     return TEXTS
 

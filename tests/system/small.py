@@ -76,7 +76,7 @@ def write_server_csv(file: Path, extra: Sequence[tuple[str, str]] = ()) -> Path:
     tables, _, _ = generate_moods(ColumnNames("text", "label", None))
     table = tables["train"]
     assert table.label is not None
-    pairs = zip(table.text[:300], table.label[:300], strict=True)
+    pairs = zip(table.inputs[:300], table.label[:300], strict=True)
     samples = [(f"{text} indeed", label) for text, label in pairs]
     with file.open("w", encoding="utf-8", newline="") as lines:
         csv.writer(lines).writerows([("text", "label"), *samples, *extra])

@@ -13,7 +13,7 @@ from clients.client import load_client
 from fedkd._flower.serde import decode_content
 from fedkd._utils.files import read_json, read_jsonl, read_rows
 from fedkd.errors import ReleaseError
-from fedkd.experiment.results import predict_texts
+from fedkd.experiment.results import predict_arguments
 from fedkd.experiment.runner import run_scenario
 from fedkd.models import classifier
 from fedkd.privacy.ledger import comparable_fields
@@ -79,7 +79,7 @@ def test_each_lelp_variant_trains_a_usable_student(traffic):
         )
         assert probs.shape == (1, len(result["class_names"]))
         np.testing.assert_allclose(probs.sum(), 1)
-        (line,) = predict_texts(folder.root, ["the day was long"], key)
+        (line,) = predict_arguments(folder.root, ["the day was long"], key)
         assert line.split()[0] in result["class_names"]
 
 

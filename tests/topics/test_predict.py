@@ -15,7 +15,7 @@ import fedkd
 from fedkd._utils.files import read_json, read_rows
 from fedkd.cli.app import app
 from fedkd.errors import ModelError
-from fedkd.experiment.results import predict_texts
+from fedkd.experiment.results import predict_arguments
 from fedkd.models.determinism import single_thread
 from fedkd.scenario.topics import PreprocessingConfig, TopicModelConfig
 from fedkd.topics.data.corpus import build_vectorizer, load_corpus
@@ -98,7 +98,7 @@ def test_out_of_vocabulary_texts_have_nan_proportions(student):
     prediction = load_predictor(student).predict(["", "42 !!"])
     assert not any(prediction.labels) and np.isnan(prediction.probabilities).all()
     assert load_predictor(student).predict([]).probabilities.shape == (0, NUM_TOPICS)
-    (line,) = predict_texts(student, ["xyzzy"])
+    (line,) = predict_arguments(student, ["xyzzy"])
     assert line.split()[0] == "–" and line.endswith("| xyzzy")
 
 
@@ -122,16 +122,16 @@ def test_saved_student_is_self_contained(recorded, tmp_path):
     student_dir = folder.root / "student"
     encoder = load_text_encoder(student_dir, read_json(student_dir / "fedkd.json"))
     np.testing.assert_allclose(encoder.embed(test).astype(float), np.load(file), atol=1e-3)
-    lines = predict_texts(recorded.run.folder, [test[0], "none"], "student-alone")
+    lines = predict_arguments(recorded.run.folder, [test[0], "none"], "student-alone")
     assert len(lines) == 4
     proportions = [float(line.split()[0]) for line in lines[:3]]
     assert proportions == sorted(proportions, reverse=True)
     result = CliRunner().invoke(app, ["predict", str(recorded.run.folder), test[0]])
     assert result.exit_code == 0 and result.output.count(" | ") == 3
     with raises(ModelError, key="method", value="knot"):
-        predict_texts(recorded.run.folder, ["text"], "knot")
+        predict_arguments(recorded.run.folder, ["text"], "knot")
     copy = shutil.copytree(folder.student("student-alone"), tmp_path / "copy")
-    assert predict_texts(copy, [test[0], "none"]) == lines
+    assert predict_arguments(copy, [test[0], "none"]) == lines
 
 
 def test_corrupt_or_missing_lsa_weights_are_reported(student, tmp_path):
@@ -141,7 +141,7 @@ def test_corrupt_or_missing_lsa_weights_are_reported(student, tmp_path):
         load_predictor(broken).predict(["moon"])
     (broken / WEIGHTS_FILE).unlink()
     with raises(ModelError, code="invalid_encoder"):
-        predict_texts(broken, ["moon"])
+        predict_arguments(broken, ["moon"])
 
 
 def test_mismatched_sentence_encoder_is_rejected(tmp_path):

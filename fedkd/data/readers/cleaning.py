@@ -1,4 +1,4 @@
-"""Validation and normalization of the raw text and label columns of a data source."""
+"""Validation and normalization of the raw input and label columns of a data source."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
 
+from fedkd._utils.text import to_text
 from fedkd.data.readers.dialogues import join_context
-from fedkd.data.readers.tables import ColumnNames, RawTable, Table
+from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
 from fedkd.errors import DataError, Notice
+from fedkd.inputs import get_input_type
+from fedkd.inputs.text import Texts
 
 HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = { train = '…' }`."
 NA_MARKERS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
@@ -27,7 +30,7 @@ def clean_tables(
     columns: ColumnNames,
     declared: Sequence[str] | None,
 ) -> tuple[dict[str, Table], tuple[str, ...]]:
-    """Keep the rows that have a text and, if labels are required, a valid label.
+    """Keep the rows that have a usable input and, if labels are required, a valid label.
 
     Args:
         raw: Raw tables by split.
@@ -53,7 +56,7 @@ def clean_tables(
     tables, problems, warnings = {}, [], []
     for split, raw_table in raw.items():
         tables[split], invalid = _clean(
-            _with_context(raw_table, origins[split], columns.context),
+            _with_inputs(raw_table, origins[split], columns),
             origins[split],
             labels.get(split),
             names,
@@ -71,7 +74,7 @@ def clean_tables(
         listed = [row for warning in warnings[:MAX_LISTED] for row in warning.details["rows"]]
         raise DataError(message, code="bad_rows", value=listed, hint=hint)
     for split, table in tables.items():
-        if not table.text:
+        if not table.inputs:
             message = f"There are no valid rows: {'; '.join(problems) or 'the file is empty'}."
             hint = HOLD_OUT_HINT if split == "test" else None
             raise DataError(message, file=origins[split], code="empty_file", hint=hint)
@@ -138,25 +141,6 @@ def all_numeric(names: Iterable[str]) -> bool:
     return all(map(_NUMBER.fullmatch, names))
 
 
-def to_text(value: object) -> str:
-    """Convert a value to a stripped string, or to "" for None and NaN.
-
-    Raises :class:`TypeError` for lists, dictionaries and bytes that are not valid UTF-8.
-    """
-    if isinstance(value, str):
-        return value.strip()
-    if value is None or value != value:  # noqa: PLR0124  # NaN check for any type
-        return ""
-    if isinstance(value, bytes):
-        try:
-            return value.decode().strip()
-        except UnicodeDecodeError as error:
-            raise TypeError("bytes that are not UTF-8") from error
-    if isinstance(value, Mapping | Sequence):
-        raise TypeError("dictionaries" if isinstance(value, Mapping) else "lists")
-    return str(value)
-
-
 def _clean(
     raw: RawTable,
     origin: str,
@@ -165,13 +149,12 @@ def _clean(
     declared: Sequence[str],
 ) -> tuple[Table, dict[str, list[int]]]:
     """Return the valid rows of a split, and the one-based numbers of invalid rows by reason."""
-    texts = _column(raw.values["text"], "text", origin)
+    assert raw.inputs is not None
+    errors = {**raw.inputs.invalid_samples(), **raw.row_errors}
     valid: list[int] = []
     invalid: dict[str, list[int]] = defaultdict(list)
-    for row, text in enumerate(texts):
-        reason = raw.row_errors.get(row)
-        if reason is None and not text:
-            reason = "no text"
+    for row in range(len(raw)):
+        reason = errors.get(row)
         if reason is None and labels is not None and labels[row] not in names:
             unknown = f"the label {labels[row]!r}, which is not one of {format_truncated(declared)}"
             reason = unknown if labels[row] else "no label"
@@ -184,7 +167,7 @@ def _clean(
     domains = _column(raw.values.get("domain", ()), "domain", origin, to_class_name)
     table = Table(
         origin=origin,
-        text=tuple(texts[row] for row in valid),
+        inputs=raw.inputs[valid] if invalid else raw.inputs,
         label=None if labels is None else tuple(names[labels[row]] for row in valid),
         domain=tuple(domains[row] for row in valid) if domains else ("",) * len(valid),
         row_numbers=tuple(row + 1 for row in valid),
@@ -193,17 +176,25 @@ def _clean(
     return table, invalid
 
 
-def _with_context(raw: RawTable, origin: str, count: int) -> RawTable:
-    """Append up to ``count`` previous dialogue turns to each text."""
-    if not count:
+def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:
+    """Build the inputs from their columns, appending any previous dialogue turns to texts."""
+    if raw.inputs is not None:
         return raw
-    keys = ("text", "dialogue", "turn")
-    texts, dialogues, turns = (_column(raw.values[key], key, origin) for key in keys)
-    texts, invalid = join_context(texts, dialogues, turns, count)
+    if "text" not in raw.values:
+        roles = (role for role in raw.values if role.startswith(INPUT_ROLE))
+        cells = {role.removeprefix(INPUT_ROLE): raw.values[role] for role in roles}
+        kind = get_input_type(columns.input_type or "text")
+        try:
+            return replace(raw, inputs=kind.from_columns(cells, origin, raw.root))
+        except TypeError as error:
+            message = f"The columns $value of {origin} are not {kind.name!r} inputs ({error})."
+            raise DataError(message, key="data.input_columns", value=list(cells)) from error
+    texts, invalid = _column(raw.values["text"], "text", origin), list[int]()
+    if columns.context:
+        dialogues, turns = (_column(raw.values[key], key, origin) for key in ("dialogue", "turn"))
+        texts, invalid = join_context(texts, dialogues, turns, columns.context)
     errors = dict.fromkeys(invalid, "no dialogue ID or turn number")
-    return replace(
-        raw, values={**raw.values, "text": texts}, row_errors=errors | dict(raw.row_errors)
-    )
+    return replace(raw, inputs=Texts(texts), row_errors=errors | dict(raw.row_errors))
 
 
 def _column(

@@ -8,6 +8,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,8 @@ from fedkd.data.readers.tables import (
 )
 from fedkd.data.vectors import read_vectors
 from fedkd.errors import DataError, closest
+from fedkd.inputs.spec import InputSpec
+from fedkd.inputs.storage import INPUTS_SUFFIX, load_dataset
 
 _SIGNATURES = {  # lowercased magic bytes -> (file type, hint)
     b"\x1f\x8b": ("a gzip archive", "Decompress it."),
@@ -50,17 +53,19 @@ def read_files(paths: Sequence[Path], origin: str, columns: ColumnNames) -> RawT
     Raises:
         DataError: If a file is missing or unreadable, or lacks a required column.
     """
-    first, *others = [_read_file(path, origin, columns) for path in paths]
+    first, *others = [replace(_read_file(p, origin, columns), root=p.parent) for p in paths]
     if not others:
         return first
     values = {key: list(column) for key, column in first.values.items()}
-    row_errors = dict(first.row_errors)
+    row_errors, start, inputs = dict(first.row_errors), len(first), first.inputs
     for other in others:
-        start = len(values["text"])
         row_errors |= {start + row: reason for row, reason in other.row_errors.items()}
+        start += len(other)
         for key in values:
-            values[key] += other.values.get(key, [None] * len(other.values["text"]))
-    return RawTable(first.columns, values, row_errors, first.classes)
+            values[key] += other.values.get(key, [None] * len(other))
+        if inputs is not None:
+            inputs = inputs.concat([InputSpec.of(inputs).read(other.inputs, origin)])
+    return replace(first, values=values, row_errors=row_errors, inputs=inputs)
 
 
 def read_dataset(dataset: Any, origin: str, columns: ColumnNames) -> RawTable:
@@ -100,6 +105,10 @@ def _read_file(path: Path, origin: str, columns: ColumnNames) -> RawTable:
             return read_vectors(path, origin, columns)
         if path.is_dir():
             return _read_saved(path, origin, columns)
+        if suffix == ".jsonl" and path.with_suffix(INPUTS_SUFFIX).is_file():  # from a run directory
+            data = load_dataset(path)
+            labels = {"label": data["label"]} if columns.label else {}
+            return RawTable(tuple(labels), labels, inputs=data["inputs"])
         if suffix == ".parquet":
             file = pq.ParquetFile(path)
             return _read_arrow(file.schema_arrow, file.read, origin, columns)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, Literal
 
 from numpy import float64
@@ -12,7 +13,12 @@ from numpy import float64
 from fedkd._utils.arrays import GenericArray
 from fedkd.data.samples import unknown_name_error
 from fedkd.errors import DataError
+from fedkd.inputs import get_input_type
+from fedkd.inputs.base import Inputs
+from fedkd.scenario.client import ClientDataConfig
+from fedkd.scenario.data import DataConfig
 
+INPUT_ROLE = "input:"  # precedes a column's name, which could itself be "label" or "domain"
 NPZ_SUFFIX = ".npz"
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".parquet", NPZ_SUFFIX)
 _PANDAS_INDEX = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
@@ -39,6 +45,9 @@ class ColumnNames:
         context: Number of previous dialogue turns to append to each text.
         dialogue: Name of the dialogue ID column, read only if ``context`` is positive.
         turn: Name of the turn number column, read only if ``context`` is positive.
+        input_type: Name of the input type, or None for the reader's choice.
+        inputs: Names of the input columns. By default, ``text`` or the input type's choice.
+        ignored: Columns that are never inputs by default, such as labels that are not read.
     """
 
     text: str = "text"
@@ -50,12 +59,35 @@ class ColumnNames:
     context: int = 0
     dialogue: str = "dialogue_id"
     turn: str = "utterance_id"
+    input_type: str | None = None
+    inputs: Sequence[str] = ()
+    ignored: Sequence[str | None] = ()
+
+    @classmethod
+    def of(cls, data: DataConfig | ClientDataConfig, **changes: Any) -> ColumnNames:
+        """Select the input and label columns of a ``[data]`` table, then apply ``changes``."""
+        columns = cls(
+            data.text_column,
+            data.label_column,
+            delimiter=data.delimiter,
+            on_bad_rows=data.on_bad_rows,
+            context=data.context_turns,
+            dialogue=data.dialogue_column,
+            turn=data.turn_column,
+            input_type=data.input_type,
+            inputs=data.input_columns,
+            ignored=(data.label_column, getattr(data, "domain_column", None)),
+        )
+        if data.label_column in data.input_columns:
+            message = "$key must not contain the label column $value."
+            raise DataError(message, key="data.input_columns", value=data.label_column)
+        return replace(columns, **changes)
 
     def check_generated(self, origin: str) -> None:
         """Raise :class:`DataError` for columns that synthetic datasets do not have."""
         self.check_no_context(origin)
         for key, column in self._selected():
-            if column != key:
+            if column != key and not key.startswith(INPUT_ROLE):
                 raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, [key])
 
     def check_no_context(self, origin: str) -> None:
@@ -71,15 +103,16 @@ class ColumnNames:
             DataError: If a required column is missing or its name is not unique.
         """
         positions = {}
-        for key, column in self._selected():
+        for key, column in self._selected(names):
+            setting = "data.input_columns" if key.startswith(INPUT_ROLE) else f"data.{key}_column"
             if column in names:
                 positions[key] = names.index(column)
             elif key != "label" or self.label_required:
                 valid = [name for name in names if name]
-                raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, valid)
+                raise unknown_name_error(f"column in {origin}", setting, column, valid)
             if names.count(column) > 1:
                 message = f"{origin} has {names.count(column)} columns named $value. Keep only one."
-                raise DataError(message, key=f"data.{key}_column", value=column)
+                raise DataError(message, key=setting, value=column)
         return positions
 
     @property
@@ -89,8 +122,16 @@ class ColumnNames:
             column for key, column in self._selected() if key != "label" or self.label_required
         )
 
-    def _selected(self) -> Iterator[tuple[str, str]]:
-        columns = {"text": self.text, "label": self.label, "domain": self.domain}
+    def _selected(self, names: Sequence[str] = ()) -> Iterator[tuple[str, str]]:
+        columns: dict[str, str | None] = {"text": self.text}
+        if self.inputs or self.input_type not in (None, "text"):
+            self.check_no_context("a dataset with `data.input_type` or `data.input_columns`")
+            taken = {self.label, self.domain, *self.ignored}
+            free = [n for n in names if n not in taken and not _PANDAS_INDEX.fullmatch(n)]
+            default = get_input_type(self.input_type or "text").default_columns
+            inputs = self.inputs or (names and (default(free) or ["an input column"]))
+            columns = {INPUT_ROLE + name: name for name in inputs}
+        columns |= {"label": self.label, "domain": self.domain}
         if self.context:
             columns |= {"dialogue": self.dialogue, "turn": self.turn}
         for key, column in columns.items():
@@ -120,12 +161,19 @@ class RawTable:
         values: Column values by role ("text", "label", ...).
         row_errors: Description of each row that could not be parsed, by row index.
         classes: Class names indexed by integer labels, if the source declares them.
+        inputs: The samples, if the reader built them instead of returning their columns.
+        root: The directory that paths in the input columns are relative to.
     """
 
     columns: tuple[str, ...]
     values: Mapping[str, Sequence[Any]]
     row_errors: Mapping[int, str] = field(default_factory=dict)
     classes: tuple[str, ...] | None = None
+    inputs: Inputs | None = None
+    root: Path | None = None
+
+    def __len__(self) -> int:
+        return len(next(iter(self.values.values()), ()) if self.inputs is None else self.inputs)
 
 
 @dataclass(frozen=True)
@@ -134,7 +182,7 @@ class Table:
 
     Attributes:
         origin: Name of the file or split to show in messages.
-        text: Text of each row.
+        inputs: The sample in each row.
         label: Class name of each row ("" if unlabeled), or None without a label column.
         domain: Domain of each row, or "" if it has none.
         row_numbers: One-based row numbers in the file, excluding the header, for messages.
@@ -142,7 +190,7 @@ class Table:
     """
 
     origin: str
-    text: tuple[str, ...]
+    inputs: Inputs
     label: tuple[str, ...] | None
     domain: tuple[str, ...]
     row_numbers: tuple[int, ...]

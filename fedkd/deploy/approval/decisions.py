@@ -134,7 +134,7 @@ def start_new_budget(folder: Path, reason: str) -> str:
         scenario = parse_job(job, folder)
         setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
         file = PrivateFile.find(folder, "data.path", settings.data.path)
-        texts = setup.read_private(file)[0].text
+        texts = tuple(setup.read_private(file)[0].inputs.content_keys())
     is_lost = budget.is_ledger_lost(folder / STATE_DIR)
     if not budget.start_new_budget(folder / STATE_DIR, settings.name, reason, texts):
         return Notice(

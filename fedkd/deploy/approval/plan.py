@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Sequence
 from contextlib import chdir
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -16,7 +17,8 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import read_json, read_text_or_none, write_json, write_rows
+from fedkd._utils.files import read_json, read_text_or_none, write_json
+from fedkd.cache.keys import digest
 from fedkd.data.samples import Samples
 from fedkd.deploy.approval.data_version import (
     DATA_DIR,
@@ -29,6 +31,9 @@ from fedkd.deploy.layout import check_deployable
 from fedkd.deploy.settings import STATE_DIR, check_model_section
 from fedkd.errors import DataError, DeployError, Notice, PolicyError
 from fedkd.experiment.prepare import build_client_config, needs_ground_cost
+from fedkd.inputs.spec import InputSpec
+from fedkd.inputs.storage import write_dataset
+from fedkd.inputs.text import Texts
 from fedkd.models import is_pretrained
 from fedkd.models.base import TrainableModel
 from fedkd.privacy import policy as policies
@@ -105,6 +110,7 @@ class JobPlan:
         self.policy = first.resolve_policy(policies.merge_policies(self.own_policy, self.requested))
         self._check_policy(secure=privacy.secure_aggregation)
         self.notes: list[str] = []
+        self._keys: dict[str, Sequence[str]] = {}
         self._read_data(first)
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
@@ -134,10 +140,10 @@ class JobPlan:
             with chdir(self.folder):
                 self.notes += seed.setup.write(run_dir, config, self.private, self.test)
             public = self.job.public[config.seed]
-            for name, texts in (("transfer", public.transfer), ("test", public.test)):
-                write_rows(run_dir / TEXTS_DIR / f"{name}.jsonl", {"text": texts})
+            for name, inputs in (("transfer", public.transfer), ("test", public.test)):
+                write_dataset(run_dir / TEXTS_DIR / f"{name}.jsonl", inputs)
             for name, dataset in (("private", self.private), ("test", self.test)):
-                _link_dataset(run_dir / f"{name}.jsonl", dataset, self.state / DATA_DIR)
+                self._link_dataset(run_dir / f"{name}.jsonl", dataset)
             file = seed.teacher_dir / MECHANISM_FILE
             if not seed.is_trained:
                 write_json(file, self.mechanism.spec.model_dump())
@@ -175,7 +181,7 @@ class JobPlan:
 
     def _read_data(self, setup: ClientSetup) -> None:
         data, size = self.settings.data, self.settings.data.num_samples
-        self.private = self.test = Samples((), np.empty(0, np.int64), ())
+        self.private = self.test = Samples.of(Texts())
         if data.path or not is_pretrained(self.settings.teacher.model):
             uses_dp = get_mechanism(self.policy).unit or self.policy.vocabulary_epsilon
             names_needed = not self.scenario.topics and (uses_dp or data.on_bad_rows == "drop")
@@ -185,17 +191,33 @@ class JobPlan:
                     hint = "The declared value is public. A rounded size is good enough."
                     raise DataError(message, key=f"data.{key}", code="missing_key", hint=hint)
             file = PrivateFile.find(self.folder, "data.path", data.path)
-            self.private, notes = setup.read_private(file)
-            self.notes += notes
+            self.private = self._read_file(setup, file, "private")
             size = size or len(self.private)
         policies.check_policy(self.policy, size)
         if data.test is not None:
             file = PrivateFile.find(self.folder, "data.test", data.test)
-            self.test, notes = setup.read_private(file)
-            self.notes += notes
+            self.test = self._read_file(setup, file, "test")
             if (count := len(self.test)) < _MIN_TEST_SAMPLES:
                 text = f"Metrics over only {count} test samples can reveal individual predictions."
                 self.notes.append(Notice(text, code="small_test_set", count=count))
+
+    def _read_file(self, setup: ClientSetup, file: PrivateFile, name: str) -> Samples:
+        samples, notes = setup.read_private(file)
+        self.notes += notes
+        # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
+        self._keys[name] = samples.inputs.content_keys()
+        spec = InputSpec.of(self.job.public[self.scenario.seeds[0]].transfer)
+        return replace(samples, inputs=spec.conform(samples.inputs, file.raw_path))
+
+    def _link_dataset(self, link: Path, dataset: Samples) -> None:
+        """Point ``link`` to the client's single copy of a private dataset."""
+        keys = self._keys.get(link.stem)
+        file = self.state / DATA_DIR / f"{digest([dataset, keys])}.jsonl"
+        if not file.is_file():
+            write_dataset(file, dataset.inputs, keys, label=dataset.label.tolist())
+        for part in file.parent.glob(f"{file.stem}.*"):
+            link.with_suffix(part.suffix).unlink(missing_ok=True)
+            link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))
 
     def _plan_seed(self, seed: int, setup: ClientSetup) -> SeedPlan:
         settings, public = self.settings, self.job.public[seed]
@@ -242,8 +264,9 @@ class JobPlan:
             mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
             bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.
         ]
-        texts = self.job.public[config.seed].transfer
-        return fingerprint([json.dumps(inputs, sort_keys=True), *texts])[:32]
+        transfer = self.job.public[config.seed].transfer
+        settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)
+        return fingerprint([settings, *transfer.content_keys()])[:32]
 
 
 def parse_job(job: Job, folder: Path) -> Scenario:
@@ -252,11 +275,13 @@ def parse_job(job: Job, folder: Path) -> Scenario:
     scenario = parse_scenario(deepcopy(job.scenario), "job")
     check_deployable(scenario, job.clients)
     formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
+    sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
     relabeled = {client for table in scenario.labels.override for client in table.clients}
     forged = any(set(public.label_sets) != relabeled for public in job.public.values())
     if (
         set(job.public) != set(scenario.seeds)
         or len(formats) > 1
+        or any(InputSpec.of(inputs) != InputSpec.of(sets[0]) for inputs in sets)
         or forged
         or scenario.run.input_dir
     ):
@@ -264,13 +289,3 @@ def parse_job(job: Job, folder: Path) -> Scenario:
     for public in job.public.values():
         check_transfer_size(len(public.transfer) - public.num_augmented)
     return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")
-
-
-def _link_dataset(link: Path, dataset: Samples, store: Path) -> None:
-    """Point ``link`` to the client's single copy of a private dataset."""
-    labels = dataset.label.tolist()
-    file = store / f"{fingerprint([*dataset.text, repr(labels)])[:32]}.jsonl"
-    if not file.is_file():
-        write_rows(file, {"text": dataset.text, "label": labels})
-    link.unlink(missing_ok=True)
-    link.symlink_to(os.path.relpath(file, link.parent))

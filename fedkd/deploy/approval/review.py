@@ -6,13 +6,12 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fedkd.data.samples import normalize_text
+from fedkd.cache.keys import digest
 from fedkd.deploy.approval.plan import JobPlan
 from fedkd.errors import Notice
 from fedkd.privacy.budget import describe_budget
 from fedkd.privacy.description import describe_guarantee
 from fedkd.protocol.job import Job
-from fedkd.protocol.release import fingerprint
 from fedkd.requests import REQUESTS
 
 
@@ -26,7 +25,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         for text in filter(None, dict.fromkeys(replies)):
             yield Notice(f"  {kind}: {text}", code="release", kind=kind)
     if config.instance_weights and policy.permits_instance_weights and plan.private:
-        text = "  instance weights: each text's similarity to the private data; class frequencies"
+        text = "  instance weights: each sample's similarity to the private data; class frequencies"
         yield Notice(text, code="release", kind="instance_weights")
     opt_ins = {
         "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
@@ -52,10 +51,11 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = f"  teacher of seed {seed.config.seed}: {teacher}"
         yield Notice(text, code="teacher", reused=seed.is_trained)
     # Under DP, an operator who acted on this count would reveal what the noise hides.
-    texts = {normalize_text(t) for p in plan.job.public.values() for t in (*p.transfer, *p.test)}
-    count = len(texts & set(map(normalize_text, plan.private.text)))
+    public = (inputs for p in plan.job.public.values() for inputs in (p.transfer, p.test))
+    keys = {key for inputs in public for key in inputs.duplicate_keys()}
+    count = len(keys.intersection(plan.private.inputs.duplicate_keys()))
     if count and not plan.mechanism.unit:
-        text = f"{count} public texts are also private ones, which eases membership inference."
+        text = f"{count} public samples are also private ones, which eases membership inference."
         yield Notice(text, code="public_duplicates", count=count)
     yield from dict.fromkeys(plan.notes)
 
@@ -74,10 +74,12 @@ def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:
 def _terms(job: Job) -> dict[str, str]:
     terms = dict(_flatten(job.scenario)) | {"participants": ", ".join(job.clients)}
     for seed, public in job.public.items():
+        if schema := public.transfer.schema:
+            terms["input schema"] = json.dumps(schema, ensure_ascii=False)
         for name, value in public.model_dump(exclude_defaults=True).items():
-            is_long = isinstance(value, tuple) and name != "class_names"
+            is_long = isinstance(value, tuple | str) and name != "class_names"
             terms[f"seed {seed} {name}"] = (
-                f"{len(value)} rows, hash {fingerprint(map(str, value))[:16]}"
+                f"{len(getattr(public, name))} rows, hash {digest(value)[:16]}"
                 if is_long
                 else json.dumps(value, ensure_ascii=False)
             )

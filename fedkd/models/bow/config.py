@@ -31,6 +31,7 @@ class BagOfWords(TrainableModel):
     docs/performance.md for results on other datasets.
     """
 
+    cpu_only = cheap_queries = True
     cosine_decay: ClassVar[bool] = True
     needs_smoke_test: ClassVar[bool] = False
     is_portable: ClassVar[bool] = True
@@ -58,6 +59,9 @@ class BagOfWords(TrainableModel):
     def feature_dim(self) -> int | None:
         """Size of the hidden layer, or None for a linear model."""
         return self.hidden_size or None
+
+    def open_set_model(self) -> None:
+        """Use the default settings, since a hidden layer would memorize the background."""
 
     def build(
         self,

@@ -62,6 +62,11 @@ class EncoderModel(TrainableModel):
         """Return the directory of the pretrained weights."""
         return model_files(self.name)
 
+    def open_set_model(self) -> EncoderModel:
+        """Return a linear head on the same encoder."""
+        encoder = self.model_dump(include={"name", "max_length", "dtype"})
+        return EncoderModel(**encoder, learning_rate=0.003)
+
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""
         sentence_encoder.load_sentence_encoder(self.name, self.max_length)

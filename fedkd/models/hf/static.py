@@ -27,6 +27,7 @@ class StaticEmbeddingModel(TrainableModel):
     """Trainable static token embeddings with mean pooling and a classification head."""
 
     cosine_decay = True
+    cpu_only = True
     is_portable = True
 
     model: Literal["static"] = "static"

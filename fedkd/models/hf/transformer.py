@@ -133,6 +133,9 @@ class Transformer(TrainableModel):
         if self.name is not None:
             resolve_model_dir(self.name)
 
+    def open_set_model(self) -> None:
+        """Use a bag of words, since a transformer would memorize the background."""
+
     def build(
         self,
         num_classes: int,

@@ -21,7 +21,7 @@ from fedkd.scenario.base import PositiveInt
 class MLP(TrainableModel):
     """A multilayer perceptron with ReLU activations, for numeric feature vectors."""
 
-    text_inputs = False
+    cpu_only = True
     is_portable = True
 
     model: Literal["mlp"] = "mlp"

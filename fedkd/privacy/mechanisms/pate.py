@@ -25,6 +25,7 @@ from scipy import special
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import write_text
 from fedkd.errors import PolicyError
+from fedkd.inputs import to_inputs
 from fedkd.models import classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.accountant import PrivacyEvent
@@ -76,7 +77,7 @@ class PATE(OutputPerturbation):
         shard_ids = assign_shards(texts, self.num_teachers, setup.seed)
         for index in range(self.num_teachers):
             indices = np.flatnonzero(shard_ids == index)
-            shard = [texts[int(row)] for row in indices] or list(public[:1])
+            shard = to_inputs(texts)[indices] or public[:1]
             with single_thread():
                 teacher = setup.build(public, fit_inputs=shard)
                 if len(indices):
@@ -126,7 +127,8 @@ class PATE(OutputPerturbation):
 
 def assign_shards(texts: Sequence[str], num_teachers: int, seed: int) -> Int64Array:
     """Assign each text to a sub-teacher by hashing, independently of all other texts."""
-    hashes = (hashlib.sha256(f"{seed}\x1f{text}".encode()).digest()[:8] for text in texts)
+    keys = to_inputs(texts).content_keys()
+    hashes = (hashlib.sha256(f"{seed}\x1f{key}".encode()).digest()[:8] for key in keys)
     return np.array([int.from_bytes(value, "big") % num_teachers for value in hashes], np.int64)
 
 

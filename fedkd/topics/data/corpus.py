@@ -181,7 +181,7 @@ def _read_raw(
     (resolved,) = resolve_sources(source)
     content = read_source(resolved, columns, tuple(_RAW_SPLITS))
     tables = {split: content.tables[split] for split in _RAW_SPLITS if split in content.tables}
-    texts = {split: table.text for split, table in tables.items()}
+    texts = {split: tuple(table.inputs) for split, table in tables.items()}
     origins = tuple((t.origin, number) for t in tables.values() for number in t.row_numbers)
     labels: Int64Array | None = None
     names: tuple[str, ...] = ()

@@ -13,10 +13,11 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json
 from fedkd._utils.text import alphabetic_words
+from fedkd.inputs.spec import InputSpec
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.report.formatting import sanitize
-from fedkd.student import Prediction, check_texts, find_text_column
+from fedkd.student import Prediction, find_text_column
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.files import load_topic_model
@@ -46,7 +47,9 @@ class TopicPredictor:
         Texts are tokenized by :func:`filter_to_vocabulary`. Raises ``ModelError`` if the model's
         sentence encoder is unavailable.
         """
-        tokens = filter_to_vocabulary(check_texts(texts, self.text_column), self.input_vocabulary())
+        tokens = filter_to_vocabulary(
+            InputSpec(columns=[self.text_column]).read(texts, "inputs"), self.input_vocabulary()
+        )
         has_words = np.array([bool(row) for row in tokens], np.bool_)
         proportions = np.full((len(tokens), self.network.config.num_topics), np.nan)
         if has_words.any():
