@@ -44,7 +44,7 @@ def run(tmp_path_factory):
 
 
 def test_metrics_match_the_saved_student_on_held_out_texts(run):
-    held_out = run.seeds[0].public_inputs("transfer")[80:]
+    held_out = list(run.seeds[0].public_inputs("transfer"))[80:]
     teacher = pd.DataFrame(teach(held_out)).to_numpy()
     student = run.student.predict(held_out).probabilities
     expected = {
@@ -57,7 +57,7 @@ def test_metrics_match_the_saved_student_on_held_out_texts(run):
 
 def test_held_out_teacher_predictions_change_agreement_but_not_student_weights(run):
     probs = pd.read_csv("probs.csv", index_col="text")
-    held_out = run.seeds[0].public_inputs("transfer")[80:]
+    held_out = list(run.seeds[0].public_inputs("transfer"))[80:]
     probs.loc[held_out] = 1 - probs.loc[held_out]
     probs.drop(held_out[0]).to_csv("flipped.csv")
     flipped = fedkd.run("texts.toml", {"teacher.path": "flipped.csv"})
