@@ -42,8 +42,8 @@ CENTRALIZED_BASELINE = "centralized"
 def check_baselines(scenario: Scenario, *, deployed: bool) -> None:
     """Raise :class:`ScenarioError` if the ``[[baseline]]`` tables cannot be run."""
     names = [config.name for config in scenario.baseline]
-    if names and (deployed or not scenario.run.baselines):
-        message = "$key $value needs a simulation with `run.baselines = true`."
+    if names and deployed:
+        message = "$key $value needs all private data or weights, so it only runs in a simulation."
         raise ScenarioError(message, key="baseline", value=names[0], hint="Remove the table.")
     if len(set(names)) < len(names):
         message = "$key has duplicate names: $value. Use [sweep] to compare their settings."

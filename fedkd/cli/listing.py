@@ -28,7 +28,7 @@ def list_results(
         seeds = DASH if run.state == "incompatible" else seeds
         rows.append([str(run.folder), run.state, seeds, *(run.best() or (DASH, DASH))])
     header = ["run", "state", "seeds", "best method", "metric"]
-    print_table(header, rows, left=5, essential=(1, 4))
+    print_table(header, rows, left=5)
     if any(run.state == "incompatible" for run in runs):
         print_text("Incompatible runs were written by another version of fedkd and cannot be read.")
     differences = {path: text for path, text in distinguishing_settings(runs).items() if text}
@@ -39,10 +39,11 @@ def list_results(
 
 
 def show(run_folder: RunPath) -> None:
-    """Print a run's status, summary and results table."""
+    """Print a run's status, summary and all metrics of all models."""
     from fedkd.experiment.integrity import report_corruption
     from fedkd.experiment.listing import list_runs, read_run
     from fedkd.experiment.results import find_config_dir
+    from fedkd.report.summary_text import print_metrics
     from fedkd.report.terminal.table import print_text
     from fedkd.task import task_from_results
 
@@ -57,10 +58,11 @@ def show(run_folder: RunPath) -> None:
         task, run = task_from_results(folder), read_run(folder)
         if run is not None:
             print_text(run.describe())
-        for sentence in task.headline(task.load_metrics(folder)):
+        summary = task.load_metrics(folder)
+        for sentence in task.headline(summary):
             print_text(sentence)
         typer.echo()
-        task.print_table(folder)
+        print_metrics(summary)
     typer.echo(f"\nresults  {folder}")
     if (folder / "report.html").is_file():
         typer.echo(f"report   {folder / 'report.html'}")

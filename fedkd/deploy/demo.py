@@ -66,7 +66,7 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
 def run_demo(root: Path, file: Path, log: LogFunction) -> Path:
     """Deploy a scenario's simulated clients in ``root``, run one seed and return the report."""
     scenario, server = read_scenario(file, [f"run.output_dir={root / 'data'}"]), root / "server"
-    scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1]})
+    scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1], "baseline": ()})
     get_task(scenario).check(scenario, deployed=True)
     with socket.create_server(("127.0.0.1", 0)) as unused:
         enrollment.init_server(server, "localhost", unused.getsockname()[1])

@@ -47,10 +47,10 @@ class TransportTargets(Targets):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Warnings from building the targets, plus one if Sinkhorn ever failed to converge."""
+        """Warnings from building the targets, plus one if over 0.1% of solves did not converge."""
         solver = getattr(self.transport, "square", self.transport)
         stats = solver.stats if isinstance(solver, EntropicTransport) else None
-        if stats is None or not stats.unconverged:
+        if stats is None or stats.unconverged <= 1e-3 * stats.solved:
             return self.notes
         text = (
             f"{stats.unconverged} of {stats.solved} transport solves did not converge. "

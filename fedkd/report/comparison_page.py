@@ -6,14 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from rich.text import Text
-
 from fedkd.errors import Notice
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL
 from fedkd.metrics.scores import GAP_METRICS
 from fedkd.report.charts.html import LegendEntry, StripChart, StripRow, interval_marks
 from fedkd.report.comparison import ComparedRun, ComparedStudent
-from fedkd.report.formatting import DASH, MINUS, format_interval, format_number, join_words
+from fedkd.report.formatting import DASH, format_interval, format_number, join_words
 from fedkd.report.layout import render_page
 from fedkd.report.metrics import Metric, ScoreCell, ScoreGroup, ScoreRow, score_cell
 from fedkd.report.terminal.table import print_notes, print_table
@@ -63,9 +61,9 @@ def _name_students(names: Sequence[str], count: int, run: str) -> str:
 
 
 def print_comparison(runs: Sequence[ComparedRun], students: Sequence[ComparedStudent]) -> None:
-    """Print each student's primary metric and accuracy, and the differences from the first run."""
+    """Print each student's main metrics, and the differences from the first run."""
     summary = runs[0].metrics
-    names = list(dict.fromkeys((summary.primary_metric, "accuracy")))
+    names = list(dict.fromkeys((summary.primary_metric, "macro_f1", "perplexity")))
     metrics = [(name, summary.titles[name]) for name in names if name in summary.titles]
     header = ["", "run"]
     for _, metric in metrics:
@@ -79,16 +77,15 @@ def print_comparison(runs: Sequence[ComparedRun], students: Sequence[ComparedStu
     print_notes(*describe_comparison(runs, students))
 
 
-def _cells(student: ComparedStudent, name: str, metric: Metric) -> list[str | Text]:
-    """Format the value, the difference (colored if significant) and the corrected p-value."""
+def _cells(student: ComparedStudent, name: str, metric: Metric) -> list[str]:
+    """Format the value, the difference and the corrected p-value."""
     value = format_interval(student.metrics[name].interval, metric.decimals)
     difference = student.differences.get(name)
     if difference is None:
-        return [value.replace(MINUS, "-"), "", ""]
+        return [value, "", ""]
     change = format_interval(difference.interval, metric.decimals, signed=True)
-    color = {None: "", True: "bold green", False: "bold red"}[student.is_better(name, metric)]
     p_value = DASH if difference.interval.half_width is None else f"{student.p_values[name]:.2g}"
-    return [value.replace(MINUS, "-"), Text(change.replace(MINUS, "-"), color), p_value]
+    return [value, change, p_value]
 
 
 def comparison_page(

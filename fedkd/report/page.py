@@ -16,17 +16,14 @@ from fedkd.report.charts.clients import (
     draw_partition,
     draw_stage_times,
 )
-from fedkd.report.charts.methods import MAX_PANELS, compare_methods, predictions_to_plot
+from fedkd.report.charts.methods import MAX_PANELS, predictions_to_plot
 from fedkd.report.export.model_cards import write_model_cards
-from fedkd.report.formatting import format_bytes, format_interval, format_number
+from fedkd.report.formatting import format_bytes, format_number
 from fedkd.report.layout import describe_seeds, render_page, write_page
 from fedkd.report.metrics import (
-    Metric,
-    MetricStats,
-    ScoreCell,
     ScoreGroup,
     ScoreRow,
-    bootstrap_error_cell,
+    compare_rows,
     score_cell,
 )
 from fedkd.report.results import (
@@ -38,22 +35,19 @@ from fedkd.report.results import (
 )
 from fedkd.report.sections.audit import audit_section
 from fedkd.report.sections.client_evaluation import client_evaluation_section, federated_headline
-from fedkd.report.sections.communication import communication_section
+from fedkd.report.sections.communication import draw_communication
 from fedkd.report.sections.confusions import MAX_METHODS, build_confusion_section
 from fedkd.report.sections.leakage import describe_leakage
 from fedkd.report.sections.rounds import rounds_section
-from fedkd.report.sections.sharpness import SharpnessControl, find_sharpness_controls
+from fedkd.report.sections.scores import scores_section
 from fedkd.report.sections.subclasses import subclass_section
 from fedkd.report.summary import (
-    MAX_TEACHERS,
     METRIC_SPECS,
-    TEACHER_PREFIX,
     Summary,
-    SummaryRow,
     summarize,
     write_summary,
 )
-from fedkd.report.summary_text import describe_outliers, headline
+from fedkd.report.summary_text import OVERVIEW_HEADER, describe_outliers, headline, overview_rows
 from fedkd.scenario.server import SERVER_MODEL
 
 _CONTROL_METRICS = ("semantic_distance", "w1", "accuracy", "nll")
@@ -83,9 +77,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         leakage=describe_leakage(results),
         facts=_facts(results),
         summary=summary,
-        metrics=list(_columns(summary).values()),
-        groups=_groups(summary),
-        comparison=compare_methods(summary),
+        scores=scores_section(summary),
         geometry=draw_labels(labels),
         seconds=draw_stage_times(results),
     )
@@ -101,10 +93,10 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         results,
         gaps=[METRIC_SPECS[name] for name in GAP_METRICS],
         students=_distillation_gaps(summary),
-        teachers=_teachers(summary),
+        metrics=[METRIC_SPECS[name] for name in METRIC_NAMES],
         clients=_clients(summary),
         controlled=[METRIC_SPECS[name] for name in _CONTROL_METRICS],
-        controls=[_control_group(control) for control in find_sharpness_controls(summary)],
+        controls=compare_with_controls(summary),
         reliability={name: calibration_curve(p.probs, p.y_true) for name, p in predictions.items()},
         max_panels=MAX_PANELS,
         confusions=build_confusion_section(predictions, labels),
@@ -113,7 +105,8 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         per_class=per_class,
         partition=draw_partition(results[0], labels),
         client_rows=_client_rows(results),
-        communication=communication_section(results, summary),
+        communication=draw_communication(results, summary),
+        overview=(OVERVIEW_HEADER, overview_rows(results, summary)),
         rounds=rounds_section(results),
         subclasses=subclass_section(results),
         audit=audit_section(results),
@@ -136,37 +129,6 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     ]
 
 
-def _columns(summary: Summary) -> dict[str, Metric]:
-    return {name: metric for name, metric in summary.titles.items() if name not in GAP_METRICS}
-
-
-def _groups(summary: Summary) -> list[ScoreGroup]:
-    groups = {
-        "Methods": summary.methods_in_order,
-        "Baselines": summary.select_baselines(MAX_TEACHERS),
-    }
-    shown = [
-        ScoreGroup(title, tuple(_score_row(row, summary) for row in rows))
-        for title, rows in groups.items()
-        if rows
-    ]
-    all_rows = [row for rows in groups.values() for row in rows]
-    errors = tuple(
-        bootstrap_error_cell(
-            metric,
-            [row.metrics[m] for row in all_rows],
-            [row.paired[m] for row in all_rows if m in row.paired],
-        )
-        for m, metric in _columns(summary).items()
-    )
-    if any(cell.value for cell in errors):
-        samples = "held-out" if "agreement" in summary.titles else "test-set"
-        shown.append(
-            ScoreGroup(f"Widest {samples} confidence interval", (ScoreRow("95 %", errors, "note"),))
-        )
-    return shown
-
-
 def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
     """Tabulate how far each student scores below the teacher ensemble; None if not evaluated."""
     rows = summary.students
@@ -177,25 +139,6 @@ def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
         for row in rows
     }
     return ScoreGroup("", tuple(ScoreRow(name, values) for name, values in cells.items()))
-
-
-def _teachers(summary: Summary) -> ScoreGroup | None:
-    """Build a separate table of teacher metrics if the main table cannot fit all teachers."""
-    teachers = [row for row in summary.baselines if row.name.startswith(TEACHER_PREFIX)]
-    if len(teachers) <= MAX_TEACHERS:
-        return None
-    return ScoreGroup("Teachers", tuple(_score_row(row, summary) for row in teachers))
-
-
-def _score_row(row: SummaryRow, summary: Summary) -> ScoreRow:
-    cells = tuple(
-        score_cell(summary.titles[m], row.metrics[m], row.paired.get(m)) for m in _columns(summary)
-    )
-    if row.is_control:
-        return ScoreRow(row.name, cells, "control", "CE^γ control")
-    if row.name == summary.baseline:
-        return ScoreRow(row.name, cells, "baseline", "baseline")
-    return ScoreRow(row.name, cells)
 
 
 def _clients(summary: Summary) -> list[ScoreGroup]:
@@ -223,31 +166,17 @@ def _clients(summary: Summary) -> list[ScoreGroup]:
     ]
 
 
-def _control_group(control: SharpnessControl) -> ScoreGroup:
-    """Tabulate a method against the baseline, before and after matching prediction entropy."""
-
-    def plain(name: str, kind: str, metrics: Mapping[str, MetricStats]) -> ScoreRow:
-        cells = (ScoreCell(format_interval(metrics[m].interval)) for m in _CONTROL_METRICS)
-        return ScoreRow(name, tuple(cells), kind)
-
-    differences = (
-        score_cell(METRIC_SPECS[m], None, control.gain_over_control.get(m))
-        for m in _CONTROL_METRICS
-    )
-    fractions = (
-        f"{format_number(100 * control.recovered[m], 0)} %" if m in control.recovered else "–"
-        for m in _CONTROL_METRICS
-    )
-    return ScoreGroup(
-        "",
-        (
-            plain(control.row.name, "baseline", control.row.metrics),
-            plain(f"CE^γ ({control.control.name})", "control", control.control.metrics),
-            plain(control.baseline.name, "control", control.baseline.metrics),
-            ScoreRow("Difference from the control", tuple(differences), "control"),
-            ScoreRow("Gain explained by sharpening", tuple(map(ScoreCell, fractions)), "control"),
-        ),
-    )
+def compare_with_controls(summary: Summary) -> list[ScoreGroup]:
+    """Tabulate each method's difference from cross-entropy at the same prediction entropy."""
+    rows = []
+    for row in summary.students:
+        if control := summary.row(CONTROL_PREFIX + row.name):
+            gains = compare_rows(row.metrics, control.metrics)
+            cells = (
+                score_cell(METRIC_SPECS[m], row.metrics[m], gains.get(m)) for m in _CONTROL_METRICS
+            )
+            rows.append(ScoreRow(row.name, tuple(cells)))
+    return [ScoreGroup("", tuple(rows))] if rows else []
 
 
 def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:

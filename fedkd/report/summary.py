@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -114,28 +114,30 @@ class Summary:
                 ordered.extend(r for r in self.methods if r.name == CONTROL_PREFIX + row.name)
         return (*ordered, *(row for row in self.methods if row not in ordered))
 
+    @property
+    def teachers(self) -> list[SummaryRow]:
+        """Summary rows of the clients' teachers."""
+        return [row for row in self.baselines if row.name.startswith(TEACHER_PREFIX)]
+
     def select_baselines(self, max_teachers: int) -> tuple[SummaryRow, ...]:
         """Return the baseline rows to display, with only the best teacher if there are too many."""
-        teachers = [row for row in self.baselines if row.name.startswith(TEACHER_PREFIX)]
-        others = [row for row in self.baselines if row not in teachers]
+        teachers, metric = self.teachers, self.primary_metric
+        others = [row for row in self.baselines if not row.name.startswith(TEACHER_PREFIX)]
         if len(teachers) > max_teachers:
-            teachers = [max(teachers, key=lambda row: row.mean("accuracy") or 0.0)]
+            teachers = [max(teachers, key=lambda row: row.mean(metric) or 0.0)]
         return (*teachers, *others)
 
 
 def summarize(results: Sequence[SeedResult]) -> Summary:
     """Summarize a classification run.
 
-    The baseline is "cross-entropy", or else the first method. Methods are ranked by semantic
-    distance, or by W1 if the classes have no coordinates, or by agreement without a test set.
+    The baseline is "cross-entropy", or else the first method. Methods are ranked by accuracy,
+    or by agreement without a test set.
     """
     baseline = get_baseline_method([name for result in results for name in result.methods])
     if results[0].num_held_out:
         return summarize_metrics(results, AGREEMENT_SPECS, baseline, "agreement")
-    summary = summarize_metrics(results, METRIC_SPECS, baseline, "w1")
-    if all(row.mean("semantic_distance") is not None for row in summary.methods):
-        return replace(summary, primary_metric="semantic_distance")
-    return summary
+    return summarize_metrics(results, METRIC_SPECS, baseline, "accuracy")
 
 
 def summarize_metrics(

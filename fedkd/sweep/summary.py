@@ -6,7 +6,7 @@ import shlex
 
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
-from fedkd.report.formatting import MINUS, format_interval
+from fedkd.report.formatting import format_interval
 from fedkd.report.terminal.table import print_notes, print_table, print_text
 from fedkd.sweep.points import SweepFile, short_keys, to_toml
 from fedkd.sweep.results import SweepResults
@@ -80,8 +80,7 @@ def print_sweep_table(results: SweepResults, source: SweepFile) -> None:
             format_interval(results.get_stats(index, name).interval, metric.decimals)
             for name, metric in metrics.items()
         )
-        cells = (*map(to_toml, values.values()), *scores)
-        rows.append([str(index + 1), *(cell.replace(MINUS, "-") for cell in cells)])
+        rows.append([str(index + 1), *map(to_toml, values.values()), *scores])
     print_table(header, rows, left=1 + len(titles))
     if len(results.ranking) > MAX_TABLE_ROWS:
         print_notes(f"… and {len(results.ranking) - MAX_TABLE_ROWS} more in the report")

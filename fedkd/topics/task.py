@@ -44,6 +44,7 @@ class TopicTask:
     selection_metrics = staticmethod(selection.selection_metrics)
     evaluate = staticmethod(selection.evaluate_students)
     load_student = staticmethod(predict.load_predictor)
+    headline = staticmethod(headline)
     server_setup = staticmethod(deployment.server_setup)
     client_setup = staticmethod(deployment.TopicClientSetup)
 
@@ -67,7 +68,7 @@ class TopicTask:
             )
 
     def write_report(self, folder: Path) -> Path:
-        """Write ``summary.json``, ``summary.md`` and ``report.html``."""
+        """Write ``summary.json`` and ``report.html``."""
         from fedkd.topics.report.page import write_topic_report  # noqa: PLC0415  # matplotlib
 
         return write_topic_report(folder)
@@ -75,10 +76,6 @@ class TopicTask:
     def load_metrics(self, folder: Path) -> Summary:
         """Summarize each model's metrics across completed seeds."""
         return summarize_topics(load_results(folder))
-
-    def headline(self, summary: Summary) -> Sequence[str]:
-        """Summarize the main results of a topic modeling run in sentences."""
-        return (headline(summary),)
 
     def format_predictions(self, student: Path, texts: Sequence[str]) -> list[str]:
         """Format the largest topics of each text for the terminal."""

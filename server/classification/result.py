@@ -266,18 +266,16 @@ def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
     """Return baselines that rescale the cross-entropy student to each KNOT student's entropy.
 
     The exponent γ matches the KNOT student's mean entropy on the test inputs, without using labels,
-    so confidence cannot explain any remaining difference. The cross-entropy student with the same
-    aggregation is preferred, then one with the same weighting.
+    so confidence cannot explain any remaining difference. Both students must use the same
+    aggregation, and preferably the same weighting.
     """
     methods, students = outcome.methods, outcome.students
     ce_methods = [m for m in methods if m.name == "cross-entropy"]
     controls = {}
     for method in methods:
-        if method.name == "knot" and ce_methods:
-            key = min(
-                ce_methods,
-                key=lambda m: (m.aggregation != method.aggregation, m.weights != method.weights),
-            ).key
+        peers = [m for m in ce_methods if m.aggregation == method.aggregation]
+        if method.name == "knot" and peers:
+            key = min(peers, key=lambda m: m.weights != method.weights).key
             matched = match_entropy(students[key], mean_entropy(students[method.key]))
             if not matched.converged:
                 message = f"The entropy of {key} could not be matched to that of {method.key}."

@@ -15,10 +15,10 @@ from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
 from fedkd.models import parse_model
 from fedkd.registry import parse_config
+from fedkd.report.formatting import format_bytes
 from fedkd.report.results import read_result
-from fedkd.report.sections.communication import communication_section
 from fedkd.report.summary import summarize
-from fedkd.report.summary_text import headline
+from fedkd.report.summary_text import headline, overview_rows
 from fedkd.scenario.baselines import BaselineConfig
 from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.task import get_task
@@ -108,8 +108,8 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     local = max(s["accuracy"] for name, s in result.baselines.items() if "teacher/" in name)
     assert local < fedavg["accuracy"] == pytest.approx(fedavg["rounds"][-1]["accuracy"])
     assert 0 < result.training_bytes[0] < sum(up for up, _ in result.traffic.values())
-    _, rows = communication_section([result], summarize([result]))
-    assert [row[:2] for row in (rows[0], rows[-1])] == [("local-only", "0"), ("fedavg", "8")]
+    rows = {name: cells for name, *cells in overview_rows([result], summarize([result]))}
+    assert rows["fedavg"][2:4] == ["8", format_bytes(fedavg["rounds"][-1]["up"])]
     assert any(
         f"{fedavg['accuracy']:.3f}" in s and "fedavg" in s for s in headline(summarize([result]))
     )
@@ -119,7 +119,6 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     ("tables", "deployed"),
     [
         ({}, True),
-        ({"run": {"baselines": False}}, False),
         ({"baseline": [{"name": "fedavg"}] * 2}, False),
         ({"data": {"source": "generated:moods", "test_size": 0}}, False),
         ({"topics": {}, "method": [{"name": "topics"}], "student": {}}, False),

@@ -32,8 +32,7 @@ def test_best_method_is_the_same_with_and_without_a_summary_file(tmp_path):
     assert best is not None
     task_from_results(folder).write_report(folder)
     assert run.best() == best
-    task = task_from_results(folder)
-    assert best[0] in task.headline(task.load_metrics(folder))[0]
+    assert best[0] == task_from_results(folder).load_metrics(folder).best.name
 
 
 def test_list_and_show_print_the_run_path_status_and_methods(tmp_path, capsys):

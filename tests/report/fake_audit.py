@@ -16,7 +16,12 @@ def write_fake_audit(seed: Path, clients: Sequence[str], auc: float) -> None:
         rates = {
             f"tpr_at_{level}{suffix}": 0.1 for level in ("1pct", "0.1pct") for suffix in _SUFFIXES
         }
-        bounds = {"n": 500, "epsilon_lower": 1.2, "epsilon_upper": None}
+        bounds = {
+            "roc": [[0.002, 0.1, 1], [0, 0.3, 1]],
+            "n": 500,
+            "epsilon_lower": 1.2,
+            "epsilon_upper": None,
+        }
         return {"auc": auc, "low": auc - 0.03, "high": auc + 0.03, **rates, **bounds}
 
     attacks = {"confidence": attack(auc - 0.1), "cooperative-lira": attack(auc)}

@@ -141,6 +141,8 @@ def _write_seed(  # noqa: PLR0917
         folder / "environment.json",
         {"python": "3.11.9", "system": "Linux", "packages": {"fedkd": "0.1.0", "torch": "2.13.0"}},
     )
+    (folder / "public").mkdir()
+    (folder / "public" / "transfer.jsonl").write_text('{"text": "a public text"}\n')
     (folder / "DONE").touch()
     write_marker(folder)
     (folder / "scenario.toml").write_text(

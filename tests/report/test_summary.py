@@ -11,10 +11,11 @@ from scipy import stats
 
 from fedkd.errors import DataError, Notice
 from fedkd.metrics.scores import METRIC_NAMES
+from fedkd.report.page import compare_with_controls
 from fedkd.report.results import load_results, mean_bytes_sent
-from fedkd.report.sections.sharpness import find_sharpness_controls
 from fedkd.report.summary import summarize, summary_to_dict
-from fedkd.report.summary_text import headline, print_results
+from fedkd.report.summary_text import headline
+from fedkd.topics.report import summary as topics
 from tests.errors import raises
 
 
@@ -89,14 +90,6 @@ def test_paired_difference_skips_seeds_with_missing_method(tmp_path: Path) -> No
     assert knot.paired["semantic_distance"].interval.num_seeds == 1
 
 
-def test_primary_metric_is_w1_without_class_coordinates(tmp_path: Path) -> None:
-    write_seed(tmp_path, 0, {"cross-entropy": scores(None), "knot": scores(None)})
-    summary = summarize(load_results(tmp_path))
-    assert summary_to_dict(summary)["methods"]["knot"]["semantic_distance"] is None
-    assert summary.primary_metric == "w1"
-    assert "W1" in headline(summary)[0]
-
-
 def test_summary_includes_per_client_metrics(five_seeds: Path) -> None:
     values = summary_to_dict(summarize(load_results(five_seeds)))
     results = [
@@ -107,52 +100,32 @@ def test_summary_includes_per_client_metrics(five_seeds: Path) -> None:
     assert actual == expected
 
 
-def test_report_gives_share_of_gain_recovered_by_sharpening_the_baseline(tmp_path: Path) -> None:
+def test_method_is_compared_with_its_entropy_matched_control(tmp_path: Path) -> None:
     rows = {"cross-entropy": 0.8, "knot": 0.4, "entropy-matched/knot": 0.5}
     for seed, step in enumerate((-0.01, 0.0, 0.01)):
         write_seed(tmp_path, seed, {name: scores(sd * (1 + step)) for name, sd in rows.items()})
     summary = summarize(load_results(tmp_path))
-    (control,) = find_sharpness_controls(summary)
-    assert control.recovered["semantic_distance"] == pytest.approx(0.75)
-    assert "w1" not in control.recovered
-    assert control.gain_over_control["semantic_distance"].interval.mean == pytest.approx(-0.1)
-    best, difference, _, sharpness = headline(summary)
-    assert "knot" in best and "0.400" in best
-    assert "cross-entropy" in difference and "0.400" in difference
-    assert "75" in sharpness
-    assert headline_details(tmp_path) == {"significant": {"num_tests": 1}}
+    (group,) = compare_with_controls(summary)
+    value, _, difference, _ = group.rows[0].cells[0].numbers
+    assert (value, difference) == pytest.approx((0.4, -0.1))
 
 
-def test_summary_applies_holm_correction_and_shows_bootstrap_intervals(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    errors = {
-        "bootstrap_error": {"accuracy": 0.03},
-        "paired_bootstrap_error": {"semantic_distance": 0.001},
-    }
-    for seed, step in enumerate((-0.02, 0.0, 0.03)):
-        rows = {"cross-entropy": scores(0.5)} | {
-            f"knot/{i}": scores(0.4 + step * (i + 1) + i / 50) | errors for i in range(6)
-        }
-        write_seed(tmp_path, seed, rows)
-    assert headline_details(tmp_path) == {"not_significant_after_correction": {"num_tests": 6}}
-    assert "0.001" in headline(summarize(load_results(tmp_path)))[1]
-    print_results(tmp_path)
-    printed = " ".join(capsys.readouterr().out.split())
-    assert "acc ±0.030" in printed and "ΔSemD ±0.001" in printed
+@pytest.mark.parametrize(("local", "gain"), [({}, 0.3), ({"local-only": scores(None, 0.8)}, -0.2)])
+def test_headline_gives_gain_of_first_student_over_local_training(tmp_path, local, gain) -> None:
+    teachers = {"teacher/a": scores(None, 0.2), "teacher/b": scores(None, 0.4)}
+    students = {"knot": scores(None, 0.6), "cross-entropy": scores(None, 0.9)}
+    write_seed(tmp_path, 0, students, baselines=teachers | local)
+    assert headline_details(tmp_path) == {"student_accuracy": {"gain": pytest.approx(gain)}}
+    assert "0.600" in headline(summarize(load_results(tmp_path)))[0]
 
 
-def test_headline_reports_no_significance_if_interval_includes_zero(tmp_path: Path) -> None:
-    for seed, (plain, knot) in enumerate([(0.5, 0.2), (0.5, 0.6), (0.5, 0.5)]):
-        write_seed(tmp_path, seed, {"cross-entropy": scores(plain), "knot": scores(knot)})
-    assert list(headline_details(tmp_path)) == ["not_significant"]
-
-
-def test_report_headline_names_winning_baseline_and_its_accuracy_gap(tmp_path: Path) -> None:
-    gaps = {"accuracy_gap": 0.03}
-    write_seed(tmp_path, 0, {"cross-entropy": scores(0.2) | gaps, "knot": scores(0.6)})
-    assert "cross-entropy" in headline(summarize(load_results(tmp_path)))[0]
-    assert headline_details(tmp_path) == {"baseline_is_best": {}, "accuracy_gap": {"gap": 0.03}}
+def test_topic_headline_names_only_significant_effects_of_the_teachers(tmp_path: Path) -> None:
+    for seed in range(3):
+        student = {"npmi": 0.1 * seed, "perplexity": 100 + seed, "diversity": 0.5 + seed / 100}
+        control = {"npmi": 0.09, "perplexity": 150, "diversity": 0.9}
+        write_seed(tmp_path, seed, {"topics/size": student, "student-alone": control})
+    sentences = topics.headline(topics.summarize_topics(load_results(tmp_path)))
+    assert sentences[1].details == {"gains": ["Perplexity"], "losses": ["Diversity"]}
 
 
 def test_load_results_rejects_corrupt_or_incomplete_run(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from scipy.optimize import brentq
 from scipy.stats import beta, norm, rankdata
+from sklearn.metrics import roc_curve
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import make_rng
@@ -41,6 +42,7 @@ class AttackResult:
         tpr: True-positive rates at :data:`FPR_LEVELS`, or None below the smallest measurable
             false-positive rate, 10 / ``num_nonmembers``.
         tpr_at_min_fpr: True-positive rate at that smallest false-positive rate.
+        roc: Logarithmically spaced false-positive rates, and the true-positive rate at each.
         epsilon_lower: Lower confidence bound on epsilon at ``delta``.
         epsilon_lower_adjusted: The same bound, Bonferroni-corrected for the number of attacks.
     """
@@ -52,6 +54,7 @@ class AttackResult:
     num_nonmembers: int
     tpr: dict[str, TprAtFpr | None]
     tpr_at_min_fpr: TprAtFpr | None
+    roc: tuple[list[float], list[float]]
     epsilon_lower: float
     epsilon_lower_adjusted: float
     delta: float
@@ -67,7 +70,7 @@ class AttackResult:
             values["tpr_at_min_fpr"] = vars(self.tpr_at_min_fpr)
         values |= {"n": min(self.num_members, self.num_nonmembers), "members": self.num_members}
         values |= {"nonmembers": self.num_nonmembers, "delta": self.delta}
-        values |= {"epsilon_lower": self.epsilon_lower}
+        values |= {"epsilon_lower": self.epsilon_lower, "roc": self.roc}
         return values | {"epsilon_lower_adjusted": self.epsilon_lower_adjusted}
 
 
@@ -98,6 +101,9 @@ def evaluate_attack(
     area = auc(members, nonmembers)
     low, high = auc_interval(area, len(members), len(nonmembers))
     min_fpr = MIN_FALSE_POSITIVES / len(nonmembers)
+    is_member = np.arange(len(members) + len(nonmembers)) < len(members)
+    fprs, tprs, _ = roc_curve(is_member, np.concatenate([members, nonmembers]))
+    grid = np.geomspace(1 / len(nonmembers), 1, 30)
     return AttackResult(
         auc=area,
         low=low,
@@ -109,6 +115,7 @@ def evaluate_attack(
             for name, fpr in FPR_LEVELS.items()
         },
         tpr_at_min_fpr=tpr_at_fpr(members, nonmembers, min_fpr) if min_fpr < 1 else None,
+        roc=(grid.tolist(), np.interp(grid, fprs, tprs).tolist()),
         epsilon_lower=epsilon_lower_bound(members, nonmembers, delta=delta, seed=seed),
         epsilon_lower_adjusted=epsilon_lower_bound(
             members,

@@ -73,7 +73,9 @@ class Scale:
     @property
     def ticks(self) -> list[tuple[str, str]]:
         """The CSS position and the label of each tick."""
-        values = MaxNLocator(self.max_ticks, steps=[1, 2, 5, 10]).tick_values(self.low, self.high)
+        edge = 0.03 * (self.high - self.low)  # The locator fits at least two ticks into its range.
+        locator = MaxNLocator(self.max_ticks, steps=[1, 2, 5, 10])
+        values = locator.tick_values(self.low + edge, self.high - edge)
         decimals = max(0, -math.floor(math.log10(values[1] - values[0]) + 1e-9))
         inside = [float(value) for value in values if 0.03 <= self.fraction(value) <= 0.97]
         return [(self.position(value), format_number(value, decimals)) for value in inside]

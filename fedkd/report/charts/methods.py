@@ -10,7 +10,7 @@ from fedkd.report.summary import MAX_TEACHERS, Summary, SummaryRow
 
 MAX_PANELS = 12
 _ENSEMBLE = "teachers-mean"
-_PLOTTED_METRICS = ("accuracy", "semantic_distance", "w1", "nll", "agreement", "kl")
+_PLOTTED_METRICS = ("npmi", "perplexity", "accuracy", "semantic_distance", "nll", "agreement", "kl")
 
 
 def compare_methods(summary: Summary) -> StripChart:

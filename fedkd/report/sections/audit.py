@@ -6,9 +6,13 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
+from matplotlib.figure import Figure
+
 from fedkd.metrics.intervals import confidence_interval
 from fedkd.report.charts.html import LegendEntry, Mark, StripChart, StripRow
+from fedkd.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.report.formatting import DASH, format_interval, format_number
+from fedkd.report.layout import SvgFigure
 from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
 from fedkd.report.terminal.table import print_notes, print_table
@@ -58,7 +62,7 @@ def print_audit(audit: Audit) -> None:
             "eps >=",
             "eps <=",
         )
-        print_table(header, members, left=len(header), essential=(1, 2, 6, 7))
+        print_table(header, members, left=len(header))
     print_notes(*describe_attacks([audit]), *audit["notes"])
     print_notes(*(f"PRIVACY VIOLATION  {line}" for line in audit["violations"]))
 
@@ -76,6 +80,7 @@ def audit_section(results: Sequence[SeedResult]) -> str:
         violations=[line for audit in audits for line in audit["violations"]],
         labels=_draw_label_inference(audits),
         members=_draw_membership(audits),
+        roc=_draw_roc(audits[0]),
         rows=membership_rows(audits[0]),
         seed=first,
         sentences=describe_attacks(audits),
@@ -192,11 +197,31 @@ def _draw_membership(audits: Sequence[Audit]) -> StripChart:
         ("AUC",),
         rows,
         "AUC is the probability that the attack ranks a training sample above a non-member of the "
-        "same class; the dashed line is chance. Teachers were queried on these samples after the "
-        "run, through their release mechanism. These predictions were never sent to the server.",
+        "same class; the dashed line is chance.",
         reference_lines=(0.5,),
         legend=_legend(_ATTACKS, rows),
     )
+
+
+def _draw_roc(audit: Audit) -> SvgFigure | None:
+    """Plot the pooled attacks' ROC curves on logarithmic axes (Carlini et al., S&P 2022)."""
+    curves = {name: m["roc"] for name, m in (audit.get("membership_pooled") or {}).items()}
+    if not curves:
+        return None
+
+    def draw(figure: Figure) -> None:
+        ax, limits = figure.subplots(), (min(0.1, *(fpr[0] for fpr, _ in curves.values())), 1)
+        for name, (fpr, tpr) in curves.items():
+            ax.loglog(fpr, tpr, color=f"tab:{_ATTACKS[name][0]}", label=_ATTACKS[name][1])
+        ax.plot(limits, limits, ls="--", lw=1, color=TEXT_COLOR, label="chance")
+        ax.set(xlabel="false positive rate", ylabel="true positive rate", xlim=limits, ylim=limits)
+        ax.xaxis.set_major_formatter("{x:g}")
+        ax.yaxis.set_major_formatter("{x:g}")
+        ax.minorticks_off()
+        ax.legend(loc="lower right")
+
+    title = f"ROC curves, pooled over clients (seed {audit['seed']})"
+    return SvgFigure(f"{title}.", draw_svg("roc", title, (PANEL_SIZE, 3.2), draw))
 
 
 def _legend(

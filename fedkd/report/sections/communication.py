@@ -8,16 +8,15 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from fedkd.report.charts.svg import BLUE, GREY, ORANGE, PANEL_SIZE, TEXT_COLOR, draw_svg
-from fedkd.report.formatting import format_bytes, format_number
+from fedkd.report.formatting import format_bytes
 from fedkd.report.layout import SvgFigure
 from fedkd.report.results import SeedResult
-from fedkd.report.summary import TEACHER_PREFIX, Summary
+from fedkd.report.summary import Summary
+from fedkd.report.summary_text import local_baseline
 
 
-def communication_section(
-    results: Sequence[SeedResult], summary: Summary
-) -> tuple[SvgFigure, list[tuple[str, ...]]] | None:
-    """Return the plot and the rows (name, rounds, accuracy, up, down), averaged over seeds."""
+def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFigure | None:
+    """Plot test accuracy against total traffic, averaged over seeds."""
     curves = {}
     for row in summary.baselines:
         if seeds := [h for r in results if (h := r.baselines.get(row.name, {}).get("rounds"))]:
@@ -28,8 +27,7 @@ def communication_section(
     if not curves:
         return None
     accuracy = {row.name: row.mean("accuracy") or 0.0 for row in summary.models}
-    local = [value for name, value in accuracy.items() if name.startswith(TEACHER_PREFIX)]
-    local = [accuracy["local-only"]] if "local-only" in accuracy else local
+    local = local_baseline(summary)
     traffic = np.mean([result.training_bytes for result in results], axis=0)
     students = [row.name for row in summary.students]
 
@@ -44,19 +42,16 @@ def communication_section(
         for (name, curve), style in zip(curves.items(), (".-", "x:"), strict=False):
             ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], style, color=ORANGE, label=name)
         if local:
-            ax.axhline(float(np.mean(local)), color=GREY, ls=":", label="local-only (0 bytes)")
+            ax.axhline(local.mean("accuracy") or 0.0, color=GREY, ls=":", label=local.name)
         low, high = np.log10(ax.get_xlim())
         ax.set_xlim(10 ** np.floor(low), 10 ** np.ceil(high))  # at least two labeled ticks
         figure.legend(loc="outside lower center", ncols=3)
 
-    rows = [("local-only", 0, float(np.mean(local)), 0.0, 0.0)] if local else []
-    rows += [(name, len(results[0].rounds) or 1, accuracy[name], *traffic) for name in students]
-    for name, curve in curves.items():
-        for index in np.flatnonzero(curve[:-1, 0] >= accuracy[students[0]])[:1]:
-            rows.append((f"{name}, on reaching {students[0]}", index + 1, *curve[index]))
-        rows.append((name, len(curve), *curve[-1]))
     title = "Test accuracy against communication"
-    return SvgFigure(f"{title}.", draw_svg("communication", title, (2 * PANEL_SIZE, 4), draw)), [
-        (name, str(rounds), format_number(value), format_bytes(up), format_bytes(down))
-        for name, rounds, value, up, down in rows
-    ]
+    notes = "".join(
+        f" {name} reaches {students[0]} in round {i + 1}, after {format_bytes(curve[i, 1:].sum())}."
+        for name, curve in curves.items()
+        for i in np.flatnonzero(curve[:, 0] >= accuracy[students[0]])[:1]
+    )
+    svg = draw_svg("communication", title, (2 * PANEL_SIZE, 4), draw)
+    return SvgFigure(f"{title}.{notes}", svg)

@@ -24,7 +24,10 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     else:
         budget = f"ε = {guarantee.epsilon:.3g}, δ = {guarantee.delta:g}"
         privacy = f"{guarantee.unit}-level differential privacy ({budget})"
-    return (f"Clients sent {format_bytes(sent)} with {privacy}.", *describe_audit(results))
+    return (
+        f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
+        *describe_audit(results),
+    )
 
 
 def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from statistics import fmean
 from typing import Any
 
@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from fedkd.metrics.intervals import paired_difference
-from fedkd.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg, tooltip_id
+from fedkd.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
 from fedkd.report.formatting import DASH, format_bytes, format_interval
 from fedkd.report.layout import SvgFigure
 from fedkd.report.parts import render_template
@@ -19,87 +19,63 @@ from fedkd.report.results import SeedResult
 
 MAX_STUDENTS = 6
 CLIENT_MODELS_LABEL = "client models"
+Record = Mapping[str, Any]
 
 
-def rounds_section(results: Sequence[SeedResult]) -> str:
+def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("accuracy",)) -> str:
     """Render the report section on multi-round training, or "" for single-round runs."""
-    results = [result for result in results if result.rounds]
-    if not results:
+    # Each entry has the records of all seeds, for a round that all of them completed.
+    rounds = list(zip(*(result.rounds for result in results if result.rounds), strict=False))
+    if not rounds:
         return ""
     rows = list(_client_rows(results))
-    lines = student_histories(results, "accuracy")
-    lines[CLIENT_MODELS_LABEL] = [
-        fmean(values) for values in by_round(results, _local_accuracies) if values
-    ]
-    note = "students on the pooled test set; client models on their local test sets, averaged."
     return render_template(
         "sections/rounds.html",
-        history=draw_lines("accuracy", lines, note),
-        rounds=list(_round_rows(results)),
+        plots=[_draw_history(m, lines) for m in metrics if (lines := _histories(rounds, m))],
+        rounds=[_round_row(number, seeds) for number, seeds in enumerate(rounds, 1)],
         clients=[row[:-2] for row in rows],
         degraded=[name for name, *_, before, after in rows if after < before],
     )
 
 
-def draw_lines(metric: str, lines: Mapping[str, Sequence[float]], note: str) -> SvgFigure:
-    """Plot a metric over rounds, with one line per model and ``note`` appended to the caption."""
+def _histories(rounds: Sequence[Sequence[Record]], metric: str) -> dict[str, dict[int, float]]:
+    """Average a metric over seeds by round, for the first few students and the clients' models."""
+    values: dict[str, dict[int, list[float]]] = {}
+    for number, seeds in enumerate(rounds, 1):
+        for seed in seeds:
+            clients = ((CLIENT_MODELS_LABEL, scores) for scores in seed["clients"].values())
+            for name, scores in (*islice(seed["students"].items(), MAX_STUDENTS), *clients):
+                value = scores.get(f"personal_{metric}", scores.get(metric))
+                if value is not None and scores.get("num_samples") != 0:
+                    values.setdefault(name, {}).setdefault(number, []).append(value)
+    return {name: {n: fmean(v) for n, v in line.items()} for name, line in values.items()}
 
+
+def _draw_history(metric: str, lines: Mapping[str, Mapping[int, float]]) -> SvgFigure:
     def draw(figure: Figure) -> None:
         panel = figure.subplots()
-        for name, values in lines.items():
-            if not values:
-                continue
-            rounds = range(1, len(values) + 1)
-            (line,) = panel.plot(rounds, values, marker="o", ms=4, label=name, gid=tooltip_id(name))
+        for name, points in lines.items():
+            (line,) = panel.plot(list(points), list(points.values()), marker="o", ms=4, label=name)
             if name == CLIENT_MODELS_LABEL:
                 line.set(color=TEXT_COLOR, linestyle="--")
-        panel.set_xlabel("round")
-        panel.set_ylabel(metric)
+        panel.set(xlabel="round", ylabel=metric)
         panel.xaxis.set_major_locator(MaxNLocator(integer=True))
-        panel.legend(frameon=False, fontsize=8.25)
+        panel.legend()
 
-    title = f"{metric[0].upper()}{metric[1:]} after each round"
-    svg = draw_svg(f"rounds-{metric.lower()}", title, (PANEL_SIZE, 3.2), draw)
-    return SvgFigure(f"{title}: {note}", svg)
-
-
-def student_histories(results: Sequence[SeedResult], metric: str) -> dict[str, list[float]]:
-    """Return a metric of the first few students after each round, averaged over seeds."""
-
-    def read(method: str, metrics: Mapping[str, Any]) -> list[float]:
-        value = metrics["students"].get(method, {}).get(metric)  # Controls have no history.
-        return [] if value is None else [value]
-
-    names = list(results[0].methods)[:MAX_STUDENTS]
-    return {
-        name: [fmean(values) for values in by_round(results, partial(read, name)) if values]
-        for name in names
-    }
-
-
-def _local_accuracies(metrics: Mapping[str, Any]) -> list[float]:
-    return [_local_accuracy(m) for m in metrics["clients"].values() if m.get("num_samples")]
+    title = f"Test {metric} after each round"
+    local = " on their local test sets" if metric == "accuracy" else ""
+    svg = draw_svg(f"rounds-{metric}", title, (PANEL_SIZE, 3.2), draw)
+    return SvgFigure(f"{title}. The dashed line averages the clients’ models{local}.", svg)
 
 
 def _local_accuracy(metrics: Mapping[str, float]) -> float:
     return metrics.get("personal_accuracy", metrics.get("accuracy", 0.0))
 
 
-def by_round(
-    results: Sequence[SeedResult], read: Callable[[Mapping[str, Any]], Sequence[Any]]
-) -> Iterator[list[Any]]:
-    """Yield, for each round that all seeds completed, every seed's ``read(round_metrics)``."""
-    for rounds in zip(*(result.rounds for result in results), strict=False):
-        yield [value for metrics in rounds for value in read(metrics)]
-
-
-def _round_rows(results: Sequence[SeedResult]) -> Iterator[tuple[str, ...]]:
-    """Yield the traffic and cumulative epsilon of each round."""
-    sizes = by_round(results, lambda metrics: [metrics.get("bytes", 0)])
-    spent = by_round(results, lambda metrics: [metrics.get("epsilon")])
-    for number, (size, epsilons) in enumerate(zip(sizes, spent, strict=True), 1):
-        values = [epsilon for epsilon in epsilons if epsilon is not None]
-        yield str(number), format_bytes(fmean(size)), f"{max(values):.3g}" if values else DASH
+def _round_row(number: int, seeds: Sequence[Record]) -> tuple[str, ...]:
+    spent = [seed["epsilon"] for seed in seeds if seed.get("epsilon") is not None]
+    traffic = format_bytes(fmean(seed.get("bytes", 0) for seed in seeds))
+    return str(number), traffic, f"{max(spent):.3g}" if spent else DASH
 
 
 def _client_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:

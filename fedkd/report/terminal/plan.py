@@ -6,14 +6,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from textwrap import fill
 
-from rich.cells import cell_len
-
-from fedkd.report.formatting import format_bytes, pad, sanitize, shorten
+from fedkd.report.formatting import format_bytes, sanitize, shorten
+from fedkd.report.terminal.table import format_table
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.rounds import RoundsConfig
 
 MAX_CLASSES = 20
-WIDTH = 80
 _INDENT = 13
 MAX_NAME_LENGTH = 32  # A client name and a class name must fit on one line.
 PlanItem = tuple[str, str]
@@ -117,23 +115,5 @@ def _client_tables(plan: Plan) -> Iterator[str]:
     else:
         present = (sum(count > 0 for count in client.label_counts) for client in plan.clients)
         columns.append(["classes", *(f"{count} of {len(plan.class_names)}" for count in present)])
-    yield ""
-    clients, *others = columns
-    part = [clients]
-    for column in others:
-        if len(part) > 1 and cell_len(_table([*part, column]).partition("\n")[0]) > WIDTH:
-            yield f"{_table(part)}\n"
-            part = [clients]
-        part.append(column)
-    yield f"{_table(part)}\n"
-
-
-def _table(columns: Sequence[Sequence[str]]) -> str:
-    names, *values = columns
-    padded = [_pad_column(names), *(_pad_column(column, right=True) for column in values)]
-    return "\n".join("  ".join(line) for line in zip(*padded, strict=True))
-
-
-def _pad_column(cells: Sequence[str], *, right: bool = False) -> list[str]:
-    width = max(map(cell_len, cells))
-    return [pad(cell, width, right=right) for cell in cells]
+    header, *rows = zip(*columns, strict=True)
+    yield f"\n{format_table(header, rows)}\n"

@@ -8,26 +8,23 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import read_json, write_text
+from fedkd._utils.files import read_json
 from fedkd.report.export.model_cards import write_model_cards
 from fedkd.report.formatting import format_bytes, format_number
 from fedkd.report.layout import describe_seeds, render_page, write_page
-from fedkd.report.metrics import ScoreGroup, ScoreRow, score_cell
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.sections.leakage import describe_leakage
-from fedkd.report.summary import TEACHER_PREFIX, Summary, write_summary
+from fedkd.report.sections.rounds import rounds_section
+from fedkd.report.sections.scores import scores_section
+from fedkd.report.summary import TEACHER_PREFIX, write_summary
 from fedkd.topics.report.plots import (
-    SIMILARITY_CAPTION,
     ClientTopics,
     StudentTopics,
     draw_alignment,
     draw_coherence,
 )
-from fedkd.topics.report.rounds import rounds_section
 from fedkd.topics.report.summary import (
-    TOPIC_METRIC_SPECS,
     headline,
-    markdown_table,
     summarize_topics,
 )
 
@@ -35,11 +32,10 @@ MAX_COMPARED = 6
 
 
 def write_topic_report(config_folder: Path) -> Path:
-    """Write ``summary.json``, ``summary.md``, the students' model cards and ``report.html``."""
+    """Write ``summary.json``, the students' model cards and ``report.html``."""
     results = load_results(config_folder)
     summary = summarize_topics(results)
     write_summary(config_folder, summary)
-    write_text(config_folder / "summary.md", markdown_table(summary))
     write_model_cards(results, summary)
     student = load_student_topics(results[0], summary.baseline)
     shown = student.clients[:MAX_COMPARED]
@@ -47,19 +43,16 @@ def write_topic_report(config_folder: Path) -> Path:
         "pages/topics.html",
         results,
         title=summary.scenario,
-        lead=(headline(summary),),
+        lead=headline(summary),
         leakage=describe_leakage(results),
         facts=_overview(results, student),
-        table_note=_table_note(summary),
-        measures=list(TOPIC_METRIC_SPECS.values()),
-        groups=_groups(summary),
-        topics_note=_topics_note(student, shown),
-        student=student.name,
+        scores=scores_section(summary),
+        student=student,
         clients=[client.name for client in shown],
         topics=[_topic_row(student, int(topic), shown) for topic in student.order],
         coherence=draw_coherence(student),
         alignment=draw_alignment(student),
-        rounds=rounds_section(results),
+        rounds=rounds_section(results, ("npmi", "perplexity")),
     )
     return write_page(config_folder, page)
 
@@ -105,47 +98,6 @@ def _overview(results: Sequence[SeedResult], student: StudentTopics) -> list[tup
         ("Rounds", str(len(first.rounds) or 1)),
         ("Sent by clients", format_bytes(sum(sent for sent, _ in first.traffic.values()))),
     ]
-
-
-def _table_note(summary: Summary) -> str:
-    if len(summary.seeds) == 1:
-        uncertainty = (
-            "With one seed there are no confidence intervals, and differences may be noise."
-        )
-    else:
-        uncertainty = (
-            f"Mean ± half-width of the 95% Student's t interval over {len(summary.seeds)} seeds, "
-            "not corrected for multiple comparisons."
-        )
-    return (
-        f"{uncertainty} The second line is the difference from {summary.baseline}, paired by seed, "
-        "bold and colored if its interval excludes zero (green is better)."
-    )
-
-
-def _groups(summary: Summary) -> list[ScoreGroup]:
-    groups: dict[str, list[ScoreRow]] = {"Students": [], "Teachers": [], "Baselines": []}
-    for model in summary.models:
-        cells = tuple(
-            score_cell(metric, model.metrics[key], model.paired.get(key))
-            for key, metric in TOPIC_METRIC_SPECS.items()
-        )
-        group = "Teachers" if model.name.startswith(TEACHER_PREFIX) else "Baselines"
-        kind = "baseline" if model.name == summary.baseline else ""
-        groups["Students" if model.is_method else group].append(ScoreRow(model.name, cells, kind))
-    return [ScoreGroup(title, tuple(rows)) for title, rows in groups.items() if rows]
-
-
-def _topics_note(student: StudentTopics, shown: Sequence[ClientTopics]) -> str:
-    note = f"Top words and NPMI of each topic of {student.name} (seed {student.seed}), best first."
-    if shown:
-        note += (
-            " The other columns show each client’s closest topic, with shared words in bold, and "
-            f"its similarity ({SIMILARITY_CAPTION})."
-        )
-    if len(shown) < len(student.clients):
-        note += f" Showing the first {len(shown)} of {len(student.clients)} clients."
-    return note
 
 
 def _topic_row(

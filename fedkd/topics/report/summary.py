@@ -7,11 +7,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from fedkd.report.formatting import DASH, format_interval, format_number, join_words
+from fedkd.errors import Notice
+from fedkd.report.formatting import format_interval, join_words
 from fedkd.report.metrics import Metric
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.summary import TEACHER_PREFIX, Summary, SummaryRow, summarize_metrics
-from fedkd.report.terminal.table import print_table
+from fedkd.report.summary_text import print_metrics
+from fedkd.report.terminal.table import print_notes
 
 TOPIC_METRIC_SPECS = {
     "npmi": Metric("NPMI"),
@@ -19,10 +21,9 @@ TOPIC_METRIC_SPECS = {
     "diversity": Metric("Diversity"),
     "irbo": Metric("IRBO"),
     "perplexity": Metric("Perplexity", higher_is_better=False, decimals=0),
-    "accuracy": Metric("Accuracy of θ"),
+    "accuracy": Metric("Accuracy of θ", short_name="acc"),
 }
-BEST_TEACHERS, MEAN_TEACHERS = "teachers: best of each seed", "teachers: mean"
-_WIDTH = 30
+BEST_TEACHERS, MEAN_TEACHERS = "teachers: best", "teachers: mean"
 
 
 def summarize_topics(results: Sequence[SeedResult]) -> Summary:
@@ -44,54 +45,35 @@ def _add_teacher_rows(result: SeedResult) -> SeedResult:
     return replace(result, baselines={**result.baselines, BEST_TEACHERS: best, MEAN_TEACHERS: mean})
 
 
-def headline(summary: Summary) -> str:
-    """Return a sentence that compares the first student's NPMI with that of the teachers."""
-    npmi = {row.name: row.metrics["npmi"].interval for row in summary.models}
-    student, mean, best = npmi[summary.baseline], npmi[MEAN_TEACHERS], npmi[BEST_TEACHERS]
-    if student is None:
-        return f"Topic coherence is undefined for {summary.baseline}."
-    count = len(summary.seeds)
-    seeds = "on one seed" if count == 1 else f"over {count} seeds"
-    first = f"The topics of {summary.baseline} reach an NPMI of {format_interval(student)} {seeds}"
-    if mean is None or best is None:
-        return f"{first}."
-    return (
-        f"{first}; the clients’ teachers reach {format_number(mean.mean)} on average and "
-        f"{format_number(best.mean)} at best."
-    )
+def headline(summary: Summary) -> tuple[str, ...]:
+    """Compare the first student with the no-teacher control and with the teachers."""
+    student = summary.students[0]
+    seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
+    sentences = [f"The {student.name} student has {_describe(student)} {seeds}."]
+    if (control := summary.row("student-alone")) and control is not student:
+        verdicts = [(m, control.paired.get(name)) for name, m in TOPIC_METRIC_SPECS.items()]
+        gains = [m.title for m, d in verdicts if d and m.improves(d) is False]
+        losses = [m.title for m, d in verdicts if d and m.improves(d)]
+        text = f"Without teachers, it has {_describe(control)}. "
+        if len(summary.seeds) == 1:
+            text += "One seed cannot establish a gain."
+        else:
+            text += f"The teachers significantly improve {join_words(gains) or 'no metric'}"
+            text += f", and worsen {join_words(losses)}." if losses else "."
+        sentences.append(Notice(text, code="no_teacher_control", gains=gains, losses=losses))
+    if teachers := summary.row(MEAN_TEACHERS):
+        sentences.append(f"The average teacher has {_describe(teachers)}.")
+    return tuple(sentences)
+
+
+def _describe(row: SummaryRow) -> str:
+    text = f"an NPMI of {format_interval(row.metrics['npmi'].interval)}"
+    perplexity = row.metrics["perplexity"].interval
+    return f"{text} and a perplexity of {format_interval(perplexity, 0)}" if perplexity else text
 
 
 def print_topic_table(folder: Path) -> None:
-    """Print the median and range of each model's metrics across completed seeds."""
+    """Print the metrics of every topic model, and the comparison with the no-teacher control."""
     summary = summarize_topics(load_results(folder))
-    print_table(
-        ["model", *(metric.title for metric in TOPIC_METRIC_SPECS.values())],
-        [[row.name, *_cells(row)] for row in summary.models],
-        title=f"{summary.scenario}, seeds {join_words(summary.seeds)}",
-        essential=(1, 3),
-    )
-
-
-def markdown_table(summary: Summary) -> str:
-    """Format the median and range of each model's metrics as a Markdown table."""
-    lines = [
-        f"{summary.scenario}, seeds {list(summary.seeds)}: median (min … max)",
-        "",
-        f"| {'model':<{_WIDTH}} | {' | '.join(TOPIC_METRIC_SPECS)} |",
-        f"|{'-' * (_WIDTH + 2)}|{'|'.join(['---'] * len(TOPIC_METRIC_SPECS))}|",
-        *(f"| {row.name:<{_WIDTH}} | {' | '.join(_cells(row))} |" for row in summary.models),
-    ]
-    return "\n".join(lines) + "\n"
-
-
-def _cells(row: SummaryRow) -> list[str]:
-    cells = []
-    for name, metric in TOPIC_METRIC_SPECS.items():
-        values = [value for value in row.metrics[name].values if value is not None]
-        if not values:
-            cells.append(DASH)
-            continue
-        stats = statistics.median(values), min(values), max(values)
-        median, low, high = (f"{value:.{metric.decimals}f}" for value in stats)
-        cells.append(median if low == high else f"{median} ({low} … {high})")
-    return cells
+    print_metrics(summary)
+    print_notes("", *headline(summary))
