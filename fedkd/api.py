@@ -89,7 +89,7 @@ def redistill(
 ) -> RunResults:
     """Distill new students from a finished run's stored releases, at no further privacy cost.
 
-    For example, ``redistill("runs/quickstart", {"method": "kd"}, exclude=["food"])``.
+    For example, ``redistill("runs/quickstart", {"method": "kd"}, exclude=["client-0"])``.
 
     Args:
         folder: Directory of a simulated or deployed run. The new run is written next to it.

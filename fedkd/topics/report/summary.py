@@ -73,7 +73,8 @@ def _describe(row: SummaryRow) -> str:
 
 
 def print_topic_table(folder: Path) -> None:
-    """Print the metrics of every topic model, and the comparison with the no-teacher control."""
+    """Print the main metrics of each topic model and the comparison with the no-teacher control."""
     summary = summarize_topics(load_results(folder))
-    print_metrics(summary)
+    titles = {name: summary.titles[name] for name in ("npmi", "diversity", "perplexity")}
+    print_metrics(replace(summary, titles=titles))
     print_notes("", *headline(summary))
