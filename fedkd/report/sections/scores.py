@@ -67,5 +67,5 @@ def _score_row(row: SummaryRow, summary: Summary) -> ScoreRow:
     if row.is_control:
         return ScoreRow(row.name, cells, "control", "CE^γ control")
     if row.name == summary.baseline:
-        return ScoreRow(row.name, cells, "baseline", "baseline")
+        return ScoreRow(row.name, cells, "baseline", "reference")
     return ScoreRow(row.name, cells)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedkd.errors import Notice
+from fedkd.metrics.intervals import CONFIDENCE_LEVEL, holm_correction
 from fedkd.report.formatting import format_interval, join_words
 from fedkd.report.metrics import Metric
 from fedkd.report.results import SeedResult, load_results
@@ -51,9 +52,11 @@ def headline(summary: Summary) -> tuple[str, ...]:
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
     sentences = [f"The {student.name} student has {_describe(student)} {seeds}."]
     if (control := summary.row("student-alone")) and control is not student:
-        verdicts = [(m, control.paired.get(name)) for name, m in TOPIC_METRIC_SPECS.items()]
-        gains = [m.title for m, d in verdicts if d and m.improves(d) is False]
-        losses = [m.title for m, d in verdicts if d and m.improves(d)]
+        p_values = holm_correction([d.p_value for d in control.paired.values()])
+        tests = zip(control.paired.items(), p_values, strict=True)
+        effects = [(summary.titles[name], d) for (name, d), p in tests if p <= 1 - CONFIDENCE_LEVEL]
+        gains = [metric.title for metric, d in effects if metric.improves(d) is False]
+        losses = [metric.title for metric, d in effects if metric.improves(d)]
         text = f"Without teachers, it has {_describe(control)}. "
         if len(summary.seeds) == 1:
             text += "One seed cannot establish a gain."
