@@ -23,7 +23,7 @@ from fedkd.scenario.load import parse_scenario
 BOW = {"model": "bow"}
 MINILM = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 PARTITIONS = {"dirichlet": {"by": "dirichlet", "alpha": 0.1}, "shards": {"by": "shards"}}
-POOL_SOURCES = ("goemotions", "sentiment140", "dailydialog", "meld", "m10")
+POOL_SOURCES = ("ag_news", "amazon_domains", "dailydialog", "meld", "snips", "sst2")
 CASES: dict[str, tuple[dict[str, str], dict[str, Any]]] = {
     "minilm-sst2": (MINILM, {"source": "sst2", "max_samples": 1500}),
     "pool-selected": (BOW, {"source": "pool", "num_selected": 8000}),

@@ -90,8 +90,8 @@ def is_interactive() -> bool:
 
 def announce(text: str) -> None:
     """Announce a slow operation on standard error, unless progress output is disabled."""
-    if not _DISPLAY.muted:
-        print(text, file=sys.stderr, flush=True)
+    if not _DISPLAY.muted:  # on a terminal, first erase any spinner
+        print(f"\r\x1b[K{text}" if is_interactive() else text, file=sys.stderr, flush=True)
 
 
 @contextmanager

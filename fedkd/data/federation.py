@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -12,7 +11,6 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.session import current_session
-from fedkd.data.catalog.recipes import DATA_ENV_VAR
 from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.quality_checks import find_similar_names
@@ -106,12 +104,7 @@ def split_federation(
         with rescope_error_key("data.source", key):
             sources += () if other is None else resolve_sources(other)
     files = tuple(source.file_stats() for source in sources)
-    environment = (
-        str(Path.cwd()),
-        os.environ.get(DATA_ENV_VAR),
-        files,
-        current_session().partition,
-    )
+    environment = (str(Path.cwd()), files, current_session().partition)
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
     return _split(texts, seed, environment)

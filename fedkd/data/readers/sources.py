@@ -351,10 +351,8 @@ def _as_source(
 ) -> Source:
     """Clean the raw splits and attach the class metadata from the catalog."""
     metadata = resolved.entry if columns.label == "label" else None
-    class_names, classes = (
-        class_names or (metadata.labels if metadata else None),
-        raw["train"].classes,
-    )
+    class_names = class_names or (metadata.labels if metadata else None)
+    classes = raw["train"].classes
     if class_names is not None and classes is not None and len(class_names) == len(classes):
         # A file may spell the same classes differently.
         raw = {split: replace(table, classes=class_names) for split, table in raw.items()}
