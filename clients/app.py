@@ -38,6 +38,7 @@ from fedkd.training.checkpoints import checkpointing
 
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
+from .classification.prototypes import exact_sums
 from .classification.secure_aggregation import release_masked
 from .classification.student import read_student_metrics, store_student_chunk
 from .client import Client, load_client
@@ -172,6 +173,13 @@ def predict(client: Client, fields: Fields) -> Release:
     return ClassifierClient(client).release_predictions(
         str(fields["set"]), row_range, str(fields["transfer_id"])
     )
+
+
+@app.query("class_sums")
+@gated
+def release_class_sums(client: Client, fields: Fields) -> Release:
+    """Release per-class sums of frozen features, to which the gate adds noise."""
+    return exact_sums(client, fields)
 
 
 @app.query("bias")

@@ -23,6 +23,7 @@ from fedkd.privacy.guarantee import UNPROTECTED, weakest_unit
 from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.ledger import LedgerEntry, metrics_entry, release_entry
 from fedkd.privacy.mechanisms import Mechanism, get_mechanism
+from fedkd.privacy.mechanisms.prototypes import Prototypes
 from fedkd.privacy.policy import check_policy, permissive_policy, read_policy
 from fedkd.protocol.client_config import FORECAST_FILE
 from fedkd.protocol.encoding import describe_encoding, encode, prediction_mask
@@ -40,7 +41,7 @@ from fedkd.scenario.privacy import PrivacyPolicy
 
 from .client import RELEASES_DIR, Client
 
-_PROTECTED_ARRAYS = ("probs", "bias")
+_PROTECTED_ARRAYS = ("probs", "bias", "sums")
 _RELATIVE_TOLERANCE = 1e-9
 
 
@@ -123,7 +124,7 @@ class Gate:
         return content, self.budget.tag_entry(entry, release.origin)
 
     def apply_mechanism(self, release: Release) -> Release:
-        """Apply the privacy mechanism to outgoing class probabilities and class-bias estimates."""
+        """Apply the privacy mechanism to outgoing probabilities, bias estimates and class sums."""
         mechanism = get_mechanism(self.policy or permissive_policy())
         if not mechanism.perturbs_predictions:
             origin = release.origin or _teacher_origin(self.client.last_trained)
@@ -135,6 +136,8 @@ class Gate:
                 self._check_budget(event)  # Do not store what can never be sent.
                 self._reserve(purpose, len(release.arrays[name]))
             raw = release.arrays[name]
+            if name == "sums" and isinstance(mechanism, Prototypes):
+                return {name: mechanism.noise_share().add_to(raw.astype(np.int64), stream)}
             noisy = _protect(mechanism, np.atleast_2d(np.asarray(raw, np.float64)), stream)
             return {name: noisy.reshape(raw.shape)}  # A later job may ask for a higher precision.
 

@@ -17,6 +17,7 @@ RequestKind = Literal[
     "codistill",
     "predict_transfer",
     "predict_test",
+    "class_sums",
     "bias",
     "send_consensus",
     "follow_up",
@@ -30,7 +31,7 @@ RequestKind = Literal[
 FaultStage = Literal[
     "describe", "train", "predict", "bias", "evaluate", "send_consensus", "follow_up"
 ]
-Protection = Literal["dp-training", "noisy-labels", "heuristic"]
+Protection = Literal["dp-training", "noisy-labels", "noisy-sums", "heuristic"]
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,7 @@ class RequestSpec:
     public_set: Literal["transfer", "test"] | None = None
     is_individual: bool = False
     fault_stages: tuple[FaultStage, ...] = ()
-    not_covered_by: tuple[Protection, ...] = ()
+    not_covered_by: tuple[Protection | None, ...] = ()
 
     @property
     def spends_budget(self) -> bool:
@@ -70,18 +71,28 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         ("train.teacher", "train.topics"),
         reply_description="teacher training metrics",
         fault_stages=("train",),
+        not_covered_by=("noisy-sums",),
     ),
     "codistill": RequestSpec(
         ("train.codistill",),
         reply_description="co-distillation metrics",
         is_individual=True,
         fault_stages=("train",),
+        not_covered_by=("noisy-sums",),
     ),
     "predict_transfer": RequestSpec(
         ("query.predict", "query.topics", "query.vocabulary"),
         public_set="transfer",
         is_individual=True,
         fault_stages=("predict",),
+        not_covered_by=("noisy-sums",),
+    ),
+    "class_sums": RequestSpec(
+        ("query.class_sums",),
+        public_set="transfer",
+        is_individual=True,
+        fault_stages=("predict",),
+        not_covered_by=(None, "dp-training", "noisy-labels", "heuristic"),
     ),
     # Only baselines use test predictions, so adding noise to them would waste privacy budget.
     "predict_test": RequestSpec(
@@ -89,7 +100,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         public_set="test",
         is_individual=True,
         fault_stages=("predict",),
-        not_covered_by=("noisy-labels",),
+        not_covered_by=("noisy-labels", "noisy-sums"),
     ),
     # Noisy voting applies to labels, not to a class distribution.
     "bias": RequestSpec(
@@ -97,7 +108,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         public_set="transfer",
         is_individual=True,
         fault_stages=("bias",),
-        not_covered_by=("noisy-labels",),
+        not_covered_by=("noisy-labels", "noisy-sums"),
     ),
     # Follow-up queries use the teacher's output layer weights, which only DP training protects.
     "send_consensus": RequestSpec(
@@ -105,14 +116,14 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         reply_description="number of consensus soft labels received",
         is_individual=True,
         fault_stages=("send_consensus",),
-        not_covered_by=("noisy-labels", "heuristic"),
+        not_covered_by=("noisy-labels", "noisy-sums", "heuristic"),
     ),
     "follow_up": RequestSpec(
         ("query.follow_up",),
         public_set="transfer",
         is_individual=True,
         fault_stages=("follow_up",),
-        not_covered_by=("noisy-labels", "heuristic"),
+        not_covered_by=("noisy-labels", "noisy-sums", "heuristic"),
     ),
     # The reply does not depend on private data, so every guarantee still holds.
     "send_student": RequestSpec(
@@ -124,7 +135,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         reply_description="metrics on the client's local test set",
         is_individual=True,
         fault_stages=("evaluate",),
-        not_covered_by=("dp-training", "noisy-labels"),
+        not_covered_by=("dp-training", "noisy-labels", "noisy-sums"),
     ),
     # The steps of the secure aggregation protocol.
     "secagg_keys": RequestSpec(

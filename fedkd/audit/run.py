@@ -19,6 +19,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json, read_jsonl, write_json
 from fedkd._utils.progress import LogFunction
+from fedkd.audit.attacks.canary import CANARY_NOTE, audit_class_sums
 from fedkd.audit.attacks.embeddings import compare_embeddings
 from fedkd.audit.attacks.identification import reidentify_clients
 from fedkd.audit.attacks.label_distribution import infer_label_distributions
@@ -38,6 +39,7 @@ from fedkd.inputs.storage import load_dataset
 from fedkd.methods import parse_methods
 from fedkd.models import is_pretrained, parse_model
 from fedkd.privacy.guarantee import guarantees_by_client
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.protocol.encoding import decode, prediction_mask
 from fedkd.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.scenario.load import load_scenario
@@ -159,12 +161,16 @@ def audit_seed(
         message = "Only classification runs can be audited, but $value is a topic modeling run."
         raise DataError(message, key="run", value=str(folder.root))
     scenario = load_scenario(folder.scenario)
+    seed, guarantees = int(read_json(folder.result)["seed"]), guarantees_by_client(entries)
+    if (privacy := scenario.privacy) and uses_prototypes(privacy):
+        results = audit_class_sums(entries, seed, num_seeds)
+        bounds, secure = compare_epsilons(results, guarantees), privacy.secure_aggregation
+        return AuditResult(seed, secure, {}, {}, {}, results, {}, bounds, (CANARY_NOTE,))
     if not scenario.data.has_test_set:
         message = "An audit needs private data and a labeled test set, but $value has no test set."
         hint = "`fedkd ledger` shows what the clients sent."
         raise DataError(message, key="run", value=str(folder.root), code="no_test_set", hint=hint)
     manifest = read_json(folder.manifest)
-    seed = int(read_json(folder.result)["seed"])
     counts = {
         client: np.asarray(info["label_counts"], np.float64)
         for client, info in manifest["clients"].items()
@@ -205,7 +211,6 @@ def audit_seed(
     else:
         message = "Membership inference was skipped because the client directories are missing."
         notes.append(Notice(message, code="no_client_directories"))
-    guarantees = guarantees_by_client(entries)
     deltas = {client: g.delta for client, g in guarantees.items() if g.delta}
     membership, pooled = run_membership_attacks(
         inputs, delta=DELTA, seed=seed, claimed=deltas, num_seeds=num_seeds

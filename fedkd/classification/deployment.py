@@ -14,6 +14,7 @@ from fedkd.classification.label_sets import resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import count_queries, restrict_policy
 from fedkd.classification.prepare import check_pretrained_teacher
+from fedkd.classification.prototypes import count_features
 from fedkd.classification.rounds import check_samples_per_round
 from fedkd.classification.server_model import check_server_model
 from fedkd.classification.transfer import augment_transfer_set
@@ -30,6 +31,7 @@ from fedkd.inputs.storage import write_dataset
 from fedkd.inputs.text import Texts
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.protocol.client_config import LABELED_FILE, ClientConfig
 from fedkd.protocol.job import PublicData
 from fedkd.requests import RequestKind
@@ -85,6 +87,9 @@ class ClassifierClientSetup:
         """Describe the teacher outputs that each kind of request returns."""
         texts, test = f"{len(self.public.transfer)} transfer samples", len(self.public.test)
         outputs = ", ".join(sorted({str(query["kind"]) for query in self._follow_ups}))
+        if uses_prototypes(self.scenario.privacy):
+            sums = "noisy class sizes and per-class sums of the private samples' features"
+            return {"class_sums": sums, "secagg_masked": f"masked, {sums}"}
         return {
             "predict_transfer": f"class probabilities for {texts}",
             "secagg_masked": f"masked class probabilities for {texts}",
@@ -163,6 +168,8 @@ class ClassifierServerSetup:
         student = parse_model(self.scenario.student, "student")
         student.check_inputs(self.public.transfer.inputs, "student.model")
         student.check_files()
+        if uses_prototypes(self.scenario.privacy):
+            count_features(self.scenario, self.public.transfer.inputs)
         methods = parse_methods(self.scenario.method)
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
         resolve_label_sets(self.scenario.labels, self.public, ())

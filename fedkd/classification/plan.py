@@ -21,6 +21,7 @@ from fedkd.classification.policies import (
     describe_privacy_cost,
 )
 from fedkd.classification.prepare import build_federation
+from fedkd.classification.prototypes import class_sum_bytes
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import held_out_start
@@ -31,6 +32,7 @@ from fedkd.methods.knot import KNOT
 from fedkd.methods.secure_aggregation import SecureAggregationPlan, plan_secure_aggregation
 from fedkd.models import parse_teachers
 from fedkd.privacy.description import describe_guarantee, disclaimers
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.report.formatting import format_bytes
 from fedkd.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
 from fedkd.scenario.adversaries import attacks_by_client
@@ -98,6 +100,9 @@ def plan(scenario: Scenario) -> Plan:
             instance_weight_bytes(size, num_classes, run.chunk_size)
             for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
         )
+    queries = _describe_queries(scenario, federation, byte_counts["for the transfer set"])
+    if prototypes := uses_prototypes(scenario.privacy):
+        byte_counts, queries = {"for class sums": class_sum_bytes(scenario, federation)}, iter(())
     clients = tuple(_plan_clients(scenario, methods, federation, sum(byte_counts.values())))
     if extra := max(client.sent_bytes for client in clients) - sum(byte_counts.values()):
         byte_counts["at most for subclasses or embeddings"] = extra
@@ -105,7 +110,7 @@ def plan(scenario: Scenario) -> Plan:
     placement = plan_placement(scenario)
     evaluation = f"{num_test} test samples"
     if not num_test:
-        del byte_counts["for the public test set"]
+        byte_counts.pop("for the public test set", None)
         num_held_out = num_original - held_out_start(num_original)
         evaluation = f"no test set, so {num_held_out} are held out to measure teacher agreement"
     return Plan(
@@ -118,7 +123,7 @@ def plan(scenario: Scenario) -> Plan:
             ("engine", f"{run.backend}: {placement}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),
             ("transfer", f"{num_original} public unlabeled samples; {evaluation}"),
-            *_describe_queries(scenario, federation, byte_counts["for the transfer set"]),
+            *queries,
             *(("text", note) for note in federation.text_loss),
             *_describe_server(scenario.server, federation.server),
         ),
@@ -129,7 +134,10 @@ def plan(scenario: Scenario) -> Plan:
             *(("not claimed", sentence) for sentence in disclaimers(scenario.privacy)),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
-        students=tuple((method.key, _describe_targets(method, secagg)) for method in methods),
+        students=tuple(
+            (m.key, "class prototypes" if prototypes else _describe_targets(m, secagg))
+            for m in methods
+        ),
         warnings=(
             *federation.warnings,
             *dict.fromkeys(space_warnings),
@@ -138,7 +146,7 @@ def plan(scenario: Scenario) -> Plan:
                 for name, error in resolved.refusals.items()
             ),
             *_bag_of_words_advice(scenario, num_original),
-            *_label_skew_advice(scenario, methods, federation),
+            *(() if prototypes else _label_skew_advice(scenario, methods, federation)),
         ),
     )
 
@@ -261,7 +269,8 @@ def _plan_clients(
 def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Iterator[PlanItem]:
     """Describe each client's uploads, given their size in bytes by purpose."""
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
-    encoding = "masked, 4 bytes per value" if masked else scenario.release.encoding
+    encoding = "int64" if uses_prototypes(scenario.privacy) else str(scenario.release.encoding)
+    encoding = "masked, 4 bytes per value" if masked else encoding
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
     yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of metrics"

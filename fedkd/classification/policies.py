@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from fedkd.classification.communication import instance_weight_bytes, prediction_bytes
+from fedkd.classification.prototypes import class_sum_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.methods import Method, needs_bias, parse_methods
@@ -23,6 +24,7 @@ from fedkd.privacy.forecast import (
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.mechanisms.base import TeacherSetup
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.privacy.policy import (
     calibrate_policy,
     check_policy,
@@ -130,6 +132,8 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> 
 
 def count_queries(scenario: Scenario, num_transfer: int) -> int:
     """Count the predictions a client sends per seed."""
+    if uses_prototypes(scenario.privacy):
+        return 1
     rounds = scenario.rounds or RoundsConfig(count=1)
     return rounds.count * rounds.num_queries(num_transfer)
 
@@ -153,7 +157,9 @@ def describe_privacy_cost(
     per_seed = compute_epsilon(event, delta)
     spent = f"epsilon {per_seed:.3g}{cap}"
     noise = f"noise multiplier {event.noise:.3g}"
-    if mechanism.spends_per_release:
+    if uses_prototypes(policy):
+        yield f"{noise}; the class sums cost {spent}"
+    elif mechanism.spends_per_release:
         single = mechanism.event(1, num_classes)
         assert single is not None
         yield Notice(
@@ -212,7 +218,9 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
 
 def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
     """Map each request kind needed for distillation to the setting that requires it."""
-    kinds: dict[RequestKind, str] = {"describe": "every scenario", "train": "every scenario"}
+    kinds: dict[RequestKind, str] = {"describe": "every scenario"}
+    if not (prototypes := uses_prototypes(scenario.privacy)):
+        kinds["train"] = "every scenario"
     if scenario.privacy is not None and scenario.privacy.secure_aggregation:
         secure: tuple[RequestKind, ...] = (
             "secagg_keys",
@@ -221,7 +229,7 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
             "secagg_unmask",
         )
         return kinds | dict.fromkeys(secure, "privacy.secure_aggregation")
-    kinds["predict_transfer"] = "every scenario"
+    kinds["class_sums" if prototypes else "predict_transfer"] = "every scenario"
     if scenario.rounds is not None and scenario.rounds.count > 1:
         kinds["codistill"] = "[rounds]"
     if needs_bias(methods, scenario.aggregation):
@@ -252,13 +260,15 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
         num_samples += rounds.count * scenario.release.num_bias_inputs
     if not masked and scenario.needs_instance_weights and policy.permits_instance_weights:
         size += rounds.count * instance_weight_bytes(per_round, num_classes, chunk_size)
+    if uses_prototypes(policy):
+        num_samples, size = 1, class_sum_bytes(scenario, federation) if policy.max_bytes else 0
     for key, limit, required in (
         ("privacy.max_queries", policy.max_queries, seeds * num_samples),
         ("privacy.max_bytes", policy.max_bytes, seeds * size),
     ):
         if limit is not None and limit < required:
             raise PolicyError(
-                f"$key is $value, but predicting the transfer set requires {required}.",
+                f"$key is $value, but the run requires {required}.",
                 key=key,
                 value=limit,
                 hint="Raise the limit or lower `data.transfer.max_samples`.",

@@ -14,6 +14,7 @@ from fedkd.cache.stages import shared_cache_dir
 from fedkd.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import build_policies
+from fedkd.classification.prototypes import count_features
 from fedkd.classification.rounds import check_samples_per_round
 from fedkd.classification.server_model import check_server_model
 from fedkd.classification.transfer import augment_transfer_set
@@ -32,6 +33,7 @@ from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teacher
 from fedkd.models.base import DenseClassifier
 from fedkd.models.hf.hub import local_model_files
 from fedkd.privacy.mechanisms import get_mechanism
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.privacy.policy import write_policy
 from fedkd.protocol.client_config import LABELED_FILE
 from fedkd.registry import plugin_modules
@@ -149,6 +151,8 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         ).needs_linear_layers
     }
     _check_models(models, inputs, num_classes, private)
+    if uses_prototypes(scenario.privacy):
+        count_features(scenario, federation.transfer.inputs)
     _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
     notes = [
         Notice(

@@ -11,6 +11,7 @@ from fedkd.classification.deployment import ClassifierClientSetup, server_setup
 from fedkd.classification.label_sets import check_label_sets
 from fedkd.classification.plan import plan
 from fedkd.classification.prepare import input_hashes, prepare
+from fedkd.classification.prototypes import check_prototypes
 from fedkd.classification.rounds import check_pretraining, check_rounds
 from fedkd.classification.selection import evaluate_students, selection_metrics
 from fedkd.classification.server_model import check_server
@@ -56,6 +57,7 @@ class ClassificationTask:
             check_without_test_set(scenario, deployed=deployed)
         methods = parse_methods(scenario.method)
         check_model_specs(scenario.teacher, scenario.student)
+        check_prototypes(scenario)
         check_compatibility(methods, scenario.aggregation, scenario.privacy, scenario.adversary)
         count = scenario.clients.count
         secagg = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)

@@ -22,6 +22,7 @@ from fedkd.experiment.settings import flatten_keys
 from fedkd.methods import parse_methods
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models.runtime import use_runtime
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.run_directory import RunDirectory, completed_seeds, lock_run_directory
 from fedkd.scenario.base import unknown_client_error
 from fedkd.scenario.config import Scenario
@@ -112,6 +113,9 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
     if new.needs_instance_weights and not old.needs_instance_weights:
         message = "$key must be 'none', because the clients released no instance weights."
         raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
+    if excluded and uses_prototypes(old.privacy):
+        message = "$key cannot remove $value, because only the total of the class sums is stored."
+        raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
     if old.privacy is not None and old.privacy.secure_aggregation:
         plans = {
             plan_secure_aggregation(parse_methods(s.method), s.aggregation, s.privacy, len(names))

@@ -9,6 +9,7 @@ from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method
 from fedkd.privacy.mechanisms import get_mechanism
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.privacy.secure_aggregation.terms import MIN_CLIENTS, plan_tolerance
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.privacy import PrivacyConfig
@@ -44,6 +45,9 @@ def plan_secure_aggregation(
     """
     if privacy is None or not privacy.secure_aggregation:
         return None
+    _check_num_clients(privacy, num_clients)
+    if uses_prototypes(privacy):  # No predictions are aggregated, so every method works.
+        return None
     scheme = methods[0].weights
     for index, method in enumerate(methods):
         if method.requirements.predictions != "mean" or method.requirements.follow_ups:
@@ -66,7 +70,6 @@ def plan_secure_aggregation(
                 value=method.weights,
                 hint=f"Set `weights = {scheme!r}` for every method.",
             )
-    _check_num_clients(privacy, num_clients)
     if scheme == "bias" and get_mechanism(privacy).spends_per_release:
         raise ScenarioError(
             "$key cannot be $value with secure aggregation of noisy predictions, because the "

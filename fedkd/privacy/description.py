@@ -15,6 +15,7 @@ _KINDS: dict[str, str] = {
     **{kind: spec.reply_description for kind, spec in REQUESTS.items() if spec.reply_description},
     "probabilities": "class probabilities for public samples",
     "statistic": "bias vector on random inputs, which reflects the client's class distribution",
+    "class_sums": "class sizes and per-class sums of private samples' features",
     "embeddings": "embeddings of public samples",
     "subclasses": "subclass probabilities for public samples",
     "topics": "topic proportions and word distributions of public documents",
@@ -22,7 +23,7 @@ _KINDS: dict[str, str] = {
 }
 _UNITS = {
     "record": "adding or removing one training record",
-    "client": "replacing a client's entire dataset and model",
+    "client": "adding or removing all of a client's records",
     "document": "adding or removing one private document (released vocabulary only)",
 }
 

@@ -14,6 +14,7 @@ statistic      bias (C,)                 float16, float32  class distribution on
 subclasses     subclasses (n, C, S)      float16, float32  distribution over S subclasses per class
 embeddings     embeddings (n, D), probs  float16, float32  input of the teacher's last layer
 masked         masked (n, width)         uint32            masked input to secure aggregation
+class_sums     sums (1, C · (1 + d))     int64             noisy class sizes and feature sums
 topics         see :mod:`fedkd.topics.protocol.release`, which also defines topic statistics
 =============  ========================  ================  =====================================
 
@@ -45,6 +46,7 @@ ReleaseKind = Literal[
     "topics",
     "statistic",
     "masked",
+    "class_sums",
 ]
 RowRange = tuple[int, int]
 NonNegativeFloat = Annotated[float, Field(ge=0, allow_inf_nan=False, strict=True)]

@@ -78,7 +78,17 @@ class PrivacyPolicy(BaseConfig):
     mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
     # Only the built-in ones: a plugin must be accepted explicitly.
     allowed_mechanisms: tuple[str, ...] = Field(
-        ("none", "dp-sgd", "pate", "temperature", "top-k", "rounding", "argmax"),
+        (
+            "none",
+            "dp-sgd",
+            "pate",
+            "prototypes",
+            "client-prototypes",
+            "temperature",
+            "top-k",
+            "rounding",
+            "argmax",
+        ),
         description="Privacy mechanisms that a scenario may request instead of the client's "
         "default.",
     )

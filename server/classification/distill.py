@@ -285,8 +285,7 @@ class StudentTrainer:
 
     def build_student(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
-        if self.init_from is not None:
-            assert layout == DEFAULT_LAYOUT, "ensured by scenario validation"
+        if self.init_from is not None and layout == DEFAULT_LAYOUT:
             student = classifier.load_classifier(self.init_from, self.folder.cache.root)
             # Undo temperature scaling, since a sharpened student would barely learn.
             history = read_json_or_none(self.init_from / HISTORY_FILE) or {}

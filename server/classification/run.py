@@ -17,6 +17,7 @@ from fedkd.methods.base import Method, follow_up_queries
 from fedkd.methods.secure_aggregation import adapt_to_secure_aggregation, plan_secure_aggregation
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.report.results import SeedResult
 from fedkd.run_directory import RunDirectory
@@ -30,6 +31,7 @@ from .consensus import build_consensus
 from .distill import StudentTrainer
 from .follow_up import request_follow_ups
 from .protocol import ClientReplies, ProtocolSettings, run_protocol
+from .prototypes import run_prototype_protocol, start_from_prototypes
 from .result import evaluate_classifiers
 from .round import (
     RoundOutcome,
@@ -55,6 +57,7 @@ class ClassificationServer:
         if self.secagg is not None:
             methods = adapt_to_secure_aggregation(methods, aggregation, self.secagg)
         self.context, self.methods = context, methods
+        self.uses_prototypes = uses_prototypes(scenario.privacy)
         self.settings = protocol_settings(context, methods)
         spaces = build_label_spaces(scenario.labels, methods, context.manifest, folder.cache.root)
         geometry = scenario.labels.geometry
@@ -91,6 +94,8 @@ class ClassificationServer:
         if settings.transfer.query_range is not None:
             rows = slice(*settings.transfer.query_range)
             trainer = replace(trainer, transfer=trainer.transfer[rows], fit_inputs=trainer.transfer)
+        if self.uses_prototypes and trainer.init_from is None:
+            trainer = start_from_prototypes(trainer, replies.transfer)
         students = trainer.distill_all(self.methods, views, self.method_spaces)
         test = self.teacher.add_predictions(replies.test, "test") if self.teacher else replies.test
         ensembles = method_ensembles(self.methods, test, views, self.method_spaces)
@@ -156,6 +161,8 @@ class ClassificationServer:
         checkpoint = read_checkpoint(folder, settings)
         if checkpoint is not None:
             replies = checkpoint
+        elif self.uses_prototypes:
+            replies = run_prototype_protocol(self.context, settings)
         elif self.secagg is None:
             clear_stale_predictions(folder)
             replies = run_protocol(dispatcher, settings)
@@ -174,6 +181,8 @@ class ClassificationServer:
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
         all_teachers = teacher.add_predictions(predictions, "transfer") if teacher else predictions
         aggregation = self.context.scenario.aggregation
+        if self.uses_prototypes and aggregation.prior_strength == "tuned":  # It has the true prior.
+            aggregation = aggregation.model_copy(update={"prior_strength": 0.0})
         views = method_views(
             predictions, all_teachers, methods, aggregation, agreement_scores=agreement
         )

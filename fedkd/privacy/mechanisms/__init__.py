@@ -13,9 +13,11 @@ MECHANISMS = Registry(
     Mechanism,
     {
         "argmax": "fedkd.privacy.mechanisms.heuristics:Argmax",
+        "client-prototypes": "fedkd.privacy.mechanisms.prototypes:ClientPrototypes",
         "dp-sgd": "fedkd.privacy.mechanisms.dp_sgd:DPSGD",
         "none": "fedkd.privacy.mechanisms.none:Unprotected",
         "pate": "fedkd.privacy.mechanisms.pate:PATE",
+        "prototypes": "fedkd.privacy.mechanisms.prototypes:Prototypes",
         "rounding": "fedkd.privacy.mechanisms.heuristics:Rounding",
         "temperature": "fedkd.privacy.mechanisms.heuristics:Temperature",
         "top-k": "fedkd.privacy.mechanisms.heuristics:TopK",

@@ -106,7 +106,7 @@ class Mechanism(BaseConfig):
 
     Attributes:
         unit: Privacy unit ("record" or "client"), or None if there is no guarantee.
-        protection: "noisy-labels", "dp-training", "heuristic" or None.
+        protection: "noisy-labels", "noisy-sums", "dp-training", "heuristic" or None.
             :data:`fedkd.requests.REQUESTS` lists the requests that each type does not cover.
         description: Ledger phrase that follows "class probabilities for public samples".
         rationale: One-line explanation of the guarantee, shown by ``fedkd check``.
@@ -144,8 +144,8 @@ class Mechanism(BaseConfig):
 
     @property
     def spends_per_release(self) -> bool:
-        """Whether every released prediction consumes privacy budget."""
-        return self.protection == "noisy-labels"
+        """Whether every released prediction or sum consumes privacy budget."""
+        return self.protection in ("noisy-labels", "noisy-sums")
 
     @property
     def perturbs_predictions(self) -> bool:

@@ -192,7 +192,7 @@ def _draw_membership(audits: Sequence[Audit]) -> StripChart:
             if per_seed
         )
 
-    rows = tuple(StripRow(client, (marks(client),)) for client in _clients(seeds))
+    rows = tuple(StripRow(client, (marks(client),)) for client in _clients(seeds) if marks(client))
     return StripChart(
         ("AUC",),
         rows,

@@ -1,0 +1,105 @@
+"""The settings and frozen features that the server and clients share for DP class prototypes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float32Array
+from fedkd.classification.communication import release_bytes
+from fedkd.data.federation import Federation
+from fedkd.errors import ModelError, ScenarioError
+from fedkd.methods import needs_bias, parse_methods
+from fedkd.models import parse_teacher
+from fedkd.models.base import DenseClassifier, TrainableModel
+from fedkd.models.determinism import single_thread
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
+from fedkd.privacy.policy import calibrate_policy
+from fedkd.privacy.prototypes import projection_dim, signal_to_noise
+from fedkd.protocol.release import MAX_EMBEDDING_DIM
+from fedkd.scenario.config import ModelSpec, Scenario
+from fedkd.scenario.privacy import PrivacyPolicy
+
+NUM_REFERENCES = 4  # Leading transfer samples, on which two encoders must agree.
+
+
+def prototype_conflicts(scenario: Scenario) -> list[str]:
+    """Return the scenario's keys that need trained teachers or individual predictions."""
+    methods, aggregation = parse_methods(scenario.method), scenario.aggregation
+    tables = [aggregation.for_method(method.aggregation) for method in methods]
+    rounds = scenario.rounds
+    conflicts = {
+        "teacher.override": scenario.teacher.override,
+        "labels.override": scenario.labels.override,
+        "rounds": rounds and (rounds.count > 1 or rounds.samples_per_round),
+        "adversary": scenario.adversary,
+        "server.pretrain_teachers": scenario.server and scenario.server.pretrain_teachers,
+        "aggregation.robust": any(table.robust != "none" for table in tables),
+        "aggregation.max_client_weight": any(table.max_client_weight < 1 for table in tables),
+    }
+    for index, m in enumerate(methods):
+        conflicts[f"method.{index}"] = m.requirements.follow_ups or needs_bias([m], aggregation)
+    return [key for key, is_set in conflicts.items() if is_set]
+
+
+def check_prototypes(scenario: Scenario) -> None:
+    """Raise :class:`ScenarioError` for settings that cannot be combined with class prototypes."""
+    privacy = scenario.privacy
+    for spec in (override.mechanism for override in privacy.override) if privacy else ():
+        if spec and uses_prototypes(PrivacyPolicy(mechanism=spec)) != uses_prototypes(privacy):
+            message = "$key selects $value, but either all clients send prototypes or none."
+            raise ScenarioError(message, key="privacy.override", value=spec.name)
+    if uses_prototypes(privacy) and (keys := prototype_conflicts(scenario)):
+        message = "$key needs the clients' own teachers, but class prototypes replace them."
+        raise ScenarioError(message, key=keys[0], hint="Remove it, or use the 'dp-sgd' mechanism.")
+
+
+def expected_snr(scenario: Scenario, sizes: Collection[int], num_classes: int) -> float:
+    """Forecast the signal-to-noise ratio of the total from the clients' public dataset sizes."""
+    assert scenario.privacy is not None
+    num_releases = len(scenario.seeds) if scenario.run.backend == "remote" else 1
+    mechanism = calibrate_policy(scenario.privacy, num_releases, num_classes).mechanism.resolve()
+    noise = mechanism.noise_multiplier * len(sizes) ** 0.5
+    num_clients = len(sizes) if mechanism.unit == "client" else None
+    return signal_to_noise(sum(sizes), num_classes, noise, num_clients)
+
+
+def class_sum_bytes(scenario: Scenario, data: Federation) -> int:
+    """Return the size of one client's upload."""
+    sizes, num_classes = [len(client.train) for client in data.clients], len(data.class_names)
+    dim = projection_dim(expected_snr(scenario, sizes, num_classes))
+    dim = min(dim, count_features(scenario, data.transfer.inputs))
+    dtype = np.uint32 if scenario.privacy and scenario.privacy.secure_aggregation else np.int64
+    return release_bytes({"sums": np.zeros((num_classes, 1 + dim), dtype)})
+
+
+def count_features(scenario: Scenario, public: Sequence[Any]) -> int:
+    """Return the teacher model's number of frozen features, or raise :class:`ModelError`."""
+    return len(frozen_features(scenario.teacher.for_client(-1, ""), public, public[:1])[0])
+
+
+def frozen_features(
+    teacher: ModelSpec, public: Sequence[Any], samples: Sequence[Any], cache_dir: Path | None = None
+) -> Float32Array:
+    """Return the input of a model's trainable layers, shape (num_samples, num_features).
+
+    Any preprocessing is fitted on ``public``. Raises :class:`ModelError` for an unsuitable model.
+    """
+    model = parse_teacher(teacher, "teacher")
+    with single_thread():
+        built = isinstance(model, TrainableModel) and model.build(
+            2, seed=0, public_inputs=public, fit_inputs=public, cache_dir=cache_dir
+        )
+        if isinstance(built, DenseClassifier):
+            features = built.as_dense().features(built.featurize(samples), np.arange(len(samples)))
+            if features.shape[1] <= MAX_EMBEDDING_DIM:
+                return features.numpy()
+    raise ModelError(
+        f"Class prototypes need at most {MAX_EMBEDDING_DIM} frozen features, unlike $key = $value.",
+        key="teacher.model",
+        value=model.model,
+        hint="Use a frozen pretrained model such as 'encoder', or 'mlp' for tables.",
+    )

@@ -1,0 +1,131 @@
+"""Class prototypes through the gate, in simulations and deployments."""
+
+from __future__ import annotations
+
+import base64
+
+import numpy as np
+import pytest
+
+from fedkd.audit.run import audit_seed
+from fedkd.classification.plan import plan
+from fedkd.classification.prototypes import frozen_features
+from fedkd.errors import ModelError, PolicyError, ScenarioError
+from fedkd.privacy.discrete_gaussian import NoiseShare
+from fedkd.privacy.keystream import NoiseStream
+from fedkd.privacy.ledger import read_ledger
+from fedkd.privacy.prototypes import SENSITIVITY
+from fedkd.protocol.messages import ARRAYS, read_refusal
+from fedkd.protocol.release import fingerprint
+from fedkd.requests import REQUESTS
+from fedkd.scenario.config import ModelSpec
+from fedkd.task import get_task
+from tests.cache.tiny import complete, outcome, tiny
+from tests.deploy.jobs import approve, run_job, submit
+from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
+from tests.deploy.test_side_channels import ask
+from tests.errors import assert_refused, raises
+
+PRIVATE = {"privacy": {"epsilon": 8, "mechanism": {"name": "prototypes"}}}
+JOB = "teacher.num_features=64", "privacy={epsilon=3, mechanism.name='prototypes'}"
+
+
+def test_each_client_spends_its_budget_on_one_release(tmp_path):
+    run = complete(tiny(tmp_path, PRIVATE))
+    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.7
+    releases = [entry for entry in run.records("ledger") if entry["kind"] != "describe"]
+    assert [entry["kind"] for entry in releases] == ["class_sums"] * 3
+    assert all(7.9 < entry["epsilon_rdp"] <= 8 for entry in releases)
+    assert not (run.client(0) / "teacher").exists()
+
+
+@pytest.mark.parametrize("name", ["prototypes", "client-prototypes"])
+def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypatch, name):
+    privacy = {"epsilon": 1, "mechanism": {"name": name}}
+    run = complete(tiny(tmp_path, {"privacy": privacy, "run.baselines": False}))
+    (bounds,) = audit_seed(run).epsilon.values()
+    assert 0.2 < bounds.lower < bounds.upper
+    stddev = NoiseShare.stddev.fget
+    monkeypatch.setattr(NoiseShare, "stddev", property(lambda share: stddev(share) / 3))
+    assert audit_seed(run).violations
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("rounds", {"count": 2}),
+        ("aggregation.robust", "median"),
+        ("method.0", {"name": "lelp"}),
+        ("teacher.override", [{"clients": [0], "num_features": 64}]),
+        ("privacy.override", [{"clients": [0], "mechanism": {"name": "none"}}]),
+    ],
+)
+def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
+    scenario = tiny(tmp_path, PRIVATE, {key: value})
+    with raises(ScenarioError, key=key):
+        get_task(scenario).check(scenario)
+
+
+def test_check_refuses_too_many_features(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedkd.classification.prototypes.MAX_EMBEDDING_DIM", 8)
+    with raises(ModelError, key="teacher.model"):
+        plan(tiny(tmp_path, PRIVATE))
+
+
+class Coordinator:
+    """Sends crafted projections to a deployed client that has approved a job."""
+
+    def __init__(self, root, size=40, overrides=JOB):
+        self.client = deploy_reviews(root)
+        configure(self.client, teacher={"num_features": 64})
+        write_csv(self.client / "private.csv", reviews(size, "a"))
+        approve(self.client, job := submit(root, *overrides))
+        self.run, self.public = job.runs[0], job.public[0].transfer
+        self.references = frozen_features(ModelSpec(num_features=64), self.public, self.public[:4])
+
+    def ask(self, scale=1.0, dim=30, message_type="query.class_sums"):
+        width = self.references.shape[1]
+        matrix = scale * np.random.default_rng(0).normal(size=(1 + dim, width))
+        data = base64.b64encode(np.vstack([self.references, matrix], dtype="<f4")).decode()
+        fields = {"transfer_id": fingerprint(self.public), "num_features": width}
+        return ask(self.client, self.run, message_type, projection=data, **fields)
+
+    @property
+    def num_charges(self):
+        return sum(bool(e["event"]) for e in read_ledger(self.client / "state/ledger.jsonl"))
+
+
+def test_sent_integers_of_neighbors_differ_by_at_most_the_sensitivity(tmp_path, monkeypatch):
+    monkeypatch.setattr(NoiseStream, "discrete_gaussian", lambda _, shape, stddev: int(stddev))
+    first, second = (
+        Coordinator(tmp_path / str(size), size).ask(1e30)[ARRAYS]["sums"].numpy().reshape(2, -1)
+        for size in (39, 40)
+    )
+    assert 0.99 * SENSITIVITY < np.linalg.norm(first - second) <= SENSITIVITY
+    noise = second[:, 0] / SENSITIVITY - 20 * 0.2
+    assert (noise > 1.38).all()  # the analytic Gaussian mechanism at epsilon 3
+
+
+def test_hostile_requests_are_refused_or_replayed(tmp_path):
+    server = Coordinator(tmp_path / "d")
+    for hostile in ({"scale": np.nan}, {"scale": np.inf}, {"dim": 0}, {"dim": 999}):
+        assert_refused(server.ask(**hostile), PolicyError, key="projection")
+    for kind in REQUESTS.keys() - {"describe", "class_sums", "send_student"}:
+        assert read_refusal(server.ask(message_type=REQUESTS[kind].message_types[0]))
+    references = server.references
+    for server.references in (references[::-1], references[:, 1:]):
+        assert_refused(server.ask(), PolicyError, code="encoder_mismatch")
+    server.references = references
+    assert server.ask()[ARRAYS]["sums"].data == server.ask(5, 9)[ARRAYS]["sums"].data
+    assert server.num_charges == 1
+
+
+def test_sums_are_never_released_without_noise(tmp_path):
+    assert_refused(Coordinator(tmp_path / "d", overrides=()).ask(), PolicyError, key="request")
+
+
+def test_second_student_spends_no_budget(tmp_path):
+    server = Coordinator(root := tmp_path / "d")
+    runs = [run_job(root, submit(root, *JOB, f"student.epochs={n}")) for n in (1, 2)]
+    assert len({(run.transfer_predictions / "sum/head.npy").read_bytes() for run in runs}) == 1
+    assert server.num_charges == 1
