@@ -42,7 +42,8 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
     ],
 )
 def test_default_allowed_requests_depend_on_the_privacy_mechanism(mechanism, refused):
-    assert set(REQUESTS) - set(PrivacyPolicy(mechanism=mechanism).effective_requests) == refused
+    allowed = PrivacyPolicy(mechanism=mechanism).effective_requests
+    assert set(REQUESTS) - set(allowed) == {"class_sums", *refused}
 
 
 def test_fault_injection_skips_embedding_and_lelp_requests_by_default():
