@@ -27,6 +27,10 @@ nav:
       - Deployment: deploy.md
       - Approving jobs: approval.md
       - Operating a deployment: operations.md
+  - Methods:
+      - KNOT: methods/knot.md
+      - LELP: methods/lelp.md
+      - Topic models: methods/topics.md
   - Guides:
       - Running scenarios from Python: python.md
       - Distilling in memory: distill.md
@@ -64,20 +68,14 @@ nav:
       - Threat model: threat-model.md
       - Glossary: glossary.md
   - Benchmarks:
-      - Overview: evidence/index.md
-      - KNOT: evidence/knot.md
-      - LELP: evidence/lelp.md
-      - Topic models: evidence/topics.md
-      - Pretrained models: evidence/pretrained.md
-      - Aggregation: evidence/targets.md
-      - Non-IID clients: evidence/non-iid.md
-      - Co-distillation: evidence/rounds.md
+      - Accuracy and communication: benchmark.md
       - Byzantine robustness: evidence/adversaries.md
       - Privacy-utility trade-off: evidence/privacy.md
       - Performance: performance.md
 extra_css: [assets/site.css]
 extra:
   polyfills: [assets/iframe-worker.js] # offline search
+hooks: [docs/equations.py]
 plugins:
   - search
   - offline
@@ -85,6 +83,7 @@ markdown_extensions:
   - admonition
   - tables
   - toc: { permalink: true }
+  - pymdownx.arithmatex: { generic: true, inline_syntax: [dollar], block_syntax: [dollar] }
   - pymdownx.highlight: { pygments_lang_class: true }
   - pymdownx.superfences
 validation:

@@ -9,7 +9,10 @@ from pathlib import Path
 
 from benchmarks.suite.comparison import comparison_runs
 from benchmarks.suite.papers import paper_runs
+from benchmarks.suite.plots import write_plots
 from benchmarks.suite.runs import RESULTS, is_complete, measure
+from benchmarks.suite.tables import PAGE, render
+from fedkd._utils.files import write_text
 
 OUTPUT_DIR = Path("runs/benchmark")
 
@@ -48,6 +51,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         title = f"{run.experiment}, {run.setting}, seed {run.seed}: {', '.join(run.methods)}"
         print(f"[{index}/{len(pending)}] {title}", flush=True)
         measure(run, args.results, OUTPUT_DIR)
+    if args.results.resolve() == RESULTS.resolve():
+        write_text(PAGE, render())
+        write_plots(PAGE.parent / "assets")
+        print(f"Updated {PAGE}.")
 
 
 if __name__ == "__main__":

@@ -24,8 +24,8 @@ from fedkd.run_directory import RunDirectory
 from fedkd.scenario.load import parse_scenario
 
 CASES = (
-    *("ag_news", "amazon_stars", "banking77", "clinc150", "goemotions"),
-    *("m10", "meld", "sick_nli", "snips", "sst2", "sst5", "20newsgroups"),
+    *("ag_news", "amazon_stars", "banking77", "clinc150"),
+    *("m10", "meld", "sick_nli", "snips", "sst2", "sst5"),
 )
 COLUMNS = {
     "accuracy": "accuracy",

@@ -1,4 +1,4 @@
-"""Shared helpers for the accuracy benchmarks reported in ``docs/evidence``."""
+"""Shared helpers for the accuracy benchmarks."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_text
-from fedkd.metrics.intervals import paired_difference
-from fedkd.metrics.scores import accuracy, macro_f1
 from fedkd.protocol.predictions import TeacherPredictions
 
 
@@ -36,20 +34,6 @@ def write_predictions(
         (folder / name).mkdir(parents=True)
         np.save(folder / name / "probs.npy", probs.astype(dtype))
     return TeacherPredictions(folder, names, *predictions[0].shape, np.array(sizes, np.float64))
-
-
-def scores(probs: AnyArray, y_true: Int64Array) -> list[float]:
-    """Return accuracy and macro-F1."""
-    y_pred = probs.argmax(axis=1)
-    return [round(float(f(y_true, y_pred)), 4) for f in (accuracy, macro_f1)]
-
-
-def format_difference(values: Sequence[float], others: Sequence[float]) -> str:
-    """Format the mean paired difference and its confidence interval, in bold if significant."""
-    difference = paired_difference(values, others)
-    mark = "**" if difference.excludes_zero else ""
-    interval = difference.interval
-    return f"{mark}{interval.mean:+.3f} ± {interval.half_width or 0:.3f}{mark}"
 
 
 def command_line(description: str, output: str) -> argparse.ArgumentParser:

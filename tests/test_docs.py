@@ -172,14 +172,14 @@ def test_documented_source_paths_exist() -> None:
     assert not [name for name in re.findall(path_pattern, text) if not (ROOT / name).exists()]
 
 
-def test_docs_update_regenerates_only_tables_after_a_scores_comment(tmp_path: Path) -> None:
+def test_docs_update_regenerates_only_tables_after_a_comment(tmp_path: Path) -> None:
     write_fake_run(tmp_path / "stars" / "0123456789ab", seeds=(0, 1), rows=60)
-    page = "# Stars\n\n<!-- scores stars -->\n\n| old |\n|---|\n| 0.1 |\n\nText.\n\n| other |\n"
-    page += "\n<!-- scores absent -->\n\n| kept |\n"
+    page = "# Stars\n\n<!-- leaks stars -->\n\n| old |\n|---|\n| 0.1 |\n\nText.\n\n| other |\n"
+    page += "\n<!-- leaks absent -->\n\n| kept |\n"
     updated = update_page(page, tmp_path)
     head, rows, tail = re.split(r"((?:^\|.*\n)+)", updated, maxsplit=1, flags=re.MULTILINE)
     assert (head, tail) == (page.partition("| old |")[0], page.partition("0.1 |\n")[2])
-    assert "| cross-entropy | 0." in rows
+    assert "| membership AUC, confidence |" in rows
     assert update_page(updated, tmp_path) == updated
 
 

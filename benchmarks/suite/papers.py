@@ -67,7 +67,9 @@ def _knot_runs() -> Iterator[Run]:
 def _lelp_runs() -> Iterator[Run]:
     head = MINILM | {"hidden_size": 64}
     methods = [method("kd"), method("lelp"), method("lelp", "joint", objective="joint", beta=1.0)]
-    yield from _runs("lelp-paper", "sentiment", _small("sst2", head, 3000, 500) | {"method": methods})
+    yield from _runs(
+        "lelp-paper", "sentiment", _small("sst2", head, 3000, 500) | {"method": methods}
+    )
     scenario = _small("clinc150", head, 3000, 300) | {"method": methods}
     scenario["data"]["label_column"] = "domain"
     classes = dict.fromkeys(LEISURE, "leisure") | dict.fromkeys(BUSINESS, "business")
