@@ -1,6 +1,6 @@
 """Compare the ``aggregation.robust`` rules when three of ten clients are malicious.
 
-    FEDKD_DATA=… python -m benchmarks.adversaries measure benchmarks/results/adversaries.json
+    python -m benchmarks.adversaries measure benchmarks/results/adversaries.json
     python -m benchmarks.adversaries page benchmarks/results/adversaries.json
 
 Teachers are trained once per seed. Each attack poisons three teachers' predictions, and one

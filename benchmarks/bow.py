@@ -1,6 +1,6 @@
 """Compare the bag-of-words model with scikit-learn's hashing, TF-IDF and SGD pipeline.
 
-    FEDKD_DATA=… python benchmarks/bow.py --json benchmarks/results/bow.json
+    python benchmarks/bow.py --json benchmarks/results/bow.json
 
 Teachers train on up to 4,000 labeled samples. For students, half of these are split among five
 teachers, whose mean prediction on the other half is the target. ``SGDClassifier`` does not accept

@@ -1,6 +1,6 @@
 """Measure student confidence and accuracy with and without temperature scaling.
 
-    FEDKD_DATA=… python -m benchmarks.calibration measure benchmarks/results/calibration.json
+    python -m benchmarks.calibration measure benchmarks/results/calibration.json
     python -m benchmarks.calibration table benchmarks/results/calibration.json
 
 Each case runs with ``server.calibrate`` on and off. There are five non-IID clients, and the server

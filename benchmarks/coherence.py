@@ -1,6 +1,6 @@
 """Benchmark topic coherence against gensim's ``CoherenceModel`` on 20 Newsgroups.
 
-    FEDKD_DATA=… python -m benchmarks.coherence --json benchmarks/results/coherence.json
+    python -m benchmarks.coherence --json benchmarks/results/coherence.json
 
 Both score the top ten words of 100 LDA topics. fedkd's first call, timed in a fresh process,
 tokenizes the texts and counts all word co-occurrences; later calls reuse the counts. gensim's

@@ -1,6 +1,6 @@
 """Compare sentence encoders by linear-probe accuracy on frozen embeddings.
 
-    FEDKD_DATA=… python -m benchmarks.encoders benchmarks/results/encoders.json
+    python -m benchmarks.encoders benchmarks/results/encoders.json
     python -m benchmarks.encoders benchmarks/results/encoders.json --table
 
 For each dataset, 1,800 samples are embedded once and split five times into 1,200 for training and

@@ -1,6 +1,6 @@
 """Compare the epoch time of KNOT with ten teachers to that of cross-entropy.
 
-    FEDKD_DATA=… python benchmarks/epoch.py --quick --json benchmarks/results/epoch.json
+    python benchmarks/epoch.py --quick --json benchmarks/results/epoch.json
 
 The student is a bag-of-words model on real texts. Teacher predictions are synthetic softmax outputs
 peaked at the true class. Times are single-thread CPU time, interleaved in one process.

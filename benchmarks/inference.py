@@ -1,6 +1,6 @@
 """Compare the CPU time of a frozen teacher with a length-sorted Transformers loop.
 
-    FEDKD_DATA=… python -m benchmarks.inference
+    python -m benchmarks.inference
 
 Both classify 400 Banking77 texts with MiniLM-L6 and a random head, on one thread and with default
 settings. Both are warmed up, and times include tokenization. Each call adds one repetition.

@@ -1,6 +1,6 @@
 """Check that a run with pretrained teachers is bitwise reproducible across backends.
 
-    FEDKD_DATA=… python -m benchmarks.pretrained_teachers DIR \\
+    python -m benchmarks.pretrained_teachers DIR \\
         benchmarks/results/pretrained_teachers.json
 
 Runs the five clients of ``tests/system/pretrained_teachers.py``, four of them with pretrained

@@ -1,6 +1,6 @@
 """Measure membership inference against the few-shot examples in a language model's prompt.
 
-    FEDKD_DATA=… python -m benchmarks.prompt_membership benchmarks/results/prompt_membership.json
+    python -m benchmarks.prompt_membership benchmarks/results/prompt_membership.json
 
 SmolLM2-135M-Instruct is prompted with four private SST-2 examples per class, as with
 ``model = "prompt"``. Each trial samples the examples from a fixed pool and queries the model on the

@@ -1,6 +1,6 @@
 """Compare topic model training throughput with contextualized-topic-models.
 
-    FEDKD_DATA=… python -m benchmarks.topics --json benchmarks/results/topics.json
+    python -m benchmarks.topics --json benchmarks/results/topics.json
 
 Both train the same architecture on the same inputs with Adam and batch size 64 on one thread.
 Results are documents per CPU second, the median of interleaved repeats. The baseline's dataset is

@@ -1,4 +1,4 @@
-"""Benchmarks exclude JIT compilation from every implementation's time."""
+"""Benchmarks time fairly, resume, and agree with the published page."""
 
 from __future__ import annotations
 
@@ -7,9 +7,19 @@ from importlib import import_module
 from types import SimpleNamespace
 from unittest.mock import patch
 
+import pytest
 import torch
 
+from benchmarks import __main__ as command
 from benchmarks import problems
+from benchmarks.suite import comparison, plots, tables
+from benchmarks.suite.papers import paper_runs
+from benchmarks.suite.runs import load_records
+from fedkd.methods import parse_methods
+from fedkd.scenario.load import parse_scenario
+from fedkd.topics.method import parse_topic_methods
+
+RUNS = [*comparison.comparison_runs(), *paper_runs()]
 
 
 def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
@@ -35,3 +45,33 @@ def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
     assert {row["solver"]: row["milliseconds"] for row in rows} == dict.fromkeys(
         [transport.OURS, transport.PUBLIC, "peer"], 125
     )
+
+
+def test_page_and_plots_match_the_committed_results():
+    assert tables.PAGE.read_text("utf-8") == tables.render(), "Run `python -m benchmarks`."
+    for name in ("benchmark.svg", "communication.svg"):
+        assert plots.results_hash() in (tables.PAGE.parent / "assets" / name).read_text("utf-8")
+
+
+def test_benchmark_scenarios_are_valid():
+    for run in (run for run in RUNS if run.seed == 0):
+        scenario = parse_scenario(run.scenario | {"name": run.experiment})
+        (parse_topic_methods if scenario.topics else parse_methods)(scenario.method)
+
+
+@pytest.mark.slow
+def test_benchmark_resumes_and_reuses_the_tuned_learning_rate(tmp_path, monkeypatch):
+    data = {"source": "generated:moods", "max_samples": 200, "transfer": {"max_samples": 20}}
+    tiny = comparison.Dataset("Moods", data, {"model": "bow", "epochs": 1, "num_features": 256})
+    groups = [{"baseline": [{"name": name, "num_rounds": 1}]} for name in ("fedavg", "fedprox")]
+    monkeypatch.setattr(comparison, "DATASETS", {"moods": tiny})
+    monkeypatch.setattr(comparison, "GROUPS", groups)
+    monkeypatch.chdir(tmp_path)
+    arguments = ["--results", "out", "--experiment", "moods", "--setting", "iid", "--seed", "0"]
+    with patch.object(command, "measure", wraps=command.measure) as measure:
+        command.main([*arguments, "--method", "FedAvg"])
+        command.main(arguments)
+    assert [call.args[0].methods for call in measure.mock_calls] == [("fedavg",), ("fedprox",)]
+    fedavg, fedprox = load_records(tmp_path / "out", "moods").values()
+    assert len(fedavg["trials"]) > len(fedprox["trials"]) == 1
+    assert fedavg["learning_rate"] == fedprox["learning_rate"]

@@ -17,12 +17,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from benchmarks.run_tables import TABLE, TABLES, update_page
 from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
 from fedkd.cli.app import app
 from fedkd.scenario.load import parse_scenario
-from tests.report.fake_run import write_fake_run
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -83,6 +81,9 @@ def test_site_builds_without_warnings_or_remote_assets(tmp_path: Path) -> None:
     env = os.environ | {"NO_MKDOCS_2_WARNING": "1"}
     process = subprocess.run(build, cwd=ROOT, env=env, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stdout + process.stderr
+    for name in ("knot", "lelp", "topics"):  # all LaTeX was converted
+        article = (tmp_path / "methods" / f"{name}.html").read_text("utf-8").split("article")[1]
+        assert "<math" in article and not {"$", "\\"} & set(article)
     remote_asset = re.compile(
         r"""<(?:script|img|iframe|link rel="?stylesheet"?)[^>]*(?:src|href)="?http"""
     )
@@ -170,19 +171,3 @@ def test_documented_source_paths_exist() -> None:
     path_pattern = r"`((?:fedkd|clients|server|tests|docs|benchmarks)/[\w./]+\.\w+)`"
     text = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
     assert not [name for name in re.findall(path_pattern, text) if not (ROOT / name).exists()]
-
-
-def test_docs_update_regenerates_only_tables_after_a_comment(tmp_path: Path) -> None:
-    write_fake_run(tmp_path / "stars" / "0123456789ab", seeds=(0, 1), rows=60)
-    page = "# Stars\n\n<!-- leaks stars -->\n\n| old |\n|---|\n| 0.1 |\n\nText.\n\n| other |\n"
-    page += "\n<!-- leaks absent -->\n\n| kept |\n"
-    updated = update_page(page, tmp_path)
-    head, rows, tail = re.split(r"((?:^\|.*\n)+)", updated, maxsplit=1, flags=re.MULTILINE)
-    assert (head, tail) == (page.partition("| old |")[0], page.partition("0.1 |\n")[2])
-    assert "| membership AUC, confidence |" in rows
-    assert update_page(updated, tmp_path) == updated
-
-
-def test_generated_tables_in_docs_name_known_generator_functions() -> None:
-    text = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
-    assert {kind for _, kind, _ in TABLE.findall(text)} <= set(TABLES)

@@ -65,7 +65,7 @@ def _knot_runs() -> Iterator[Run]:
 
 
 def _lelp_runs() -> Iterator[Run]:
-    head = MINILM | {"hidden_size": 64}
+    head = MINILM | {"hidden_size": 64, "epochs": 100}  # 20 epochs are few steps on so little data
     methods = [method("kd"), method("lelp"), method("lelp", "joint", objective="joint", beta=1.0)]
     yield from _runs(
         "lelp-paper", "sentiment", _small("sst2", head, 3000, 500) | {"method": methods}

@@ -36,7 +36,7 @@ ABLATION = {
     "cross-entropy": "+ open-set weights",
     "knot": "+ transport loss (KNOT)",
     ("knot", "cross-entropy"): "Effect of the transport loss",
-    "knot/paper": "KNOT as published",
+    "knot/paper": "KNOT's original loss, size weights",
     "feddf/open-set": "FedDF, 1 round, our weights",
 }
 
