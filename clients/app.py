@@ -251,7 +251,7 @@ def confirm_members(client: Client, fields: Fields) -> RecordDict:
 @app.query("secagg_masked")
 @gated
 def predict_masked(client: Client, fields: Fields) -> Release:
-    """Release weighted class probabilities, masked for secure aggregation."""
+    """Release weighted class probabilities or noisy class sums, masked for secure aggregation."""
     return release_masked(client, fields)
 
 

@@ -28,6 +28,7 @@ from fedkd.models import is_pretrained
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.mechanisms.base import TeacherSetup
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.privacy.policy import check_accepts, permissive_policy, read_policy
 from fedkd.protocol.client_config import ClientConfig, read_client_config
 from fedkd.protocol.messages import Scalar
@@ -224,7 +225,9 @@ class Client:
 
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
+        shares_noise = self.config.secure_aggregation and uses_prototypes(self.policy)
         return {
+            **(get_mechanism(self.policy).parameters if shares_noise else {}),
             "client": self.config.name,
             "num_samples": self.num_teacher_samples or 0,
             "label_id": self.label_id,

@@ -185,7 +185,10 @@ class Gate:
         mechanism = get_mechanism(policy)
         if mechanism.unit is None:
             return PrivacyCost(mechanism.name, mechanism.parameters)
-        name, parameters = mechanism.name, mechanism.parameters
+        name, parameters = (
+            mechanism.name,
+            mechanism.parameters | {**release.privacy_cost.parameters},
+        )
         event = self._event(release, mechanism, repeated=repeated)
         if event is not None:
             self._check_budget(event)
@@ -194,6 +197,9 @@ class Gate:
         if unit is None:  # An earlier unprotected release voided the guarantee.
             return PrivacyCost(name, parameters, event=cost)
         spent = ledger.events if event is None else (*ledger.events, event)
+        if any(other.num_honest for other in spent):
+            unmasked = epsilon_rdp([other.unmasked for other in spent], policy.delta)
+            parameters["epsilon_unmasked"] = unmasked if math.isfinite(unmasked) else None
         rdp, pld = epsilon_rdp(spent, policy.delta), epsilon_pld(spent, policy.delta)
         bound = rdp if math.isfinite(rdp) else None  # Vocabulary releases can exhaust delta.
         return PrivacyCost(name, parameters, unit, policy.delta, cost, bound, pld)
@@ -208,6 +214,8 @@ class Gate:
             return None
         start, stop = release.row_range
         event = mechanism.event(stop - start, len(self.client.config.class_names))
+        if release.privacy_cost.event:  # The client added its share of a secure sum's noise.
+            event = PrivacyEvent.from_dict(release.privacy_cost.event)
         # A replay is free in any encoding, and whether or not it is masked.
         is_replay = event and release.origin and self.budget.is_accounted(event, release.origin)
         return None if is_replay else event
@@ -254,7 +262,8 @@ class Gate:
         current = ((start, stop), mechanism.name, mechanism.parameters)
         public_set = (self.budget.run, release.kind, release.transfer_id)
         for (first, last), entry in self.budget.ledger.chunks.get(public_set, {}).items():
-            earlier = ((first, last), entry["mechanism"], entry["parameters"])
+            settings = {k: v for k, v in entry["parameters"].items() if k in vars(mechanism)}
+            earlier = ((first, last), entry["mechanism"], settings)
             if first < stop and start < last and earlier != current:
                 raise PolicyError(
                     f"Samples $value overlap with those released for {entry['request']!r}.",

@@ -54,6 +54,7 @@ def discover_clients(
                 f"The client name must be one of {sorted(set(names) - set(sizes))}, got $value."
             )
             raise ReleaseError(message, key="client", value=name)
+        dispatcher.noise_multipliers[name] = float(fields.get("noise_multiplier", 0))
         sizes[name] = int(fields["num_samples"])
         if fields.get("pretrains") == 0:
             text = f"{name} did not pretrain on the server's labeled data."

@@ -107,6 +107,7 @@ class RequestDispatcher:
         timeout: Time limit of each attempt in seconds.
         backoff: Delay before the first retry in seconds; it doubles with each retry.
         nodes: Flower node IDs by client name.
+        noise_multipliers: The distributed DP noise that each client requires of a secure sum.
         registry: Public keys for verifying replies in a deployment, or None in a simulation.
         out_of_budget: Clients that have exhausted their privacy budget.
     """
@@ -117,6 +118,7 @@ class RequestDispatcher:
     timeout: float
     backoff: float = 0.0
     nodes: dict[str, int] = field(default_factory=dict)
+    noise_multipliers: dict[str, float] = field(default_factory=dict, init=False)
     registry: ClientRegistry | None = field(init=False)
     out_of_budget: set[str] = field(default_factory=set)
 

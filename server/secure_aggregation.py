@@ -11,7 +11,7 @@ import json
 import re
 import shutil
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -85,6 +85,7 @@ class SecureAggregationServer:
         settings: How each client computes its input.
         policy: The scenario's tolerance for collusion and dropout.
         quorum: Minimum number of clients in the sum.
+        fields: Additional fields of the upload request, such as a projection.
     """
 
     dispatcher: RequestDispatcher
@@ -93,6 +94,7 @@ class SecureAggregationServer:
     settings: Fields
     policy: PrivacyPolicy
     quorum: int
+    fields: Fields = field(default_factory=dict)
 
     @cached_property
     def terms(self) -> Terms:
@@ -194,7 +196,7 @@ class SecureAggregationServer:
                     client,
                     "query.secagg_masked",
                     f"masked/{self.terms.session}/{client}/{start}-{stop}",
-                    {**fields, "start": start, "stop": stop},
+                    {**self.fields, **fields, "start": start, "stop": stop},
                     store.max_reply_bytes(client, chunk),
                 )
                 for client in clients

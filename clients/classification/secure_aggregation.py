@@ -6,20 +6,21 @@ weights across seeds, whose teachers are similar.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import cast, get_args
 
 import numpy as np
 
-from fedkd._utils.arrays import UInt32Array
+from fedkd._utils.arrays import AnyArray
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.errors import ReleaseError
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.privacy.mechanisms import get_mechanism
+from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.privacy.secure_aggregation.fixed_point import quantize, weighted_contribution
 from fedkd.protocol.encoding import decode
 from fedkd.protocol.messages import Fields
-from fedkd.protocol.release import Release
+from fedkd.protocol.release import PrivacyCost, Release, fingerprint
 
 from ..client import Client
 from ..gate import get_gate
@@ -27,6 +28,7 @@ from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from .client import ClassifierClient
 from .open_set import fit_class_scales, has_open_set, weigh_locally
+from .prototypes import exact_sums
 
 
 def release_masked(client: Client, fields: Fields) -> Release:
@@ -34,12 +36,39 @@ def release_masked(client: Client, fields: Fields) -> Release:
     session = SecureAggregationClient.from_request(client, fields)
     if session.terms.session != f"{fields['set']}-{str(fields['transfer_id'])[:12]}":
         raise ReleaseError("This secure aggregation is for another dataset.", key="session")
-    return session.mask(*_weighted_predictions(session, fields))
+    contribute = _noisy_sums if uses_prototypes(client.policy) else _weighted_predictions
+    return session.mask(*contribute(session, fields))
+
+
+def _noisy_sums(session: SecureAggregationClient, fields: Fields) -> tuple[Release, AnyArray]:
+    """Return the class sums with this client's share of the noise, which is new for every sum.
+
+    Peers rely on that share, so it follows the signed terms even if this client needs less noise.
+    """
+    client, terms = session.client, session.terms
+    own = client.policy.mechanism.resolve().noise_share(terms.tolerance.num_honest)
+    share = replace(own, noise_multiplier=float(terms.settings.get("noise_multiplier", 0)))
+    if not share.noise_multiplier >= own.noise_multiplier:
+        message = "The sum's $key is below the $value that this client's budget requires."
+        raise PolicyError(message, key="noise_multiplier", value=own.noise_multiplier)
+    share.check_range(share.sensitivity, len(terms.members))
+    if fingerprint([str(fields["projection"])]) != terms.settings.get("projection"):
+        raise ReleaseError("$key differs from the one that the peers agreed on.", key="projection")
+    exact = exact_sums(client, fields)
+    noisy, origin = client.release_once(
+        repr((client.run_name, terms.members, terms.tolerance, share)),
+        "noise share",
+        lambda stream: {"sums": share.add_to(exact.arrays["sums"], stream)},
+    )
+    session.pin("noise", origin)  # New noise under the same masks would reveal the difference.
+    trust = asdict(terms.tolerance) | {"num_honest": share.num_honest}
+    cost = PrivacyCost(parameters=trust, event=share.event.to_dict())
+    return replace(exact, mechanism="noise share", privacy_cost=cost, origin=origin), noisy["sums"]
 
 
 def _weighted_predictions(
     session: SecureAggregationClient, fields: Fields
-) -> tuple[Release, UInt32Array]:
+) -> tuple[Release, AnyArray]:
     """Return a chunk of predictions, and its weighted values in fixed point."""
     client, teacher = session.client, ClassifierClient(session.client)
     set_name, public_id = str(fields["set"]), str(fields["transfer_id"])
@@ -75,6 +104,8 @@ def _weighted_predictions(
 def _parse_settings(client: Client, settings: Fields) -> tuple[WeightingScheme, float, float]:
     """Return the weighting scheme, the prior strength and the client's fraction of all samples."""
     scheme, size = settings.get("weights"), client.num_teacher_samples
+    if "noise_multiplier" in settings:  # The peers would count on noise that is never added.
+        raise PolicyError("This client's $key adds no distributed noise.", key="mechanism")
     if scheme not in get_args(WeightingScheme):
         raise ReleaseError("Unknown weighting $value.", key="weights", value=scheme)
     total, strength = int(settings["total_samples"]), float(settings["prior_strength"])

@@ -16,9 +16,11 @@ from fedkd.methods import needs_bias, parse_methods
 from fedkd.models import parse_teacher
 from fedkd.models.base import DenseClassifier, TrainableModel
 from fedkd.models.determinism import single_thread
+from fedkd.privacy.discrete_gaussian import NoiseShare
 from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.privacy.policy import calibrate_policy
-from fedkd.privacy.prototypes import projection_dim, signal_to_noise
+from fedkd.privacy.prototypes import SENSITIVITY, projection_dim, signal_to_noise
+from fedkd.privacy.secure_aggregation.terms import Tolerance, plan_tolerance
 from fedkd.protocol.release import MAX_EMBEDDING_DIM
 from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.scenario.privacy import PrivacyPolicy
@@ -63,8 +65,22 @@ def expected_snr(scenario: Scenario, sizes: Collection[int], num_classes: int) -
     num_releases = len(scenario.seeds) if scenario.run.backend == "remote" else 1
     mechanism = calibrate_policy(scenario.privacy, num_releases, num_classes).mechanism.resolve()
     noise = mechanism.noise_multiplier * len(sizes) ** 0.5
+    if scenario.privacy.secure_aggregation:
+        tolerance = plan_tolerance(scenario.privacy, len(sizes))
+        share = secure_noise_share(scenario.privacy, mechanism.noise_multiplier, tolerance, sizes)
+        noise /= share.num_honest**0.5
     num_clients = len(sizes) if mechanism.unit == "client" else None
     return signal_to_noise(sum(sizes), num_classes, noise, num_clients)
+
+
+def secure_noise_share(
+    policy: PrivacyPolicy, noise_multiplier: float, tolerance: Tolerance, sizes: Collection[int]
+) -> NoiseShare:
+    """Return each client's noise in a secure sum, or raise ``PolicyError`` if it could overflow."""
+    share = NoiseShare(noise_multiplier, SENSITIVITY, tolerance.num_honest)
+    num_units = len(sizes) if policy.mechanism.resolve().unit == "client" else sum(sizes)
+    share.check_range(num_units * SENSITIVITY, len(sizes))
+    return share
 
 
 def class_sum_bytes(scenario: Scenario, data: Federation) -> int:

@@ -64,6 +64,7 @@ class PrivacyEvent:
         rate: Poisson sampling rate (sampled-gaussian only).
         labels: Number of classes (randomized-response only).
         delta: Failure probability of one thresholding step (laplace-threshold only).
+        num_honest: Number of clients trusted to add a share of the noise (distributed DP only).
     """
 
     name: EventName
@@ -72,7 +73,13 @@ class PrivacyEvent:
     rate: Annotated[float, Field(ge=0, le=1, strict=True)] = 0.0
     labels: Annotated[int, Field(ge=0, le=10**9, strict=True)] = 0
     delta: Annotated[float, Field(ge=0, le=1, strict=True)] = 0.0
+    num_honest: Annotated[int, Field(ge=0, le=10**9, strict=True)] = 0
     __pydantic_config__: ClassVar = ConfigDict(extra="forbid")
+
+    @property
+    def unmasked(self) -> PrivacyEvent:
+        """The event for a server that sees this client's own reply, with one share of the noise."""
+        return replace(self, noise=self.noise / math.sqrt(self.num_honest or 1), num_honest=0)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the event as a JSON-serializable dictionary, omitting unused fields."""

@@ -45,6 +45,12 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
         subject = f"open-set odds and {subject}"
         if "class_prior" in entry["arrays"]:
             subject = f"the client's class frequencies, {subject}"
+    parameters, trust = entry["parameters"], ""
+    if "num_honest" in parameters:
+        subject = f"masked {_KINDS['class_sums']}"
+        trust = ", if at most {num_colluding:d} clients collude in a sum of {min_survivors:d}+"
+    if parameters.get("epsilon_unmasked"):
+        trust += "; epsilon {epsilon_unmasked:.4g} if the server unmasks this client's replies"
     processing = _describe_mechanism(str(entry["mechanism"]))
     if entry["epsilon_rdp"] is None:
         return f"{subject} ({count}), {processing}; no privacy guarantee"
@@ -52,7 +58,7 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
     return (
         f"{subject} ({count}), {processing}; {cost}: total epsilon {entry['epsilon_rdp']:.4g} "
         f"at delta {entry['delta']:g} for {_UNITS[str(entry['unit'])]}"
-    )
+    ) + trust.format_map(parameters)
 
 
 def mechanism_label(name: str) -> str:
@@ -78,12 +84,20 @@ def describe_guarantee(policy: PrivacyPolicy) -> str:
     )
 
 
+def describe_trust(policy: PrivacyPolicy) -> str:
+    """Describe the assumption behind secure aggregation and distributed DP."""
+    shared = get_mechanism(policy).protection == "noisy-sums"
+    loss = "Epsilon no longer holds" if shared else "Replies can be unmasked"
+    return f"{loss} if over {policy.max_colluding:.0%} of the clients collude with the server."
+
+
 def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
     """Return the limitations of a privacy configuration, for display in reports."""
     lines = ["A client's participation, name, sample count and teacher type are not protected."]
     specs: list[MechanismSpec | None] = []
     if privacy is not None:
         specs = [privacy.mechanism, *(override.mechanism for override in privacy.override)]
+        lines += [describe_trust(privacy)] if privacy.secure_aggregation else []
     mechanisms: list[Mechanism] = [spec.resolve() for spec in specs if spec is not None]
     units = {mechanism.unit for mechanism in mechanisms} or {None}
     if None in units:

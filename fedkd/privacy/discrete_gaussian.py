@@ -31,7 +31,7 @@ class NoiseShare:
 
     Example:
         >>> share = NoiseShare(2.0, sensitivity=1000, num_honest=4)
-        >>> round(share.stddev), share.event.noise, share.reply_event.noise
+        >>> round(share.stddev), share.event.noise, share.event.unmasked.noise
         (1000, 2.0, 1.0)
     """
 
@@ -42,17 +42,12 @@ class NoiseShare:
     @property
     def stddev(self) -> float:
         """Standard deviation of this share. A sum of n replies has √n times as much."""
-        return math.hypot(self.reply_event.noise * self.sensitivity, _ROUNDING_STDDEV)
+        return math.hypot(self.event.unmasked.noise * self.sensitivity, _ROUNDING_STDDEV)
 
     @property
     def event(self) -> PrivacyEvent:
         """Privacy event of the sum."""
-        return PrivacyEvent("gaussian", self.noise_multiplier)
-
-    @property
-    def reply_event(self) -> PrivacyEvent:
-        """Privacy event of one unmasked reply, which holds without trusting anyone."""
-        return PrivacyEvent("gaussian", self.noise_multiplier / math.sqrt(self.num_honest))
+        return PrivacyEvent("gaussian", self.noise_multiplier, num_honest=self.num_honest)
 
     def add_to(self, values: Int64Array, stream: NoiseStream) -> Int64Array:
         """Add independent noise to every value of an array of any shape."""
@@ -66,5 +61,5 @@ class NoiseShare:
         bound = max_sum + TAIL_STDDEVS * self.stddev * math.sqrt(num_clients)
         if not bound < 2**31:
             message = "The noisy sum could reach $value, which overflows 32-bit integers."
-            hint = "Use fewer samples or a larger epsilon."
+            hint = "Use fewer samples or a larger epsilon, or disable secure aggregation."
             raise PolicyError(message, value=bound, code="overflow", hint=hint)

@@ -40,6 +40,7 @@ class ClientTotals:
         metric_names: Names of the metrics, which are sent without noise.
         guarantee: Overall guarantee. Includes other runs if the client's ledger is available.
         partial_guarantee: Guarantee for the DP releases only, ignoring unprotected ones.
+        trust: Description of the latest release that relies on other clients' noise, if any.
     """
 
     client: str
@@ -51,6 +52,7 @@ class ClientTotals:
     metric_names: tuple[str, ...]
     guarantee: Guarantee
     partial_guarantee: Guarantee
+    trust: str
 
 
 @dataclass(frozen=True)
@@ -221,6 +223,7 @@ def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) ->
     chunks = {(e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"]}
     releases = [entry for entry in entries if entry["row_range"] is not None]
     covered = [entry for entry in releases if entry["epsilon_rdp"] is not None]
+    shared = [entry for entry in entries if "num_honest" in entry["parameters"]]
     return ClientTotals(
         client=client,
         num_replies=len(entries),
@@ -232,6 +235,7 @@ def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) ->
         metric_names=tuple(sorted({name for entry in entries for name in entry["metric_names"]})),
         guarantee=guarantee,
         partial_guarantee=compose_guarantee(covered),
+        trust=shared[-1]["description"] if shared else "",
     )
 
 

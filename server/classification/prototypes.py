@@ -14,23 +14,29 @@ from scipy.special import softmax
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_array
-from fedkd.classification.prototypes import NUM_REFERENCES, expected_snr, frozen_features
+from fedkd.classification.prototypes import (
+    NUM_REFERENCES,
+    expected_snr,
+    frozen_features,
+    secure_noise_share,
+)
 from fedkd.models.head import output_layer
 from fedkd.privacy.mechanisms.prototypes import Prototypes
 from fedkd.privacy.prototypes import fit_head, fit_projection, projection_dim
 from fedkd.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.protocol.messages import Fields, parse_release
 from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import check_field, check_header
+from fedkd.protocol.release import check_field, check_header, fingerprint
 from fedkd.training.trainer import predict_proba
 
 from ..protocol import discover_clients
 from ..requests import Request, require_quorum
+from ..secure_aggregation import SecureAggregationServer
 from ..store import FRAMING_BYTES
 from ..task import RunContext
 from .distill import StudentTrainer
 from .protocol import ClientReplies, ProtocolSettings
-from .secure_aggregation import store_aggregate
+from .secure_aggregation import eligible_members, store_aggregate
 
 HEAD_FILE = f"{AGGREGATE_NAME}/head.npy"  # weights, with the biases in the last column
 
@@ -55,7 +61,9 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
         "projection": base64.b64encode(rows.tobytes()).decode(),
     }
     shape = num_classes, 1 + projection.matrix.shape[1]
-    total, stddev, members = _collect_sums(context, sizes, fields, shape)
+    secure = scenario.privacy and scenario.privacy.secure_aggregation
+    collect = _collect_secure_sum if secure else _collect_sums
+    total, stddev, members = collect(context, sizes, fields, shape)
     weight, bias = fit_head(total, stddev, public, projection)
     transfer, test = settings.stores(dispatcher.folder)
     for store in (transfer, test) if settings.evaluate else (transfer,):
@@ -64,6 +72,28 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     write_array(transfer.folder / HEAD_FILE, np.column_stack([weight, bias]).astype(np.float32))
     sizes = {AGGREGATE_NAME: sum(sizes[client] for client in members)}
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
+
+
+def _collect_secure_sum(
+    context: RunContext, sizes: Mapping[str, int], fields: Fields, shape: tuple[int, int]
+) -> tuple[Float64Array, float, list[str]]:
+    """Like :func:`_collect_sums`, but the clients share the noise that the strictest one needs."""
+    dispatcher, privacy = context.dispatcher, context.scenario.privacy
+    assert privacy is not None
+    members = eligible_members(dispatcher.folder, sizes)
+    settings: Fields = {
+        "noise_multiplier": max(dispatcher.noise_multipliers[client] for client in members),
+        "projection": fingerprint([str(fields["projection"])]),
+    }
+    row = replace(context.transfer, query_range=(0, 1))
+    server = SecureAggregationServer(
+        dispatcher, row, members, settings, privacy, context.quorum, fields
+    )
+    noise, tolerance = float(server.terms.settings["noise_multiplier"]), server.terms.tolerance
+    stddev = secure_noise_share(privacy, noise, tolerance, members.values()).stddev
+    total, survivors = server.run(context.label_id, shape[0] * shape[1])
+    signed = total.view(np.int32).reshape(shape).astype(np.float64)
+    return signed, stddev * len(survivors) ** 0.5, survivors
 
 
 def _collect_sums(

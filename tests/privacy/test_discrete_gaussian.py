@@ -42,7 +42,7 @@ def test_accounting_bounds_the_exact_privacy_loss():
         return np.maximum(total - np.exp(epsilon_pld([event], 1e-5)) * np.roll(total, 100), 0).sum()
 
     assert 0.9e-5 < delta(4, share.event) <= 1e-5 < delta(3, share.event)
-    assert 0.9e-5 < delta(1, share.reply_event) <= 1e-5
+    assert 0.9e-5 < delta(1, share.event.unmasked) <= 1e-5
 
 
 def test_range_check_includes_the_noise_of_all_clients():

@@ -264,6 +264,8 @@ class JobPlan:
             mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
             bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.
         ]
+        if config.secure_aggregation and mechanism.protection == "noisy-sums":
+            inputs.append(self.job.id)  # A replayed share of noise would cancel between two sums.
         transfer = self.job.public[config.seed].transfer
         settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)
         return fingerprint([settings, *transfer.content_keys()])[:32]

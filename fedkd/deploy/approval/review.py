@@ -10,7 +10,7 @@ from fedkd.cache.keys import digest
 from fedkd.deploy.approval.plan import JobPlan
 from fedkd.errors import Notice
 from fedkd.privacy.budget import describe_budget
-from fedkd.privacy.description import describe_guarantee
+from fedkd.privacy.description import describe_guarantee, describe_trust
 from fedkd.protocol.job import Job
 from fedkd.requests import REQUESTS
 
@@ -39,6 +39,8 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
     yield from (f"This client loads the model {name}" for name in plan.models)
     yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
+    if config.secure_aggregation:
+        yield f"  {describe_trust(plan.requested)}"
     yield f"Privacy: {describe_guarantee(policy)}"
     yield f"  {describe_budget(plan.state, policy)}"
     if plan.epsilon is not None:

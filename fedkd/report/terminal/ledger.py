@@ -25,6 +25,7 @@ def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None
     else:
         for total in comparison.totals:
             print_text("  ".join(_cells(total)))
+    print_notes(*dict.fromkeys(total.trust for total in comparison.totals if total.trust))
     replies = sum(total.num_replies for total in comparison.totals)
     count = sum(total.wire_bytes for total in comparison.totals)
     verdict = "ledgers match" if len(comparison.sides) == 2 else f"{comparison.sides[0]} only"

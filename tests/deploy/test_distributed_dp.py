@@ -1,0 +1,120 @@
+"""Class prototypes whose noise is shared among the clients of a secure aggregation."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
+
+from clients.classification.secure_aggregation import release_masked
+from clients.faults import ClientCrashError
+from fedkd.classification.prototypes import expected_snr
+from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
+from fedkd.privacy.keystream import NoiseStream
+from fedkd.privacy.ledger import read_ledger
+from fedkd.privacy.prototypes import SENSITIVITY
+from tests.cache.tiny import complete, tiny
+from tests.clients.secure_sum import make_terms
+from tests.deploy.jobs import approve, run_job, submit
+from tests.deploy.reviews import configure, deploy_reviews
+from tests.deploy.test_side_channels import ask
+from tests.errors import assert_refused, raises
+
+PRIVACY = {"epsilon": 3, "mechanism": {"name": "prototypes"}, "secure_aggregation": True}
+JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='prototypes'}"
+JOB += ("privacy.secure_aggregation=true",)
+
+
+def total(run):
+    return np.load(next(run.root.glob("secure/*/sum.npy"))).view(np.int32)
+
+
+def simulate(folder, monkeypatch, num_dropped):
+    def contribute(client, fields):
+        if int(client.folder.name) < num_dropped:
+            raise ClientCrashError
+        return release_masked(client, fields)
+
+    monkeypatch.setattr("clients.app.release_masked", contribute)
+    folder.mkdir()
+    changes = {"clients.count": 10, "clients.quorum": 3, "run.max_retries": 0}
+    return complete(tiny(folder, changes, {"privacy": PRIVACY, "run.baselines": False}))
+
+
+def deploy(root, policy):
+    client = deploy_reviews(root, policy, "abc")
+    for name in "abc":
+        configure(client.with_name(name), teacher={"num_features": 64})
+    return client
+
+
+def charges(client):
+    return [entry for entry in read_ledger(client / "state/ledger.jsonl") if entry["event"]]
+
+
+@pytest.mark.slow
+def test_sum_has_the_promised_noise_with_or_without_masks(tmp_path, monkeypatch):
+    run, sigma = simulate(tmp_path / "masked", monkeypatch, 3), get_sigma_gaussian(3, 1e-5)
+    entry = next(entry for entry in run.records("ledger") if entry["event"])
+    assert (entry["unit"], entry["epsilon_spent"]) == ("record", pytest.approx(3, abs=0.01))
+    expected = {"num_colluding": 3, "min_survivors": 7, "num_honest": 4, "noise_multiplier": sigma}
+    expected["epsilon_unmasked"] = get_epsilon_gaussian(sigma / 2, 1e-5)
+    assert entry["parameters"] == pytest.approx(expected, rel=1e-3)
+    monkeypatch.setattr("server.secure_aggregation.MAX_MASKED_SIMULATION", 0)
+    assert np.array_equal(total(run), total(simulate(tmp_path / "plain", monkeypatch, 3)))
+    monkeypatch.setattr(NoiseStream, "discrete_gaussian", lambda *_: 0)
+    noise = total(run) - total(simulate(tmp_path / "exact", monkeypatch, 3))
+    assert noise.std() == pytest.approx(SENSITIVITY * sigma * (7 / 4) ** 0.5, rel=0.15)
+    with raises(QuorumError, code="too_few_survivors", value=6):
+        simulate(tmp_path / "few", monkeypatch, 4)
+    assert not list((tmp_path / "few").rglob("sum.npy"))
+
+
+@pytest.mark.slow
+def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, monkeypatch):
+    client, requests = deploy(root := tmp_path / "d", "epsilon = 3"), []
+    strict = "mechanism = { name = 'prototypes', noise_multiplier = 2.0 }"
+    (client.with_name("b") / "policy.toml").write_text(strict)
+    record = lambda c, fields: requests.append(fields) or release_masked(c, fields)  # noqa: E731
+    monkeypatch.setattr("clients.app.release_masked", record)
+    runs = [run_job(root, job := submit(root, *JOB))]
+    retries = [ask(client, job.runs[0], "query.secagg_masked", **requests[0]) for _ in range(2)]
+    assert len({reply["release.arrays"]["masked"].data for reply in retries}) == 1
+    reply = ask(client, job.runs[0], "query.secagg_masked", **requests[0] | {"projection": ""})
+    assert_refused(reply, ReleaseError, key="projection")
+    runs.append(run_job(root, submit(root, *JOB)))
+    assert (total(runs[0]) != total(runs[1])).mean() > 0.9
+    first, second = charges(client)
+    assert first["event"]["noise"] == second["event"]["noise"] == 2
+    assert second["parameters"]["epsilon_unmasked"] == pytest.approx(get_epsilon_gaussian(1, 1e-5))
+    with raises(BudgetError, key="epsilon"):
+        approve(client, submit(root, *JOB))
+
+
+@pytest.mark.parametrize(
+    ("mechanism", "noise", "error"),
+    [
+        ("prototypes", 1.3, {"key": "noise_multiplier"}),
+        ("prototypes", "nan", {"key": "noise_multiplier"}),
+        ("prototypes", 1e9, {"code": "overflow"}),
+        ("dp-sgd", 2.0, {"key": "mechanism"}),
+    ],
+)
+def test_client_refuses_noise_that_it_cannot_vouch_for(tmp_path, mechanism, noise, error):
+    client = deploy(root := tmp_path / "d", "epsilon = 3")
+    approve(client, job := submit(root, *JOB, f"privacy.mechanism.name='{mechanism}'"))
+    terms = make_terms("abc", settings={"noise_multiplier": noise}).model_dump_json()
+    reply = ask(client, job.runs[0], "query.secagg_masked", terms=terms, transfer_id="0" * 12)
+    assert_refused(reply, PolicyError, **error)
+    assert not charges(client)
+
+
+def test_job_cannot_assume_less_collusion_than_the_client(tmp_path):
+    client = deploy(root := tmp_path / "d", "epsilon = 3")
+    with raises(PolicyError, key="max_colluding"):
+        approve(client, submit(root, *JOB, "privacy.max_colluding=0"))
+
+
+def test_overflow_is_refused_from_public_sizes(tmp_path):
+    with raises(PolicyError, code="overflow"):
+        expected_snr(tiny(tmp_path, {"privacy": PRIVACY}), [200_000] * 3, 2)
