@@ -18,7 +18,7 @@ SENSITIVITY = 2**12  # L2 norm of one contribution, in fixed point
 COUNT_FEATURE = 0.2  # A constant first feature, whose sum estimates the class sizes.
 MIN_DIM, DIM_PER_SNR = 32, 8
 WHITENING = 0.25
-MAX_SHRINKAGE, SINKHORN_STEPS = 0.9, 15
+MAX_SHRINKAGE, SHRINKAGE_POWER, SINKHORN_STEPS = 0.9, 4, 15
 
 
 class Projection(NamedTuple):
@@ -110,11 +110,11 @@ def fit_head(
     prior, projected = counts / counts.sum(), (public - projection.mean) @ projection.matrix
     directions = _normalize(projected)
     prototypes = _normalize(_denoise(sums, directions, prior))
-    scale = _logit_scale(sums, counts, prototypes, directions)
+    scale, bias = _calibrate(sums, counts, prototypes, directions)
     # Dividing by the mean norm instead of each sample's own keeps the classifier linear.
     scale /= np.linalg.norm(projected, axis=1).mean() or 1
     weight = scale * prototypes @ projection.matrix.T
-    return weight, np.log(prior) - weight @ projection.mean
+    return weight, bias - weight @ projection.mean
 
 
 def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> Float64Array:
@@ -136,21 +136,26 @@ def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> F
     divergence = np.vdot(centroids(sums + probe) - target, probe) / np.mean(probe**2)
     weight = np.clip((sums.size - divergence) / (np.square(sums - target).sum() or 1), 0, 1)
     # Accuracy suffers more from bias than the squared error does, hence the power.
-    return sums + MAX_SHRINKAGE * float(weight) ** 4 * (target - sums)
+    return sums + MAX_SHRINKAGE * float(weight) ** SHRINKAGE_POWER * (target - sums)
 
 
-def _logit_scale(
+def _calibrate(
     sums: Float64Array, counts: Float64Array, prototypes: Float64Array, public: Float64Array
-) -> float:
-    """Estimate the inverse temperature without labels: lower with noise and with class overlap."""
+) -> tuple[float, Float64Array]:
+    """Estimate the inverse temperature and biases as in linear discriminant analysis.
+
+    ``reliability`` is the fraction of a sum's squared norm that is not noise.
+    """
     dim, prior = sums.shape[1], counts / counts.sum()
     signal = (np.square(sums).sum(axis=1) - dim).clip(0.05 * dim)
     reliability, lengths = signal / (signal + dim), np.sqrt(signal) / counts
     means = prototypes * (lengths * np.sqrt(reliability))[:, None]
     axes = (prototypes - prototypes.mean(axis=0)).T
     within = (public @ axes).var(axis=0) - prior @ np.square((means - prior @ means) @ axes)
-    discriminant = lengths.mean() / max(within.mean(), 1e-9)  # as in linear discriminant analysis
-    return float(min(25, 35 * reliability.mean(), 0.8 * discriminant))
+    discriminant = lengths.mean() / max(within.mean(), 1e-9)
+    scale = float(min(25, 35 * reliability.mean(), 0.8 * discriminant))
+    offsets = reliability.mean() ** 2 * np.linalg.norm(means, axis=1) / 2
+    return scale, np.log(prior) - scale * offsets
 
 
 def _normalize(values: Float64Array | Int64Array) -> Float64Array:
