@@ -6,7 +6,8 @@ import json
 import logging
 import shutil
 import warnings
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -19,8 +20,15 @@ from fedkd._utils.arrays import FloatArray
 from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import ModelError
+from fedkd.inputs.text import TextPairs
 from fedkd.models import classifier
-from fedkd.models.base import CLASS_NAMES_KEY, OUTPUT_NAME, ExportableClassifier, ExportSpec
+from fedkd.models.base import (
+    CLASS_NAMES_KEY,
+    OUTPUT_NAME,
+    PAIRS_KEY,
+    ExportableClassifier,
+    ExportSpec,
+)
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.runtime import use_runtime
@@ -91,6 +99,10 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             hint="Use a 'bow', 'mlp', 'static', 'encoder' or 'transformer' student.",
         )
     spec = inner.export_spec()
+    texts = spec.probe_texts or probe_texts()
+    if getattr(inner, "pairs", False):
+        texts = TextPairs(pairwise(filter(None, texts)))
+        spec = replace(spec, metadata={**spec.metadata, PAIRS_KEY: "yes"})
     with TemporaryDirectory(prefix="fedkd-export-") as folder:
         staged = Path(folder) / file.name
         if spec.tokenizer is not None:
@@ -99,7 +111,6 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
         staged.write_bytes(
             build_graph(spec, layout, {CLASS_NAMES_KEY: json.dumps(names), **spec.metadata})
         )
-        texts = spec.probe_texts or probe_texts()
         with single_thread():
             original = trainer.predict_proba(model, texts)
         _, exported = FrozenTeacher(name=str(staged)).predict_raw(texts)

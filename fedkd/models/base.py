@@ -296,6 +296,7 @@ CLASS_NAMES_KEY = "labels"  # a JSON list
 MAX_TOKENS_KEY = "max_length"
 LOWERCASE_KEY = "lower_case"  # present if the caller must normalize and lowercase the texts
 PROMPT_KEY = "prompt"  # prepended to each text before tokenization
+PAIRS_KEY = "text_pairs"  # present if each sample is a pair of texts
 OUTPUT_NAME = "probabilities"
 
 

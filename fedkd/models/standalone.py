@@ -51,12 +51,13 @@ def make_standalone(folder: Path) -> None:
         if not metadata.values.get("pooled"):
             (folder / _MODULES_FILE).unlink(missing_ok=True)
         shutil.rmtree(folder / MODULES_DIR)
-    if metadata.kind == "transformer":
+    is_text = not metadata.values.get("pairs")
+    if is_text and metadata.kind == "transformer":
         library = "sentence-transformers" if metadata.values.get("pooled") else "transformers"
-    elif metadata.kind in _LOADERS and _save_sentence_transformer(folder, has_copy):
+    elif is_text and metadata.kind in _LOADERS and _save_sentence_transformer(folder, has_copy):
         library = "sentence-transformers"
     else:
-        if metadata.kind in ("bow", "mlp", "encoder", "static"):
+        if metadata.kind in ("bow", "mlp", "encoder", "static", "transformer"):
             update_readme(folder, {title: ONNX_USAGE}, {"library_name": "fedkd"})
         return
     names, layout = read_layout(folder) or (metadata.class_names, DEFAULT_LAYOUT)

@@ -15,10 +15,12 @@ from fedkd._utils.imports import import_optional
 from fedkd._utils.text import normalize
 from fedkd.cache.stages import USED_DEVICES
 from fedkd.errors import ModelError
-from fedkd.models.base import CLASS_NAMES_KEY, LOWERCASE_KEY, MAX_TOKENS_KEY, PROMPT_KEY
+from fedkd.inputs.spec import InputSpec
+from fedkd.models.base import CLASS_NAMES_KEY, LOWERCASE_KEY, MAX_TOKENS_KEY, PAIRS_KEY, PROMPT_KEY
+from fedkd.models.bow.ngrams import as_documents
 from fedkd.models.hf.hub import TOKENIZER_FILES, find_dir_with
 from fedkd.models.hf.loading import import_transformers, load_config, load_tokenizer, token_limit
-from fedkd.models.hf.tokenization import unpadded_batches
+from fedkd.models.hf.tokenization import tokenize, unpadded_batches
 from fedkd.models.inputs import eval_batches
 from fedkd.models.mlp.network import parse_vectors
 from fedkd.models.runtime import default_device, explain_out_of_memory, num_threads
@@ -43,7 +45,10 @@ class OnnxClassifier:
         self.shape = [n if isinstance(n, int) else None for n in self.session.get_inputs()[0].shape]
         self.batch_size = (self.shape and self.shape[0]) or batch_size
         self.output = _choose_output(self.session.get_outputs(), file)
-        if "input_ids" in self.inputs and self.inputs.keys() <= _TOKEN_INPUTS:
+        if (
+            "input_ids" in self.inputs
+            and {n.removeprefix("pair_") for n in self.inputs} <= _TOKEN_INPUTS
+        ):
             self._load_tokenizer(file.parent, max_tokens)
         elif list(self.inputs.values()) != ["string"] and list(self.inputs) != ["vectors"]:
             message = f"The ONNX model $value must take text or input_ids, not {list(self.inputs)}."
@@ -83,8 +88,22 @@ class OnnxClassifier:
 
     def _batches(self, texts: Sequence[str]) -> Iterator[tuple[Any, dict[str, Any]]]:
         width: Any = self.shape[1] if self.shape[1:] else None
+        prompt = self.metadata.get(PROMPT_KEY, "")
+        if self.metadata.keys() & {PROMPT_KEY, LOWERCASE_KEY}:  # a text model exported by fedkd
+            texts = InputSpec("pair" if PAIRS_KEY in self.metadata else "text").read(
+                texts, "inputs"
+            )
+        if "pair_input_ids" in self.inputs:
+            for row, pair in enumerate(texts):
+                tokens = tokenize(self.tokenizer, [prompt + text for text in pair], self.limit)
+                ids, mask = (x.numpy() for x in tokens.batch(np.arange(2)).values())
+                yield (
+                    [row],
+                    dict(zip(self.inputs, (ids[:1], mask[:1], ids[1:], mask[1:]), strict=True)),
+                )
+            return
         if "input_ids" in self.inputs:
-            texts = [self.metadata.get(PROMPT_KEY, "") + text for text in texts]
+            texts = [prompt + text for text in texts] if prompt else texts
             options: dict[str, Any] = {f"return_{n}": True for n in self.inputs if n != "input_ids"}
             options.update(max_length=width or self.limit, padding=bool(width) and "max_length")
             for rows, batch in unpadded_batches(self.tokenizer, texts, self.batch_size, **options):
@@ -94,7 +113,8 @@ class OnnxClassifier:
         if "vectors" in self.inputs:
             values = parse_vectors(texts, width)
         else:  # Models exported from scikit-learn take strings of shape (n, 1) or (n,).
-            texts = [normalize(text) for text in texts] if LOWERCASE_KEY in self.metadata else texts
+            if LOWERCASE_KEY in self.metadata:
+                texts = list(map(normalize, as_documents(texts)))
             values = np.array(texts, object).reshape((-1, 1) if self.shape[1:] else -1)
         for indices in eval_batches(np.arange(len(texts)), None, self.batch_size):
             yield indices, dict.fromkeys(self.inputs, values[indices])

@@ -86,6 +86,8 @@ VALUES: dict[str, Any] = {
     "*.source": "public.csv",
     "*.from": "validation",
     "*.text_column": "other",
+    "*.input_columns": ["other"],
+    "*.input_type": "text",
     "*_column": "site",
     "*.delimiter": ",",
     "data.max_samples": 120,

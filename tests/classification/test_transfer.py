@@ -34,7 +34,9 @@ def augment(config, size=100, test=()):
     """Augment texts whose words name the index of their text."""
     texts = tuple(" ".join(f"{i}_{j}" for j in range(20)) for i in range(size))
     data = Samples(texts, np.zeros(size, np.int64), ("",) * size)
-    return augment_transfer_set(PublicSets(("a",), None, None, data, data, ()), test, config, 0)
+    return augment_transfer_set(
+        PublicSets(("a",), None, None, data, data, ()), Texts(test), config, 0
+    )
 
 
 def test_augmentation_joins_any_two_spans_of_up_to_half_a_text():

@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import derive_seed
+from fedkd.inputs.text import TextPairs
 from fedkd.models.base import (
     Epochs,
     LearningRate,
@@ -31,6 +32,7 @@ class BagOfWords(TrainableModel):
     docs/performance.md for results on other datasets.
     """
 
+    input_types = ("text", "pair")
     cpu_only = cheap_queries = True
     cosine_decay: ClassVar[bool] = True
     needs_smoke_test: ClassVar[bool] = False
@@ -76,7 +78,7 @@ class BagOfWords(TrainableModel):
         tfidf = TfIdf.fit(fit_inputs, self.num_features)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             module = network.BowNetwork(len(tfidf.buckets), self.hidden_size, num_classes)
-        return network.BowClassifier(num_classes, tfidf, module)
+        return network.BowClassifier(num_classes, tfidf, module, isinstance(fit_inputs, TextPairs))
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> network.BowClassifier:

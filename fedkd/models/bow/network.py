@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -12,9 +13,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.text import IGNORED
+from fedkd._utils.text import IGNORED, TOKEN
 from fedkd.models.base import LOWERCASE_KEY, DenseNetwork, ExportSpec
-from fedkd.models.bow.ngrams import FEATURES_VERSION, ngram_graph
+from fedkd.models.bow.ngrams import FEATURES_VERSION, compare_pair, ngram_graph
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE, SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
 from fedkd.models.determinism import fork_rng
@@ -35,6 +36,12 @@ texts = ["a text"]
 ignored = r"{IGNORED}"
 lower = [unicodedata.normalize("NFKC", re.sub(ignored, "", text)).lower() for text in texts]
 inputs = {{"text": np.array([text.replace("i\u0307", "i") for text in lower], object)}}"""
+_PAIR_SNIPPET = f"""import regex
+{_SNIPPET.replace('"a text"', '"a text", "its pair"')}
+
+{inspect.getsource(compare_pair)}
+tokens = [regex.findall({TOKEN.pattern!r}, text, regex.V1) for text in inputs["text"]]
+inputs = {{"text": np.array(list(map(compare_pair, tokens[::2], tokens[1::2])), object)}}"""
 
 
 def load_bow(folder: Path) -> BowClassifier:
@@ -52,7 +59,7 @@ def load_bow(folder: Path) -> BowClassifier:
     except (KeyError, TypeError, RuntimeError) as error:
         raise corrupt_model_error("weights", folder, repr(error)) from error
     module.eval()
-    return BowClassifier(num_classes, features, module)
+    return BowClassifier(num_classes, features, module, bool(metadata.values.get("pairs")))
 
 
 class BowNetwork(SparseEmbeddingBag):
@@ -84,6 +91,7 @@ class BowClassifier:
     num_classes: int
     features: TfIdf
     module: BowNetwork
+    pairs: bool = False
 
     def featurize(self, texts: Sequence[str]) -> SparseInputs:
         """Convert texts to sparse TF-IDF features."""
@@ -107,7 +115,7 @@ class BowClassifier:
         padding = (0, 0, 0, int(is_new.sum()))
         weights["weight"] = F.pad(weights["weight"], padding)[torch.from_numpy(order)]
         module.load_state_dict(weights)
-        return BowClassifier(self.num_classes, TfIdf(old.num_features, buckets[order], idf), module)
+        return replace(self, features=TfIdf(old.num_features, buckets[order], idf), module=module)
 
     def as_dense(self) -> DenseNetwork:
         """Return an equivalent network on dense features, for DP-SGD.
@@ -151,7 +159,7 @@ class BowClassifier:
             module=nn.Sequential(first, *rest),
             example_inputs={"bags": torch.zeros(2, columns + 1)},
             input_description="normalized, lowercased texts",
-            snippet=_SNIPPET,
+            snippet=_PAIR_SNIPPET if self.pairs else _SNIPPET,
             preprocessor=lambda: ngram_graph(features.num_features, features.buckets, features.idf),
             metadata={LOWERCASE_KEY: "yes"},
         )
@@ -161,7 +169,7 @@ class BowClassifier:
         names = check_class_names(class_names, self.num_classes)
         hidden = 0 if self.module.out is None else self.module.out.in_features
         values = {"num_features": self.features.num_features, "hidden_size": hidden}
-        values["version"] = FEATURES_VERSION
+        values |= {"version": FEATURES_VERSION, "pairs": self.pairs}
         write_metadata(folder, ModelMetadata("bow", names, values))
         tables = {
             "features.buckets": to_tensor(self.features.buckets),

@@ -16,10 +16,27 @@ from sklearn.feature_extraction import FeatureHasher
 from fedkd._utils.arrays import Float32Array, Int32Array
 from fedkd._utils.imports import import_optional
 from fedkd._utils.text import TOKEN, tokenize
+from fedkd.inputs.text import TextPairs
 
 FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were trained on
 PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"
 CACHE_SIZE, MAX_CACHED_TEXTS = 4, 100_000
+
+
+def compare_pair(first: list[str], second: list[str]) -> str:
+    """Describe two token lists by the tokens that each has alone, their share, and the rest."""
+    words = []
+    for side, (own, other) in enumerate([(first, set(second)), (second, set(first))]):
+        alone = [f"{token}_{side}" for token in own if token not in other]
+        words += alone + [f"_{side}_{i}_{int(10 * len(alone) > i * len(own))}" for i in range(10)]
+    return " ".join(words + [token for token in second if token in other])
+
+
+def as_documents(samples: Sequence[Any]) -> Sequence[str]:
+    """Return one text per sample. The words of a pair alone would not show how its texts differ."""
+    if not isinstance(samples, TextPairs):
+        return samples
+    return [compare_pair(*map(tokenize, pair)) for pair in samples]
 
 
 def count_ngrams(texts: Sequence[str], num_buckets: int) -> sparse.csr_matrix:

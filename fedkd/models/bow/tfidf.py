@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
-from fedkd.models.bow.ngrams import count_ngrams, word_buckets
+from fedkd.models.bow.ngrams import as_documents, count_ngrams, word_buckets
 from fedkd.models.inputs import RaggedIndex
 from fedkd.models.serialization import corrupt_model_error
 
@@ -74,6 +74,7 @@ class TfIdf:
         The weight is (ln((1 + n)/(1 + df)) + 1)^1.5. The exponent boosts rare words, which SGD
         learns slowly. Bigram weights are halved so that they do not dominate the norm.
         """
+        texts = as_documents(texts)
         frequency = np.bincount(count_ngrams(texts, num_features).indices, minlength=num_features)
         is_word = np.zeros(num_features, bool)
         is_word[word_buckets(texts, num_features)] = True
@@ -87,7 +88,7 @@ class TfIdf:
 
     def transform(self, texts: Sequence[str]) -> SparseInputs:
         """Return TF-IDF features. A text with no known n-grams gives an all-zero row."""
-        counts = count_ngrams(texts, self.num_features)
+        counts = count_ngrams(as_documents(texts), self.num_features)
         column = np.full(self.num_features, -1, np.int32)
         column[self.buckets] = np.arange(len(self.buckets), dtype=np.int32)
         columns = column[counts.indices]

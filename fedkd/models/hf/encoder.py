@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import derive_seed
+from fedkd.inputs.text import TextPairs
 from fedkd.models.base import (
     Epochs,
     LearningRate,
@@ -26,6 +27,7 @@ from fedkd.models.hf.hub import model_files
 class EncoderModel(TrainableModel):
     """A classification head trained on the embeddings of a frozen sentence encoder."""
 
+    input_types = ("text", "pair")
     relative_cost = 1
     cosine_decay = True
     is_portable = True
@@ -83,9 +85,12 @@ class EncoderModel(TrainableModel):
         """Load the encoder and add an untrained classification head."""
         encoder = sentence_encoder.load_sentence_encoder(self.name, self.max_length)
         encoder = encoder.with_precision(self.dtype)
+        pairs = isinstance(fit_inputs, TextPairs)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
-            head = Head(encoder.embedding_dim, [self.hidden_size], num_classes)
-        return encoder_network.EncoderClassifier(head, encoder, cache_dir)
+            head = Head(
+                encoder.embedding_dim * (4 if pairs else 1), [self.hidden_size], num_classes
+            )
+        return encoder_network.EncoderClassifier(head, encoder, cache_dir, pairs)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> encoder_network.EncoderClassifier:

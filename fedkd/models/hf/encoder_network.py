@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -48,11 +50,12 @@ def load_encoder_classifier(folder: Path, cache_dir: Path | None = None) -> Enco
             value=name,
             hint=f"Copy the original encoder to {bundled}.",
         )
-    num_classes = len(metadata.class_names)
+    num_classes, pairs = len(metadata.class_names), bool(metadata.values.get("pairs"))
+    dim = encoder.embedding_dim * (4 if pairs else 1)
     with fork_rng(0):
-        module = Head(encoder.embedding_dim, [metadata.get_int("hidden_size")], num_classes)
+        module = Head(dim, [metadata.get_int("hidden_size")], num_classes)
     module.load_state_dict(read_weights(folder))
-    return EncoderClassifier(module.eval(), encoder, cache_dir)
+    return EncoderClassifier(module.eval(), encoder, cache_dir, pairs)
 
 
 @dataclass(frozen=True)
@@ -61,16 +64,22 @@ class EncoderClassifier(FeatureClassifier):
 
     encoder: SentenceEncoder
     cache_dir: Path | None = None
+    pairs: bool = False
 
-    def embed(self, samples: Sequence[str]) -> Float32Array:
-        """Embed texts, reusing cached embeddings."""
-        return self.encoder.encode(samples, self.cache_dir)
+    def embed(self, samples: Sequence[Any]) -> Float32Array:
+        """Embed texts or text pairs, reusing cached embeddings."""
+        if not self.pairs:
+            return self.encoder.encode(samples, self.cache_dir)
+        texts = [text for pair in samples for text in pair]
+        vectors = torch.tensor(self.encoder.encode(texts, self.cache_dir))
+        return pair_features(vectors[::2], vectors[1::2]).numpy()
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification of the combined encoder and head."""
         encoder = self.encoder
         module = EncoderWithHead(encoder, self.module)
-        return token_export_spec(module, encoder.tokenizer, encoder.max_tokens, encoder.prompt)
+        options = encoder.max_tokens, encoder.prompt, "separate" if self.pairs else None
+        return token_export_spec(module, encoder.tokenizer, *options)
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the head, class names, a model card and the encoder's name and fingerprint."""
@@ -78,6 +87,7 @@ class EncoderClassifier(FeatureClassifier):
         values = {
             "encoder": self.encoder.name,
             "encoder_fingerprint": self.encoder.fingerprint,
+            "pairs": self.pairs,
             "max_length": self.encoder.max_tokens,
             "hidden_size": self.module.hidden_sizes[0],
         }
@@ -97,13 +107,22 @@ class EncoderWithHead(nn.Module):
         features = encoder.preprocess(["a"]).items()
         self.constants = {key: value for key, value in features if not isinstance(value, Tensor)}
 
-    def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
-        """Return logits, shape (batch_size, num_classes)."""
+    def forward(self, input_ids: Tensor, attention_mask: Tensor, *second: Tensor) -> Any:
+        """Return logits, shape (batch_size, num_classes). ``second`` is a pair's second text."""
+        vectors = self._embed(input_ids, attention_mask)
+        return self.head(pair_features(vectors, self._embed(*second)) if second else vectors)
+
+    def _embed(self, input_ids: Tensor, attention_mask: Tensor) -> Any:
         features = self.constants | {"input_ids": input_ids, "attention_mask": attention_mask}
         if self.table is not None:  # The library's StaticEmbedding does not take padded batches.
             features["sentence_embedding"] = mean_embedding(self.table, input_ids, attention_mask)
-        logits: Tensor = self.head(self.layers(features)["sentence_embedding"])
-        return logits
+        return self.layers(features)["sentence_embedding"]
+
+
+def pair_features(u: Tensor, v: Tensor) -> Tensor:
+    """Combine the embeddings of text pairs as (u, v, |u - v|, u * v) (Conneau et al., 2017)."""
+    u, v = (F.layer_norm(x, x.shape[-1:]) for x in (u, v))  # or else the product would be tiny
+    return torch.cat([u, v, (u - v).abs(), u * v], dim=1)
 
 
 def mean_embedding(table: Tensor, input_ids: Tensor, attention_mask: Tensor) -> Tensor:

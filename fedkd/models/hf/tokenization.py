@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import Int32Array, Int64Array
 from fedkd._utils.progress import track
 from fedkd.errors import ModelError
+from fedkd.inputs.text import TextPairs
 from fedkd.models.base import MAX_TOKENS_KEY, PROMPT_KEY, ExportSpec
 from fedkd.models.hf.loading import import_transformers
 from fedkd.models.inputs import RaggedIndex
@@ -35,22 +36,22 @@ tokenizer.enable_truncation({max_tokens})
 tokenizer.enable_padding(pad_id={pad})
 rows = tokenizer.encode_batch({texts})
 inputs = {{
-    "input_ids": np.array([row.ids for row in rows], np.int64),
-    "attention_mask": np.array([row.attention_mask for row in rows], np.int64),
-}}"""
+{arrays}}}"""
 
 
 @dataclass(frozen=True)
 class TokenInputs:
     """Concatenated token IDs of a dataset, which are padded when a batch is built.
 
-    Set ``pad_left`` for models that classify from the last position, such as XLNet.
+    Set ``pad_left`` for models that classify from the last position, such as XLNet. ``type_ids``
+    tell the texts of a pair apart, if the tokenizer uses them.
     """
 
     ragged: RaggedIndex
     ids: Int32Array
     pad_token_id: int
     pad_left: bool = False
+    type_ids: Int32Array | None = None
 
     def __len__(self) -> int:
         return len(self.ragged)
@@ -71,27 +72,24 @@ class TokenInputs:
         ids[positions < sizes[:, None]] = self.ids[flat]
         # Unmask one padding token of an empty text, because fully masked attention gives NaN.
         mask = positions < np.maximum(sizes, 1)[:, None]
-        return {
-            "input_ids": torch.from_numpy(ids),
-            "attention_mask": torch.from_numpy(mask.astype(np.int64)),
-        }
+        batch = {"input_ids": ids, "attention_mask": mask.astype(np.int64)}
+        if self.type_ids is not None:
+            batch["token_type_ids"] = np.zeros_like(ids)
+            batch["token_type_ids"][positions < sizes[:, None]] = self.type_ids[flat]
+        return {name: torch.from_numpy(values) for name, values in batch.items()}
 
 
 def tokenize(tokenizer: Any, texts: Sequence[str], max_tokens: int) -> TokenInputs:
-    """Tokenize texts, truncating each to ``max_tokens``."""
-    rows: list[list[int]] = []
-    if texts:
-        rows = tokenizer(
-            list(texts),
-            truncation=True,
-            max_length=max_tokens,
-            return_attention_mask=False,
-            return_token_type_ids=False,
-        )["input_ids"]
+    """Tokenize texts or text pairs, truncating each sample to ``max_tokens``."""
+    options = {"truncation": True, "max_length": max_tokens, "return_attention_mask": False}
+    encoded = tokenizer(list(texts), **options) if texts else {}
+    rows, types = encoded.get("input_ids", []), None
+    if isinstance(texts, TextPairs) and "token_type_ids" in encoded:
+        types = np.concatenate(encoded["token_type_ids"]).astype(np.int32)
     offsets = np.zeros(len(rows) + 1, np.int64)
     np.cumsum([len(row) for row in rows], out=offsets[1:])
     ids = np.fromiter((token for row in rows for token in row), np.int32, count=int(offsets[-1]))
-    return TokenInputs(RaggedIndex(offsets), ids, tokenizer.pad_token_id or 0)
+    return TokenInputs(RaggedIndex(offsets), ids, tokenizer.pad_token_id or 0, type_ids=types)
 
 
 def unpadded_batches(
@@ -121,17 +119,32 @@ def static_tokenizer(definition: str) -> Any:
 
 
 def token_export_spec(
-    module: nn.Module, tokenizer: Any, max_tokens: int, prompt: str = ""
+    module: nn.Module, tokenizer: Any, max_tokens: int, prompt: str = "", pairs: str | None = None
 ) -> ExportSpec:
-    """Return the ONNX export specification of a module that takes token IDs and their mask."""
-    ids = torch.full((2, 3), tokenizer.pad_token_id or 0)
-    texts = f'[{prompt!r} + text for text in ["a text"]]' if prompt else '["a text"]'
+    """Return the ONNX export specification of a module that takes token IDs and their mask.
+
+    With ``pairs``, the two texts of a sample are one "joint" sequence or two "separate" ones.
+    """
+    fields, texts = {"input_ids": "ids", "attention_mask": "attention_mask"}, '["a text"]'
+    sides = {"": "rows"}
+    if pairs == "separate":
+        texts, sides = '["a text", "its pair"]', {"": "rows[::2]", "pair_": "rows[1::2]"}
+    elif pairs:
+        texts = '[("a text", "its pair")]'
+        fields |= {"token_type_ids": "type_ids"} if "token_type_ids" in tokenizer("a", "b") else {}
+    texts = f"[{prompt!r} + text for text in {texts}]" if prompt else texts
+    code = {
+        prefix + name: f"np.array([row.{field} for row in {rows}], np.int64)"
+        for prefix, rows in sides.items()
+        for name, field in fields.items()
+    }
+    arrays = "".join(f'    "{name}": {line},\n' for name, line in code.items())
     return ExportSpec(
         module=module,
-        example_inputs={"input_ids": ids, "attention_mask": torch.ones_like(ids)},
+        example_inputs={name: torch.full((2, 3), int("mask" in name)) for name in code},
         input_description=f"up to {max_tokens} token IDs per text",
         snippet=_SNIPPET.format(
-            texts=texts, max_tokens=max_tokens, pad=tokenizer.pad_token_id or 0
+            texts=texts, arrays=arrays, max_tokens=max_tokens, pad=tokenizer.pad_token_id or 0
         ),
         num_dynamic_axes=2,
         tokenizer=tokenizer,
@@ -145,6 +158,8 @@ def train_tokenizer(texts: Sequence[str], vocab_size: int, max_tokens: int) -> A
     Byte-level BPE has no unknown tokens and trains deterministically, whereas the WordPiece
     trainer orders its alphabet differently in every process.
     """
+    if pairs := isinstance(texts, TextPairs):
+        texts = [text for pair in texts for text in pair]
     if not any(text.strip() for text in texts):
         raise ModelError(
             "There are no public texts to train a tokenizer on.",
@@ -168,6 +183,7 @@ def train_tokenizer(texts: Sequence[str], vocab_size: int, max_tokens: int) -> A
     pad, first, last = SPECIAL_TOKENS
     tokenizer.post_processor = processors.TemplateProcessing(
         single=f"{first} $A {last}",
+        pair=f"{first} $A {last} $B:1 {last}:1",
         special_tokens=[(token, tokenizer.token_to_id(token)) for token in (first, last)],
     )
     return import_transformers().PreTrainedTokenizerFast(
@@ -176,4 +192,5 @@ def train_tokenizer(texts: Sequence[str], vocab_size: int, max_tokens: int) -> A
         cls_token=first,
         sep_token=last,
         model_max_length=max_tokens,
+        model_input_names=["input_ids", "attention_mask", *(["token_type_ids"] if pairs else [])],
     )

@@ -12,6 +12,7 @@ from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import ModelError, ScenarioError
+from fedkd.inputs.text import TextPairs
 from fedkd.models.base import (
     BatchSize,
     Epochs,
@@ -37,6 +38,7 @@ class Transformer(TrainableModel):
     Training from scratch has a higher default patience, since it starts slowly on small datasets.
     """
 
+    input_types = ("text", "pair")
     relative_cost = 2
 
     model: Literal["transformer"] = "transformer"
@@ -150,6 +152,7 @@ class Transformer(TrainableModel):
         A new tokenizer is trained on ``public_inputs``, never on private data.
         """
         seed = derive_seed(seed, "", 0, "initial weights")
+        pairs = isinstance(fit_inputs, TextPairs)
         head = {"num_labels": num_classes, "problem_type": "single_label_classification"}
         if self.name is not None:
             folder = resolve_model_dir(self.name)
@@ -172,7 +175,7 @@ class Transformer(TrainableModel):
                 vocab_size=len(tokenizer),
                 pad_token_id=tokenizer.pad_token_id,
                 max_position_embeddings=tokenizer.model_max_length,
-                type_vocab_size=1,
+                type_vocab_size=2 if pairs else 1,
                 num_hidden_layers=self.num_layers,
                 hidden_size=self.hidden_size,
                 num_attention_heads=self.num_heads,
@@ -189,7 +192,7 @@ class Transformer(TrainableModel):
         if self.lora_rank is not None:
             module = transformer_network.add_lora_adapters(module, self.lora_rank, seed)
         microbatch = math.ceil(self.batch_size / self.num_microbatches / self.num_devices)
-        options = self.dtype, self.eval_batch_size or microbatch
+        options = self.dtype, self.eval_batch_size or microbatch, pairs
         return transformer_network.TransformerClassifier(
             num_classes, tokenizer, module, tokenizer.model_max_length, *options
         )

@@ -61,6 +61,7 @@ def load_transformer(folder: Path) -> TransformerClassifier:
         metadata.get_int("max_length"),
         metadata.values.get("dtype"),
         metadata.get_int("eval_batch_size"),
+        bool(metadata.values.get("pairs")),
     )
 
 
@@ -113,6 +114,7 @@ class TransformerClassifier:
     max_tokens: int
     precision: Precision | None = None
     eval_batch_size: int = 32
+    pairs: bool = False
 
     def featurize(self, texts: Sequence[str]) -> TokenInputs:
         """Tokenize texts."""
@@ -130,7 +132,9 @@ class TransformerClassifier:
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, with token IDs and attention mask as inputs."""
         module = LogitsWrapper(self.module.float())
-        return token_export_spec(module, self.tokenizer, self.max_tokens)
+        return token_export_spec(
+            module, self.tokenizer, self.max_tokens, pairs="joint" if self.pairs else None
+        )
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the model and tokenizer in the standard ``save_pretrained`` format."""
@@ -145,7 +149,7 @@ class TransformerClassifier:
         with quiet_transformers():
             module.save_pretrained(folder)
             self.tokenizer.save_pretrained(folder)
-        values: dict[str, Any] = {"max_length": self.max_tokens}
+        values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
         values["eval_batch_size"] = self.eval_batch_size
         values["gradient_checkpointing"] = backbone.is_activation_checkpointing
         values["pooled"] = isinstance(module, PooledNetwork)
@@ -194,8 +198,13 @@ class LogitsWrapper(torch.nn.Module):
         super().__init__()
         self.module = module
 
-    def forward(self, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
+    def forward(
+        self, input_ids: Tensor, attention_mask: Tensor, types: Tensor | None = None
+    ) -> Tensor:
         """Return logits, shape (batch_size, num_classes)."""
         attention_mask = attention_mask + (attention_mask.sum(1, keepdim=True) == 0)  # empty texts
-        logits: Tensor = self.module(input_ids=input_ids, attention_mask=attention_mask).logits
+        pair = {} if types is None else {"token_type_ids": types}
+        logits: Tensor = self.module(
+            input_ids=input_ids, attention_mask=attention_mask, **pair
+        ).logits
         return logits
