@@ -36,6 +36,7 @@ nav:
       - Distilling in memory: distill.md
       - Datasets: datasets.md
       - Choosing models and settings: choosing.md
+      - Input types: inputs.md
       - Languages and long texts: text.md
       - Non-IID clients: non-iid.md
       - Comparing with FedAvg: fedavg.md

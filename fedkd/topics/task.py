@@ -117,6 +117,8 @@ def _check_unsupported_keys(scenario: Scenario, *, deployed: bool) -> None:
     for key, value in (
         ("clients.evaluate_student", scenario.clients.evaluate_student),
         ("baseline", [config.name for config in scenario.baseline]),
+        ("data.input_type", data.input_type != "text" and data.input_type),
+        ("data.input_columns", data.input_columns),
         ("data.max_samples", data.max_samples),
         ("data.transfer.source", data.transfer.source),
         ("data.transfer.num_augmented", data.transfer.num_augmented),

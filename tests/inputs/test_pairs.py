@@ -77,7 +77,7 @@ def test_wrong_columns_are_refused(tmp_path, columns):
     pairs(200).to_csv(source := tmp_path / "pairs.csv")
     data = DATA | {"source": str(source), "input_columns": columns}
     with raises(DataError, key="data.input_columns"):
-        fedkd.plan({"name": "pairs", "data": data})
+        fedkd.plan({"name": "pairs", "data": data, "clients": {"count": 2}})
 
 
 @pytest.mark.slow
@@ -86,8 +86,7 @@ def test_wrong_columns_are_refused(tmp_path, columns):
 def test_onnx_example_reproduces_the_student(tmp_path, monkeypatch, model):
     student, folder = {"model": model, "epochs": 3}, tmp_path / "student"
     if model == "encoder":
-        write_tiny_bert(tmp_path / "bert")
-        student["name"] = str(tmp_path / "bert")
+        student["name"] = write_tiny_bert(tmp_path / "bert", list(pairs(80).premise))
     if model == "transformer":
         student |= {"num_layers": 1, "hidden_size": 16, "num_heads": 2}
     result = fedkd.distill([np.tile(np.eye(2), (40, 1))], pairs(80), student, input_column=COLUMNS)

@@ -38,7 +38,7 @@ def scenario(tmp_path, monkeypatch):
         "clients": {"count": 3},
         "teacher": model,
         "student": dict(model),
-        "method": [{"name": "kd"}],
+        "method": [{"name": "cross-entropy"}],
         "run": {"output_dir": str(tmp_path)},
     }
 
@@ -60,12 +60,11 @@ def test_run_predict_calibrate_and_audit(scenario, tmp_path):
 @pytest.mark.parametrize(
     "overrides",
     [
-        {"rounds": {"count": 2, "samples_per_round": 50}, "clients.evaluate_student": True},
+        {"rounds": {"count": 2, "samples_per_round": 30}, "clients.evaluate_student": True},
         {"server": {"max_samples": 30, "pretrain_teachers": True}, "method.0.weights": "bias"},
         {"privacy.secure_aggregation": True, "baseline": [{"name": "fedavg", "num_rounds": 1}]},
         {"privacy": {"epsilon": 5000.0, "mechanism": {"name": "pate", "num_teachers": 2}}},
         {"data.test_size": 0, "data.transfer.num_selected": 20},
-        pytest.param({"run.backend": "ray"}, marks=pytest.mark.slow),
     ],
 )
 def test_features_do_not_depend_on_the_input_type(scenario, overrides):

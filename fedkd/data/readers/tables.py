@@ -78,6 +78,7 @@ class ColumnNames:
             inputs=data.input_columns,
             ignored=(data.label_column, getattr(data, "domain_column", None)),
         )
+        get_input_type(data.input_type or "text")  # A typo must not look like an unreadable file.
         if data.label_column in data.input_columns:
             message = "$key must not contain the label column $value."
             raise DataError(message, key="data.input_columns", value=data.label_column)
