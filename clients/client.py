@@ -24,7 +24,7 @@ from fedkd.cache.stages import StageCache
 from fedkd.errors import DataError, ReleaseError
 from fedkd.inputs.base import Inputs
 from fedkd.inputs.storage import StoredDataset, load_dataset
-from fedkd.models import is_pretrained
+from fedkd.models import is_pretrained, is_trainable
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.mechanisms.base import TeacherSetup
@@ -219,7 +219,7 @@ class Client:
             config.pretrain_teacher
             and (not config.deployed if allowed is None else allowed)
             and not (mechanism.trains_teacher and mechanism.spends_per_release)
-            and not is_pretrained(config.teacher.model)
+            and is_trainable(config.teacher.model)
             and "num_subclasses" not in config.teacher.settings
         )
 

@@ -19,7 +19,8 @@ from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.metrics.scores import compute_scores
-from fedkd.models import Classifier, classifier, parse_model
+from fedkd.models import Classifier, classifier, parse_teacher
+from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import README_FILE
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
@@ -283,7 +284,12 @@ class ClassifierClient:
             setup = replace(setup, init_from=checkpoint, lr_scale=FINE_TUNE_LR_SCALE)
         if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
             return {"num_samples": len(label)}
-        model, num_classes = parse_model(config.teacher, "teacher"), len(config.class_names)
+        model, num_classes = parse_teacher(config.teacher, "teacher"), len(config.class_names)
+        if isinstance(model, EstimatorModel):
+            fitted = model.fit(data["inputs"], label, num_classes, public=public, seed=setup.seed)
+            fitted.save(client.round_dir / "teacher", config.class_names)
+            return {"num_samples": len(label)}
+        assert isinstance(model, TrainableModel)
         layout = OutputLayout(1, model.num_subclasses or 1)
         num_outputs = layout.num_outputs(num_classes)
         no_subclasses = layout == DEFAULT_LAYOUT

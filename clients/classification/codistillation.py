@@ -16,7 +16,7 @@ from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import ModelError, PolicyError, ReleaseError
-from fedkd.models import Classifier, TrainableModel, classifier, parse_model
+from fedkd.models import Classifier, TrainableModel, classifier, is_trainable, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Subset
 from fedkd.privacy.mechanisms import get_mechanism
@@ -29,7 +29,6 @@ from fedkd.training.trainer import LossFunction
 
 from ..client import Client
 from ..public_sets import store_array_chunk
-from .pretrained import get_pretrained_teacher
 from .pretraining import load_with_extended_vocab
 
 PERSONALIZED_FILE = "personal.json"
@@ -47,8 +46,8 @@ def check_consensus_request(client: Client, fields: Fields) -> Sequence[str]:
     client.check_codistillation(client.round)
     mechanism = get_mechanism(client.policy)
     is_ensemble = mechanism.trains_teacher and mechanism.spends_per_release
-    if get_pretrained_teacher(client) is not None or is_ensemble:
-        raise PolicyError("Co-distillation needs a single, locally trained teacher.", key="teacher")
+    if not is_trainable(client.config.teacher.model) or is_ensemble:
+        raise PolicyError("Co-distillation needs a single, locally trained network.", key="teacher")
     if not (client.at_round(client.round - 1).round_dir / "teacher.json").is_file():
         raise ReleaseError("The teacher must be trained before co-distillation.", key="teacher")
     row_range = int(fields["first"]), int(fields["last"])

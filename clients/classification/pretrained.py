@@ -27,7 +27,7 @@ def get_pretrained_teacher(client: Client) -> PretrainedTeacher | None:
     teacher = parse_teacher(client.config.teacher, "teacher")
     if not isinstance(teacher, PretrainedTeacher):
         return None
-    check_teacher(client.policy, client.config.teacher, pretrained=True)
+    check_teacher(client.policy, client.config.teacher)
     return teacher
 
 

@@ -22,6 +22,8 @@ WORD = regex.compile(rf"{UNSPACED_RUN.pattern}|{_WORD}", regex.V1)
 TOKEN = regex.compile(rf"{_WORD}|{_CLUSTER}|[^\s\x1c-\x1f\u200b-\u200d][\p{{M}}]*", regex.V1)
 _ASCII_TOKEN = re.compile(r"\w+|[^\w\s]")  # the same on ASCII, but faster
 _INSERTED_SPACE = regex.compile(rf"(?<=[{_UNSPACED}]) | (?=[{_UNSPACED}])")
+NA_MARKERS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
+_THOUSANDS = re.compile(r"-?[1-9]\d{0,2},\d{3}")
 
 
 def normalize(text: str) -> str:
@@ -86,3 +88,11 @@ def to_text(value: object) -> str:
     if isinstance(value, Mapping | Sequence):
         raise TypeError("dictionaries" if isinstance(value, Mapping) else "lists")
     return str(value)
+
+
+def to_number(value: object) -> float:
+    """Convert a cell to a float, or NaN if it is missing. Accept an unambiguous decimal comma."""
+    text = to_text(value)
+    if not text or text in NA_MARKERS:
+        return float("nan")
+    return float(text if _THOUSANDS.fullmatch(text) else text.replace(",", "."))

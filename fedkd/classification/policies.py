@@ -14,7 +14,6 @@ from fedkd.classification.prototypes import class_sum_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.methods import Method, needs_bias, parse_methods
-from fedkd.models import is_pretrained
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.forecast import (
     compute_epsilon,
@@ -97,7 +96,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         try:
             with error_scope():
                 check_policy(policy, size)
-                check_teacher(policy, setup.model, pretrained=is_pretrained(setup.model.model))
+                check_teacher(policy, setup.model)
                 check_requests(policy, required)
                 _check_limits(policy, scenario, federation)
                 first = event and event_for_first_rounds(event, 1, num_rounds)

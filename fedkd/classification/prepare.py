@@ -30,7 +30,7 @@ from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.secure_aggregation import plan_secure_aggregation
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
-from fedkd.models.base import DenseClassifier
+from fedkd.models.base import DenseClassifier, EstimatorModel
 from fedkd.models.hf.hub import local_model_files
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.mechanisms.prototypes import uses_prototypes
@@ -153,6 +153,10 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     _check_models(models, inputs, num_classes, private)
     if uses_prototypes(scenario.privacy):
         count_features(scenario, federation.transfer.inputs)
+    for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
+        estimator.check_inputs(inputs, "teacher.model")
+        with rescope_error_key("model", "teacher"):
+            estimator.check_files()
     _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
     notes = [
         Notice(
@@ -250,7 +254,7 @@ def _follow_up_error(
     """Return an error if the teacher cannot provide embeddings or LELP pseudo-subclasses."""
     if not isinstance(teacher, TrainableModel):
         message = f"{method.key!r} needs access to the teacher's layers, but $key is $value."
-        return ModelError(message, key="model", value=teacher.model, hint="Try 'encoder'.")
+        return ModelError(message, key="model", value=teacher.model, hint="Try 'encoder' or 'mlp'.")
     if split.splitter == "learned":
         if teacher.num_subclasses == split.subclasses:
             return None

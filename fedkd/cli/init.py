@@ -24,7 +24,7 @@ _NO_COLUMN = "none"
 
 def init(
     data: Annotated[
-        Path | None, typer.Argument(help="CSV, TSV, JSON or Parquet file, or a directory of them.")
+        Path | None, typer.Argument(help="CSV, TSV, JSON, Parquet or npz file, or a directory.")
     ] = None,
     files: Annotated[
         list[Path] | None,
@@ -34,7 +34,7 @@ def init(
         ),
     ] = None,
     *,
-    text: Annotated[str | None, typer.Option(help="Name of the text column.")] = None,
+    text: Annotated[str | None, typer.Option(help="Text column, or 'none' for a table.")] = None,
     label: Annotated[str | None, typer.Option(help="Name of the label column.")] = None,
     domain: Annotated[
         str | None, typer.Option(help="Column that assigns samples to clients, or 'none'.")
@@ -63,9 +63,9 @@ def init(
     interactive = can_ask and text is None and label is None
     data, resolved, target = _find_paths(data, files or [], can_ask=can_ask)
     sources = [relative_path(source.spec, target.parent) for source in resolved]
-    columns = read_columns(resolved[0])
+    columns = max(map(read_columns, resolved), key=len)
     domain = domain or (_NO_COLUMN if len(sources) > 1 else domain)
-    given = ColumnRoles(text, label, "" if domain == _NO_COLUMN else domain)
+    given = ColumnRoles(_column(text), label, _column(domain))
     roles = infer_column_roles(columns, given)
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     if teacher:
@@ -141,6 +141,8 @@ def _choose_order(profile: DataProfile, order: str | None, *, can_ask: bool) -> 
     if order is None:
         if (inferred := infer_label_order(profile.label, names)) is not None:
             return inferred
+        if not (can_ask or profile.text):  # In tables, numbers are usually class codes.
+            return {}
         question = f"Are the classes {', '.join(names)} ordered, like ratings?"
         if not can_ask:
             hint = "Pass `--order numeric` if so, or else `--order none`."
@@ -155,16 +157,21 @@ def _choose_order(profile: DataProfile, order: str | None, *, can_ask: bool) -> 
     return {name: Decimal(index) for index, name in enumerate(listed)}
 
 
+def _column(choice: str | None) -> str | None:
+    return "" if choice == _NO_COLUMN else choice
+
+
 def _ask_roles(columns: Columns, inferred: ColumnRoles) -> ColumnRoles:
-    from fedkd.experiment.profile import ColumnRoles
+    from fedkd.experiment.profile import ColumnRoles, infer_column_roles
     from fedkd.report.formatting import join_words
 
     typer.echo(f"The columns are {join_words(columns)}.")
-    text = _ask_column("Text column", columns, inferred.text)
+    default = _NO_COLUMN if inferred.text == "" else inferred.text
+    text = _ask_column(f"Text column, or {_NO_COLUMN} for a table", [*columns, _NO_COLUMN], default)
     label = _ask_column("Label column", columns, inferred.label)
     question = f"Column that assigns samples to clients, or {_NO_COLUMN}"
     domain = _ask_column(question, [*columns, _NO_COLUMN], inferred.domain or _NO_COLUMN)
-    return ColumnRoles(text, label, None if domain == _NO_COLUMN else domain)
+    return infer_column_roles(columns, ColumnRoles(_column(text), label, _column(domain)))
 
 
 def _ask_column(question: str, names: Columns | list[str], default: str | None) -> str:
@@ -194,7 +201,9 @@ def _print_summary(data: Path, profile: DataProfile, plan: Plan, *, by_file: boo
     names = [shorten(sanitize(client.name), MAX_NAME_LENGTH) for client in plan.clients]
     shown = f"{', '.join(names[:8])}{' …' if len(names) > 8 else ''}"
     print_text(f"data      {data}, {profile.num_samples:,} samples")
-    print_text(f"texts     {profile.text}")
+    print_text(f"texts     {profile.text}" if profile.text else f"inputs    {profile.inputs}")
+    if profile.features and profile.unused:
+        print_text(f"ignored   {', '.join(profile.unused)} (IDs, free text or copies of the label)")
     print_text(f"labels    {profile.label}: {describe_labels(profile)}")
     by = profile.domain or ("file" if by_file else "random split")
     print_text(f"clients   {len(names)}, by {by}: {shown}")

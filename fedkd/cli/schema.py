@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from fedkd.errors import ScenarioError, closest
 from fedkd.methods import METHODS
-from fedkd.models import MODELS, is_pretrained
+from fedkd.models import MODELS, is_trainable
 from fedkd.privacy.mechanisms import MECHANISMS
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.schema import format_key, format_schema
@@ -26,8 +26,8 @@ def scenario_lines() -> Iterator[str]:
         ("[[method]]", "name", _methods()),
         ("a mechanism", "name", _mechanisms(private=True)),
         ("post-processing (no guarantee)", "name", _mechanisms(private=False)),
-        ("[teacher] and [student]", "model", _models(pretrained=False)),
-        ("[teacher]", "model", _models(pretrained=True)),
+        ("[teacher] and [student]", "model", _models(trainable=True)),
+        ("[teacher]", "model", _models(trainable=False)),
     ):
         for name, kind in classes.items():
             if len(kind.model_fields) == 1:
@@ -75,8 +75,8 @@ def _entries() -> dict[str, list[tuple[str, tuple[str, ...]]]]:
     for table, key, kinds in (
         ("method", "name", _methods()),
         ("privacy.mechanism", "name", _mechanisms()),
-        ("student", "model", _models(pretrained=False)),
-        ("teacher", "model", _models(pretrained=False) | _models(pretrained=True)),
+        ("student", "model", _models(trainable=True)),
+        ("teacher", "model", _models(trainable=True) | _models(trainable=False)),
     ):
         for name, kind in kinds.items():
             add(f"{table}.{name}", f'{table} with {key} = "{name}"', format_schema(kind))
@@ -101,11 +101,11 @@ def _tables(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, list[str
 def json_schema() -> dict[str, Any]:
     """Return the scenario's JSON Schema, which TOML editors load through ``#:schema FILE``."""
     schema = Scenario.model_json_schema(by_alias=True)
-    tables, models = schema["$defs"], _models(pretrained=False)
+    tables, models = schema["$defs"], _models(trainable=True)
     tables["MethodSpec"] = _tagged_union(schema, tables["MethodSpec"], "name", _methods())
     tables["MechanismSpec"] = _tagged_union(schema, tables["MechanismSpec"], "name", _mechanisms())
     tables["ModelSpec"] = _tagged_union(schema, tables["ModelSpec"], "model", models)
-    teachers = models | _models(pretrained=True)
+    teachers = models | _models(trainable=False)
     tables["TeacherSpec"] = _tagged_union(schema, tables["TeacherSpec"], "model", teachers)
     return {"$schema": "http://json-schema.org/draft-07/schema#", **schema}
 
@@ -145,7 +145,7 @@ def _mechanisms(*, private: bool | None = None) -> dict[str, type[BaseModel]]:
     return {name: kind for name, kind in kinds if private in (None, kind.unit is not None)}
 
 
-def _models(*, pretrained: bool) -> dict[str, type[BaseModel]]:
+def _models(*, trainable: bool) -> dict[str, type[BaseModel]]:
     return {
-        name: kind for name, kind in MODELS.built_in().items() if is_pretrained(name) == pretrained
+        name: kind for name, kind in MODELS.built_in().items() if is_trainable(name) == trainable
     }

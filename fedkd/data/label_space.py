@@ -10,7 +10,8 @@ from typing import TypeVar
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd.data.readers.cleaning import to_class_name, to_number
+from fedkd._utils.text import to_number
+from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, ScenarioError, closest
 from fedkd.scenario.data import LabelsConfig

@@ -9,9 +9,9 @@ from itertools import combinations
 
 import numpy as np
 
-from fedkd._utils.text import normalize_text
+from fedkd._utils.text import NA_MARKERS, normalize_text
 from fedkd.data.class_names import EncodedSource
-from fedkd.data.readers.cleaning import NA_MARKERS, to_class_name
+from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.errors import Notice

@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays
 from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table, to_python_values
 from fedkd.errors import DataError
-from fedkd.inputs.text import Texts
+from fedkd.inputs.table import TableRows
 
 CLASS_NAMES = ("even", "odd")
 DATASET_NAMES = ("digits", "clusters", "round-clusters")
@@ -47,11 +47,11 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
         split_subclasses = subclasses[part].tolist()
         tables[split] = Table(
             origin=f"generated:{name} {split}",
-            inputs=Texts(" ".join(f"{value:.6g}" for value in row) for row in rows[part].tolist()),
+            inputs=TableRows.from_python(rows[part], name),
             label=tuple(CLASS_NAMES[subclass % 2] for subclass in split_subclasses),
             domain=tuple(map(str, split_subclasses)),
             row_numbers=tuple(range(1, size + 1)),
-            columns=("text", "label", "domain"),
+            columns=("label", "domain"),
         )
         start += size
     return tables
@@ -72,13 +72,13 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
         hint = "Save `y.astype(str)`." if is_object else "Write it with `np.savez(file, x=…, y=…)`."
         raise DataError(message, file=origin, code="unreadable_file", hint=hint) from error
     rows = contents.get("x")
-    if rows is None or rows.ndim != 2 or not len(rows) or rows.dtype.kind not in "fiu":
+    if rows is None or rows.ndim != 2 or not rows.size or rows.dtype.kind not in "bfiu":
         found = ", ".join(f"{name} {array.shape}" for name, array in contents.items())
         message = (
             f"A numeric array `x` of shape (num_samples, num_features) is required in {origin}."
         )
         raise DataError(f"{message} Found {found or 'no arrays'}.", code="bad_array", value="x")
-    values: dict[str, list[Any]] = {"text": _vectors_to_text(rows)}
+    values: dict[str, list[Any]] = {}
     selected = {"label": ("y", columns.label), "domain": ("domain", columns.domain)}
     for key, (name, column) in selected.items():
         array = contents.get(name)
@@ -91,16 +91,7 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
             fix = "`ravel()`" if array.size == len(rows) else "`argmax(axis=1)` if it is one-hot"
             raise DataError(message, file=origin, code="bad_array", value=name, hint=f"Use {fix}.")
         values[key] = to_python_values(array)
-    invalid = np.flatnonzero(~np.isfinite(rows).all(axis=1)).tolist()
-    reasons = dict.fromkeys(invalid, "a non-finite value")
-    return RawTable(("text", "label", "domain"), values, reasons)
-
-
-def _vectors_to_text(rows: GenericArray) -> list[str]:
-    """Serialize each vector losslessly as space-separated numbers."""
-    is_low_precision = rows.dtype.kind == "f" and rows.dtype.itemsize <= np.float32().itemsize
-    write = "{:.9g}".format if is_low_precision else lambda value: repr(value).removesuffix(".0")
-    return [" ".join(map(write, row)) for row in rows.tolist()]
+    return RawTable(("label", "domain"), values, inputs=TableRows.from_python(rows, origin))
 
 
 def _digits(rng: np.random.Generator) -> tuple[Float64Array, Int64Array]:

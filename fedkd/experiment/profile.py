@@ -7,50 +7,64 @@ import tomllib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_label
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
 from fedkd.data.samples import unknown_name_error
 from fedkd.errors import DataError
+from fedkd.inputs import concat_inputs
+from fedkd.inputs.base import Inputs
+from fedkd.inputs.spec import InputSpec
+from fedkd.inputs.table import parse_column
 
 Columns = Mapping[str, Sequence[Any]]
 
 _PATTERNS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-_NAMES, _SCALES = _PATTERNS["columns"], _PATTERNS["scales"]
+_NAMES, _TABLE, _SCALES = _PATTERNS["columns"], _PATTERNS["table"], _PATTERNS["scales"]
 _DOMAINS = [f"{name}( name| id)?" for name in _NAMES["domain"]]
 _AMOUNT = re.compile(r"(\d+)[\s_-]+([^\W\d]+?)s?")  # "1 star", "2 stars"
 _WORD_START = re.compile(r"(?<!\S)[^\W\d]|[\u0e00-\u0eff\u3040-\u9fff]")  # Thai, CJK: no spaces
 _MAX_LEVELS = 11  # a scale from 0 to 10
-_MAX_CLASSES = 200
+_MAX_CLASSES, _MAX_GUESSED_CLASSES = 200, 30
 _MAX_DOMAINS = 20
+_SENTENCE_LENGTH = 6  # in words
 
 
 @dataclass(frozen=True)
 class ColumnRoles:
-    """Names of the text, label and domain columns; None if unknown or absent."""
+    """Names of the text, label and domain columns; None if unknown or absent.
+
+    ``text`` is "" for other input types, whose columns are ``features``.
+    """
 
     text: str | None
     label: str | None
     domain: str | None
+    features: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class DataProfile:
-    """Summary statistics of a text dataset.
+    """Summary statistics of a dataset.
 
     Attributes:
         num_samples: Number of valid training samples.
-        text: Name of the text column.
+        text: Name of the text column, or "" for other input types.
         label: Name of the label column.
         class_counts: Number of samples per class, in order of first occurrence.
         domain: Name of the column that assigns samples to clients, if any.
         domain_counts: Number of samples per domain.
         columns: All column names.
+        inputs: The training samples of all sources.
+        features: Names of the input columns, unless there is a text column.
     """
 
     num_samples: int
@@ -60,20 +74,27 @@ class DataProfile:
     domain: str | None
     domain_counts: Mapping[str, int]
     columns: tuple[str, ...]
+    inputs: Inputs
+    features: tuple[str, ...]
+
+    @property
+    def unused(self) -> list[str]:
+        """Names of the columns without a role."""
+        used = {self.text, self.label, self.domain, *self.features}
+        return [name for name in self.columns if name not in used]
 
 
 def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequence[Any]]:
     """Return every column of the first file of a split by name.
 
     Raises:
-        DataError: If the file contains vectors, is empty or has no header.
+        DataError: If the file is empty or has no header.
     """
     from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
 
     files, origin = source.files[split][:1], source.spec
     if files[0].suffix.lower() == NPZ_SUFFIX:
-        hint = "For vectors, start from the example scenario lelp-synthetic."
-        raise DataError("The file has no text column.", file=origin, code="vector_file", hint=hint)
+        return {"label": ()}  # The reader knows the roles of the arrays.
     columns = dict(read_files(files, origin, AllColumns()).values)
     if not any(len(values) for values in columns.values()):
         raise DataError("The file has no data rows.", file=origin, code="empty_file")
@@ -86,7 +107,8 @@ def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequ
 
 def _lacks_header(columns: Columns) -> bool:
     """Guess that the header is really data if a column name recurs as a value of its column."""
-    if any(_matches(name, *_NAMES["text"], _NAMES["label"][0]) for name in columns):
+    typical = *_NAMES["text"], *_TABLE["label"][:2]
+    if "0,1,2,3" in ",".join(columns) or any(_matches(name, *typical) for name in columns):
         return False
     return any(
         count[to_class_name(name)] > 1 and len(count) <= _MAX_CLASSES
@@ -97,9 +119,13 @@ def _lacks_header(columns: Columns) -> bool:
 def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
     """Guess the text, label and domain columns that ``known`` leaves unset, where clear.
 
-    ``known.domain == ""`` means that there is no domain column.
+    ``known.domain == ""`` means that there is no domain column, and likewise for the text.
     """
     counts = _count_values(columns)
+    if not known.text:
+        table = _infer_table_roles(counts, columns, known)
+        if known.text == "" or not _has_text(counts, table):
+            return table
     taken = {known.text, known.label, known.domain}
     text = known.text or _find_text({n: c for n, c in counts.items() if n not in taken})
     candidates = {name: count for name, count in counts.items() if name not in (*taken, text)}
@@ -107,6 +133,55 @@ def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
     candidates.pop(str(label), None)
     domain = _find_domain(candidates) if known.domain is None else known.domain or None
     return ColumnRoles(text, label, domain)
+
+
+def _infer_table_roles(
+    counts: Mapping[str, Counter[str]], columns: Columns, known: ColumnRoles
+) -> ColumnRoles:
+    """Guess the roles in a table. Identifiers, free text and recoded labels are not features."""
+    sites = {n: c for n, c in counts.items() if _matches(n, _TABLE["domain"]) and n != known.label}
+    domain = _find_domain(sites) if known.domain is None else known.domain or None
+    names = [n for n in counts if n != domain and not _is_identifier(n, columns[n])]
+    sizes = {name: len(counts[name].keys() - {""}) for name in names}
+    few = [n for n in names if 2 <= sizes[n] <= min(_MAX_GUESSED_CLASSES, counts[n].total() / 2)]
+    rankings = [[n for n in names if _matches(n, typical)] for typical in _TABLE["label"]]
+    rankings[2:] = ([n for n in found if n in few] for found in rankings[2:])  # y may be a position
+    rankings += [[n] for n in names[-1:] + names[:1] if n in few and not _is_metadata(n)]
+    label = known.label or _only_match(*rankings, few)
+    labels = list(map(str, columns.get(str(label), ())))
+
+    def is_label(name: str) -> bool:
+        pairs = set(zip(labels, map(str, columns[name]), strict=False))
+        return name == label or 1 < len(pairs) == len(set(labels)) == len(counts[name])
+
+    return ColumnRoles("", label, domain, tuple(filterfalse(is_label, names)))
+
+
+def _is_identifier(name: str, cells: Sequence[Any]) -> bool:
+    """Return whether a column numbers the rows, or has too many distinct strings to learn from."""
+    values = parse_column(list(map(to_label, cells)))
+    is_named = _matches(name, _TABLE["identifier"]) and len(set(values)) > min(100, len(values) / 2)
+    if values.dtype == object:
+        return is_named or len(set(values)) > np.count_nonzero(values) / 2
+    is_counter = len(values) > _MAX_LEVELS and (np.diff(np.sort(values)) == 1).all()
+    return bool(is_counter or (is_named and np.array_equal(values, values.round())))
+
+
+def _has_text(counts: Mapping[str, Counter[str]], table: ColumnRoles) -> bool:
+    """Guess whether some column's words say more than the table's features."""
+    num_features = sum(not _is_metadata(name) for name in table.features)
+    for name in counts.keys() - {table.label, table.domain}:
+        words = _count_words(counts[name]) * (3 if _matches(name, *_NAMES["text"]) else 1)
+        if words and (name == "text" or num_features < 2):
+            return True
+        if words > min(num_features, _SENTENCE_LENGTH) and not _matches(name, _TABLE["identifier"]):
+            return True
+    return False
+
+
+def _count_words(count: Counter[str]) -> float:
+    """Return the words per row, counting repeated values once, so that categories have few."""
+    return len(_WORD_START.findall(" ".join(count))) / max(1, count.total())
 
 
 def profile_sources(
@@ -120,7 +195,7 @@ def profile_sources(
     source = sources[0]
     options = {"--text": roles.text, "--label": roles.label, "--domain": roles.domain}
     for option, name in options.items():
-        if name is not None and name not in columns:
+        if name and name not in columns:
             raise unknown_name_error(f"column in {source.spec}", option, name, columns)
     if roles.text is None or roles.label is None:
         flags = [flag for flag in ("--text", "--label") if options[flag] is None]
@@ -129,6 +204,8 @@ def profile_sources(
         hint += " To distill a pretrained model on unlabeled texts, pass `--teacher NAME`."
         raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
+    if roles.features:
+        names = replace(names, input_type="table", inputs=roles.features)
     tables = [read_source(each, names, ("train",)).tables["train"] for each in sources]
     labels = Counter(label for table in tables for label in table.label or ())
     if not 2 <= len(labels) <= _MAX_CLASSES:
@@ -136,6 +213,7 @@ def profile_sources(
         message = f"Label column $value must have 2 to {_MAX_CLASSES} classes, not {len(labels)}."
         hint = f"Choose another with `--label`: {', '.join(others)}."
         raise DataError(message, key="--label", value=roles.label, hint=hint if others else None)
+    spec = InputSpec.of(tables[0].inputs)
     return DataProfile(
         num_samples=sum(len(table.inputs) for table in tables),
         text=roles.text,
@@ -144,6 +222,8 @@ def profile_sources(
         domain=roles.domain,
         domain_counts={} if roles.domain is None else Counter(d for t in tables for d in t.domain),
         columns=tuple(columns),
+        inputs=concat_inputs(spec.conform(table.inputs, table.origin) for table in tables),
+        features=roles.features,
     )
 
 
@@ -172,7 +252,7 @@ def _is_metadata(name: str) -> bool:
 def _find_text(candidates: Mapping[str, Counter[str]]) -> str | None:
     """Guess the text column among the mostly non-empty ones: by name, or by far the most words."""
     words = {
-        name: len(_WORD_START.findall(" ".join(count))) / count.total()
+        name: _count_words(count)
         for name, count in candidates.items()
         if 2 * count[""] < count.total() and not _is_metadata(name)
     }

@@ -24,6 +24,7 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.experiment.settings import flatten_keys
 from fedkd.inputs.text import TextPairs
 from fedkd.methods import METHODS, Method
+from fedkd.models.tabular.estimator import ESTIMATORS
 from fedkd.registry import plugin_hash
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.data import DataConfig
@@ -125,6 +126,8 @@ def _expand_shorthands(values: Table) -> None:
             raise ArgumentTypeError("$key cannot be an nn.Module here.", key=key, hint=hint)
         if isinstance(model, str):
             values[key] = {"model": model}
+    if hasattr(values.get("teacher"), "get_params") and not hasattr(values["teacher"], "classes_"):
+        values["teacher"] = {"estimator": values["teacher"]}  # not fitted yet
     teacher = getattr(values.get("teacher"), "predict_proba", values.get("teacher"))
     if callable(teacher):
         values["teacher"] = {"function": teacher}
@@ -156,6 +159,9 @@ def _method_table(method: Any, key: str) -> Table:
 def _bind_teachers(values: Table, session: Session) -> bool:
     """Replace teacher functions with references, and return whether any teacher is a function."""
     common = _table(values, "teacher") if "teacher" in values else {}
+    for table in (common, *common.get("override", ())):
+        if "estimator" in table and hasattr(table["estimator"], "get_params"):
+            table.update(_estimator_table(table["estimator"], table.get("params", {})))
     tables = [t for t in (common, *common.get("override", ())) if "function" in t]
     for index, table in enumerate(tables):
         function = table["function"]
@@ -166,6 +172,18 @@ def _bind_teachers(values: Table, session: Session) -> bool:
             session.functions[name] = function
             table.update(model="callable", function=f"{SESSION_MODULE}:{name}")
     return bool(tables)
+
+
+def _estimator_table(estimator: Any, overrides: Table) -> Table:
+    """Describe a scikit-learn estimator by its name and the arguments that are not defaults."""
+    kind, given = type(estimator), _copy(estimator.get_params(deep=False))
+    if kind in ESTIMATORS.values():
+        params = {key: given[key] for key, v in kind().get_params().items() if given[key] != v}
+        if all(isinstance(value, str | float | int | list) for value in params.values()):
+            return {"model": "sklearn", "estimator": kind.__name__, "params": params | overrides}
+    message = f"$key must be one of {', '.join(ESTIMATORS)} with plain arguments, not $value."
+    hint = "Fit other estimators yourself, and pass them to `fedkd.distill`."
+    raise ArgumentError(message, key="teacher.estimator", value=repr(estimator), hint=hint)
 
 
 def _bind_methods(values: Table, session: Session) -> None:

@@ -40,7 +40,7 @@ def scaffold_scenario(
         by_source=by_source,
         profile=profile,
         summary=f"{profile.num_samples:,} samples; classes: {describe_labels(profile)}",
-        is_small=profile.num_samples < _SMALL_DATASET_SIZE,
+        is_small=profile.text and profile.num_samples < _SMALL_DATASET_SIZE,
         class_names=sort_class_names(profile.class_counts),
         suggest_ordinal=2 < len(profile.class_counts) <= _MAX_SHOWN,
         order=sorted(order.items(), key=lambda item: item[1]),
@@ -81,7 +81,9 @@ def default_num_clients(profile: DataProfile) -> int:
 
 
 def _transfer_size(profile: DataProfile) -> int:
-    return max(1, min(_MAX_TRANSFER, profile.num_samples // 3))
+    # Table rows often repeat, and clients lose every copy of a transfer sample.
+    count = profile.num_samples if profile.text else len(set(profile.inputs.duplicate_keys()))
+    return max(1, min(_MAX_TRANSFER, count // 3))
 
 
 def _comment(text: str) -> str:

@@ -16,6 +16,7 @@ INPUT_TYPES: Registry[Inputs] = Registry(
     Inputs,
     {
         "pair": "fedkd.inputs.text:TextPairs",
+        "table": "fedkd.inputs.table:TableRows",
         "text": "fedkd.inputs.text:Texts",
     },
 )

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from fedkd.errors import ScenarioError
-from fedkd.models.base import Classifier, ModelConfig, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
 from fedkd.registry import Registry
 from fedkd.scenario.config import ModelSpec, TeacherSpec
 from fedkd.validation import suggest
@@ -21,6 +21,7 @@ __all__ = [
     "check_model_specs",
     "filter_settings",
     "is_pretrained",
+    "is_trainable",
     "parse_model",
     "parse_teacher",
     "parse_teachers",
@@ -39,9 +40,10 @@ MODELS = Registry(
         "encoder": "fedkd.models.hf.encoder:EncoderModel",
         "endpoint": "fedkd.teachers.endpoint:EndpointTeacher",
         "frozen": "fedkd.teachers.frozen:FrozenTeacher",
-        "mlp": "fedkd.models.mlp.config:MLP",
+        "mlp": "fedkd.models.tabular.mlp:MLP",
         "nli": "fedkd.teachers.nli:NLITeacher",
         "prompt": "fedkd.teachers.prompt:CausalLMTeacher",
+        "sklearn": "fedkd.models.tabular.estimator:SklearnTeacher",
         "static": "fedkd.models.hf.static:StaticEmbeddingModel",
         "transformer": "fedkd.models.hf.transformer:Transformer",
     },
@@ -69,7 +71,7 @@ def parse_model(spec: ModelSpec, path: str) -> TrainableModel:
     """Validate a model config and fill in its defaults, rejecting inference-only models."""
     model = parse_teacher(spec, path)
     if not isinstance(model, TrainableModel):
-        message = "$key must be a trainable model such as 'bow', but $value is inference-only."
+        message = "$key must be a network such as 'bow' or 'mlp', but $value is only a teacher."
         raise ScenarioError(message, key=f"{path}.model", value=model.model)
     return model
 
@@ -88,8 +90,12 @@ def parse_teachers(teacher: TeacherSpec, clients: Sequence[str]) -> tuple[ModelC
 
 def is_pretrained(kind: str) -> bool:
     """Return whether ``kind`` names a registered teacher type that fedkd does not train."""
-    config_class = MODELS.find(kind)
-    return config_class is not None and not issubclass(config_class, TrainableModel)
+    return not issubclass(MODELS.find(kind) or TrainableModel, TrainableModel | EstimatorModel)
+
+
+def is_trainable(kind: str) -> bool:
+    """Return whether the model type ``kind`` learns by gradient descent, as students must."""
+    return issubclass(MODELS.find(kind) or TrainableModel, TrainableModel)
 
 
 def check_model_specs(teacher: TeacherSpec, student: ModelSpec) -> None:

@@ -266,6 +266,21 @@ class TrainableModel(ModelConfig):
         """Load a classifier saved by :meth:`Classifier.save`, in evaluation mode."""
 
 
+class EstimatorModel(ModelConfig):
+    """Base class for teachers that fit themselves on hard labels, without fedkd's training loop."""
+
+    @abstractmethod
+    def fit(
+        self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
+    ) -> Classifier:
+        """Train a classifier on class indices, shape (num_samples,), which may omit classes."""
+
+    @classmethod
+    @abstractmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
+        """Load a classifier saved by :meth:`Classifier.save`."""
+
+
 @dataclass(frozen=True)
 class DenseNetwork:
     """A classifier expressed as linear layers on dense features, as DP-SGD requires.
@@ -297,6 +312,7 @@ MAX_TOKENS_KEY = "max_length"
 LOWERCASE_KEY = "lower_case"  # present if the caller must normalize and lowercase the texts
 PROMPT_KEY = "prompt"  # prepended to each text before tokenization
 PAIRS_KEY = "text_pairs"  # present if each sample is a pair of texts
+SPEC_KEY = "inputs"  # the columns of a table model, as JSON
 OUTPUT_NAME = "probabilities"
 
 

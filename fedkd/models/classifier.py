@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedkd.errors import ModelError
 from fedkd.models import MODELS, is_pretrained
-from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.serialization import METADATA_FILE, read_metadata
 from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 
@@ -34,10 +34,10 @@ def load_class_names(folder: Path) -> tuple[str, ...]:
     return metadata.class_names if subclasses is None else subclasses[0]
 
 
-def _model_class(folder: Path) -> type[TrainableModel]:
+def _model_class(folder: Path) -> type[TrainableModel | EstimatorModel]:
     name = read_metadata(folder).kind
     kind = MODELS.find(name)
-    if kind is None or not issubclass(kind, TrainableModel):
+    if kind is None or not issubclass(kind, TrainableModel | EstimatorModel):
         kinds = (other for other in MODELS.names() if not is_pretrained(other))
         raise ModelError(
             f"The model type $value in {METADATA_FILE} is not one of {', '.join(kinds)}.",

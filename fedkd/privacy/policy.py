@@ -14,6 +14,7 @@ import tomli_w
 
 from fedkd._utils.files import write_text
 from fedkd.errors import PolicyError
+from fedkd.models import is_trainable
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.mechanisms.base import require_epsilon
 from fedkd.requests import RequestKind
@@ -231,14 +232,14 @@ def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> 
         )
 
 
-def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec, *, pretrained: bool) -> None:
+def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:
     """Raise :class:`PolicyError` if the policy's mechanism must train the teacher but cannot."""
     mechanism, settings = get_mechanism(policy), teacher.settings
     if not mechanism.trains_teacher:
         return
-    if pretrained:
+    if not is_trainable(teacher.model):
         raise PolicyError(
-            f"$key is $value, which must train the teacher, but {teacher.model!r} is pretrained.",
+            f"$key is $value, which cannot train a {teacher.model!r} teacher.",
             key="mechanism",
             value=mechanism.name,
             hint="Use a trainable teacher.",

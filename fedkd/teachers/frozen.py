@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
+from importlib import import_module
 from pathlib import Path
 from typing import Literal
 
@@ -13,7 +14,6 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import modification_stamp
-from fedkd._utils.imports import import_optional
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError, rescope_error_key
 from fedkd.inputs import to_inputs
@@ -134,7 +134,7 @@ def _open_transformer(folder: Path, name: str, teacher: FrozenTeacher) -> Predic
 
 def _open_skops(file: Path, trusted: tuple[str, ...]) -> PredictFunction:
     """Load a scikit-learn pipeline from a skops file, refusing untrusted types."""
-    skops = import_optional("skops.io", "skops")
+    skops = import_module("skops.io")  # slow import
     unknown = sorted(set(skops.get_untrusted_types(file=file)) - set(trusted))
     if unknown:
         message = "The skops file has untrusted types $value. If you trust it, add them to $key."

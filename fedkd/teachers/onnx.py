@@ -1,4 +1,4 @@
-"""Inference with ONNX classifiers of strings, vectors or token IDs."""
+"""Inference with ONNX classifiers of strings, table rows or token IDs."""
 
 from __future__ import annotations
 
@@ -16,13 +16,19 @@ from fedkd._utils.text import normalize
 from fedkd.cache.stages import USED_DEVICES
 from fedkd.errors import ModelError
 from fedkd.inputs.spec import InputSpec
-from fedkd.models.base import CLASS_NAMES_KEY, LOWERCASE_KEY, MAX_TOKENS_KEY, PAIRS_KEY, PROMPT_KEY
+from fedkd.models.base import (
+    CLASS_NAMES_KEY,
+    LOWERCASE_KEY,
+    MAX_TOKENS_KEY,
+    PAIRS_KEY,
+    PROMPT_KEY,
+    SPEC_KEY,
+)
 from fedkd.models.bow.ngrams import as_documents
 from fedkd.models.hf.hub import TOKENIZER_FILES, find_dir_with
 from fedkd.models.hf.loading import import_transformers, load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import tokenize, unpadded_batches
 from fedkd.models.inputs import eval_batches
-from fedkd.models.mlp.network import parse_vectors
 from fedkd.models.runtime import default_device, explain_out_of_memory, num_threads
 from fedkd.teachers.base import TOLERANCE, parse_predictions
 
@@ -50,7 +56,7 @@ class OnnxClassifier:
             and {n.removeprefix("pair_") for n in self.inputs} <= _TOKEN_INPUTS
         ):
             self._load_tokenizer(file.parent, max_tokens)
-        elif list(self.inputs.values()) != ["string"] and list(self.inputs) != ["vectors"]:
+        elif list(self.inputs.values()) != ["string"] and SPEC_KEY not in self.metadata:
             message = f"The ONNX model $value must take text or input_ids, not {list(self.inputs)}."
             hint = "Export the whole pipeline, including text preprocessing."
             raise ModelError(message, key="teacher.name", value=str(file), hint=hint)
@@ -110,14 +116,16 @@ class OnnxClassifier:
                 types = ((n, "float32" if t == "float" else t) for n, t in self.inputs.items())
                 yield rows, {name: batch[name].astype(kind) for name, kind in types}
             return
-        if "vectors" in self.inputs:
-            values = parse_vectors(texts, width)
+        if SPEC_KEY in self.metadata:
+            table = InputSpec(**json.loads(self.metadata[SPEC_KEY])).read(texts, "inputs")
+            arrays = {name: getattr(table, name) for name in self.inputs}
         else:  # Models exported from scikit-learn take strings of shape (n, 1) or (n,).
             if LOWERCASE_KEY in self.metadata:
                 texts = list(map(normalize, as_documents(texts)))
             values = np.array(texts, object).reshape((-1, 1) if self.shape[1:] else -1)
+            arrays = dict.fromkeys(self.inputs, values)
         for indices in eval_batches(np.arange(len(texts)), None, self.batch_size):
-            yield indices, dict.fromkeys(self.inputs, values[indices])
+            yield indices, {name: array[indices] for name, array in arrays.items()}
 
 
 def _open_session(file: Path) -> Any:

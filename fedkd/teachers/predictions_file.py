@@ -15,8 +15,8 @@ from pydantic import Field
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays
 from fedkd._utils.remote_files import fetch_input
-from fedkd._utils.text import to_text
-from fedkd.data.readers.cleaning import to_class_name, to_number
+from fedkd._utils.text import to_number, to_text
+from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns
 from fedkd.errors import DataError, ModelError, Notice

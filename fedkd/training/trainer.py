@@ -367,4 +367,4 @@ def _option(classifier: Classifier, name: str) -> Any:
 
 
 def _device(module: torch.nn.Module) -> torch.device:
-    return next(module.parameters()).device
+    return next(module.parameters(), torch.empty(0)).device

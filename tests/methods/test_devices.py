@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from fedkd.models.mlp.network import MLPClassifier
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.data.label_space import build_label_space
@@ -19,8 +20,7 @@ from fedkd.methods.lelp import LELP
 from fedkd.models.base import TrainableModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs, as_indices
-from fedkd.models.mlp.config import MLP
-from fedkd.models.mlp.network import MLPClassifier
+from fedkd.models.tabular.mlp import MLP
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.data import LabelsConfig

@@ -10,7 +10,7 @@ import torch
 
 from fedkd.data.label_space import build_label_space
 from fedkd.methods import base, parse_methods
-from fedkd.models.mlp.config import MLP
+from fedkd.models.tabular.mlp import MLP
 from fedkd.registry import load_plugins
 from fedkd.scenario.config import MethodSpec
 from fedkd.scenario.data import LabelsConfig

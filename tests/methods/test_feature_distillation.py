@@ -30,7 +30,7 @@ from fedkd.methods.feature_losses import (
 )
 from fedkd.methods.kd import KD
 from fedkd.models.determinism import fork_rng
-from fedkd.models.mlp.config import MLP
+from fedkd.models.tabular.mlp import MLP
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import MethodSpec

@@ -16,7 +16,7 @@ from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.mlp.config import MLP
+from fedkd.models.tabular.mlp import MLP
 from fedkd.registry import load_plugins
 from fedkd.scenario.config import ModelSpec, TeacherSpec
 from fedkd.scenario.load import parse_scenario

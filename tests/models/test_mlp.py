@@ -11,14 +11,14 @@ import torch
 
 from fedkd._utils.arrays import softmax
 from fedkd.errors import DataError, ModelError
+from fedkd.inputs import to_inputs
 from fedkd.models import classifier
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import Subset
-from fedkd.models.mlp.config import MLP
-from fedkd.models.mlp.network import parse_vectors
 from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout
+from fedkd.models.tabular.mlp import MLP
 from fedkd.training import trainer
 from fedkd.training.calibration import calibrate
 from fedkd.training.embeddings import embed, head_weights
@@ -28,7 +28,7 @@ from .conftest import LABELS, make, sentences
 
 RNG = np.random.default_rng(0)
 VECTORS = RNG.normal(size=(90, 4))
-TEXTS = [" ".join(f"{value:.4f}" for value in row) for row in VECTORS]
+ROWS = to_inputs(VECTORS)
 Y_TRUE = ((VECTORS[:, 0] > 0).astype(np.int64) + (VECTORS[:, 1] > 0)).astype(np.int64)
 MLP_CONFIG = MLP(hidden_sizes=(16, 8), max_steps=120, batch_size=32)
 SMALL_TRANSFORMER = Transformer(
@@ -38,31 +38,21 @@ SMALL_TRANSFORMER = Transformer(
 
 @cache
 def trained() -> Classifier:
-    classifier = make(MLP_CONFIG, TEXTS)
-    trainer.fit(classifier, TEXTS, trainer.hard_label_loss(Y_TRUE), MLP_CONFIG, seed=0)
+    classifier = make(MLP_CONFIG, ROWS)
+    trainer.fit(classifier, ROWS, trainer.hard_label_loss(Y_TRUE), MLP_CONFIG, seed=0)
     return classifier
-
-
-def test_parse_vectors_accepts_spaces_and_commas():
-    np.testing.assert_array_equal(parse_vectors(["1 2.5", "3,-4e1"]), [[1, 2.5], [3, -40]])
-
-
-@pytest.mark.parametrize("text", ["1 two", "1", "1 2 3", "1 nan", "inf 2", "", "0,5 1,5"])
-def test_parse_vectors_rejects_malformed_input(text):
-    with raises(DataError, code="invalid_vector", value=f"{text}…"):
-        parse_vectors(["1 2", text])
 
 
 def test_mlp_fits_training_data_and_reloads(tmp_path: Path):
     built = trained()
-    probs = trainer.predict_proba(built, TEXTS)
+    probs = trainer.predict_proba(built, ROWS)
     assert (probs.argmax(axis=1) == Y_TRUE).mean() > 0.8
     built.save(tmp_path, LABELS)
     np.testing.assert_array_equal(
-        trainer.predict_proba(classifier.load_classifier(tmp_path), TEXTS), probs
+        trainer.predict_proba(classifier.load_classifier(tmp_path), ROWS), probs
     )
-    with raises(DataError, code="invalid_vector"):
-        built.featurize(["1 2 3"])
+    with raises(DataError, value="x3"):
+        built.featurize(VECTORS[:, :3])
 
 
 def test_fit_runs_exactly_max_steps_deterministically():
@@ -77,8 +67,8 @@ def test_fit_runs_exactly_max_steps_deterministically():
 
     weights = []
     for _ in range(2):
-        built = make(model, TEXTS)
-        history = trainer.fit(built, TEXTS, loss, model, seed=0)
+        built = make(model, ROWS)
+        history = trainer.fit(built, ROWS, loss, model, seed=0)
         weights.append(torch.cat([p.detach().flatten() for p in built.module.parameters()]))
     assert len(seen) == 14 and seen[:3] == [32, 32, 26]
     assert torch.equal(*weights)
@@ -92,7 +82,7 @@ def test_embeddings_times_head_weights_equal_logits_up_to_bias():
         SMALL_TRANSFORMER,
         MLP_CONFIG,
     ):
-        samples = TEXTS if model is MLP_CONFIG else texts
+        samples = ROWS if model is MLP_CONFIG else texts
         built = make(model, samples)
         embeddings = embed(built, samples)
         head = head_weights(built)
@@ -127,7 +117,7 @@ def test_embed_rejects_bow_without_hidden_layer():
 def test_student_with_pseudo_subclass_outputs_predicts_classes_after_reload(
     model: TrainableModel, layout: OutputLayout, tmp_path: Path
 ):
-    texts = TEXTS if model is MLP_CONFIG else sentences(40)[0]
+    texts = ROWS if model is MLP_CONFIG else sentences(40)[0]
     inner = model.build(layout.num_outputs(3), seed=0, public_inputs=texts, fit_inputs=texts)
     if isinstance(model, BagOfWords):
         torch.nn.init.normal_(inner.module.weight, generator=torch.Generator().manual_seed(0))
@@ -147,7 +137,7 @@ def test_student_with_pseudo_subclass_outputs_predicts_classes_after_reload(
 
 def test_mlp_hidden_layer_initialization_is_independent_of_output_size():
     plain, wide = (
-        MLP_CONFIG.build(count, seed=3, public_inputs=TEXTS, fit_inputs=TEXTS) for count in (3, 15)
+        MLP_CONFIG.build(count, seed=3, public_inputs=ROWS, fit_inputs=ROWS) for count in (3, 15)
     )
     for one, other in zip(plain.module.hidden, wide.module.hidden, strict=True):
         for name, tensor in one.state_dict().items():
@@ -156,7 +146,7 @@ def test_mlp_hidden_layer_initialization_is_independent_of_output_size():
 
 def test_subset_predictions_match_indexed_predictions():
     built = trained()
-    inputs = built.featurize(TEXTS)
+    inputs = built.featurize(ROWS)
     indices = np.array([5, 3, 70])
     np.testing.assert_allclose(
         trainer.predict_proba(built, Subset(inputs, indices)),
@@ -169,15 +159,15 @@ def test_subset_predictions_match_indexed_predictions():
     "layout", [OutputLayout(2, 3, temperature=4.0), OutputLayout(1, 2, label_head=True)]
 )
 def test_lelp_student_is_temperature_scaled_on_class_probabilities(layout, tmp_path):
-    inner = MLP_CONFIG.build(layout.num_outputs(3), seed=0, public_inputs=TEXTS, fit_inputs=TEXTS)
+    inner = MLP_CONFIG.build(layout.num_outputs(3), seed=0, public_inputs=ROWS, fit_inputs=ROWS)
     student = MarginalizedClassifier(3, inner, layout)
     with torch.no_grad():
         for weight in inner.module.parameters():
             noise = torch.randn(weight.shape, generator=torch.Generator().manual_seed(1))
             weight.add_(noise, alpha=0.5)
-    probs = trainer.predict_proba(student, TEXTS)
-    calibrated, temperature = calibrate(student, student.featurize(TEXTS), Y_TRUE)
+    probs = trainer.predict_proba(student, ROWS)
+    calibrated, temperature = calibrate(student, student.featurize(ROWS), Y_TRUE)
     calibrated.save(tmp_path, LABELS)
-    after = trainer.predict_proba(classifier.load_classifier(tmp_path), TEXTS)
+    after = trainer.predict_proba(classifier.load_classifier(tmp_path), ROWS)
     assert abs(temperature - 1) > 0.01
     np.testing.assert_allclose(after, softmax(np.log(probs) / temperature), atol=1e-4)

@@ -14,8 +14,8 @@ from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.mlp.config import MLP
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.tabular.mlp import MLP
 from fedkd.onnx_export import TOLERANCE, export_onnx
 from fedkd.report.onnx_readme import write_onnx_readme
 from fedkd.teachers.base import TeacherContext, query_teacher

@@ -9,9 +9,9 @@ import numpy as np
 from fedkd.errors import ScenarioError
 from fedkd.models import classifier
 from fedkd.models.base import TrainableModel
-from fedkd.models.mlp.config import MLP
 from fedkd.models.safe_load import architecture_hash, check_portable, load_untrusted_weights
 from fedkd.models.serialization import WEIGHTS_FILE
+from fedkd.models.tabular.mlp import MLP
 from fedkd.training import trainer
 from tests.errors import raises
 

@@ -14,7 +14,7 @@ from torch.nn import functional as F
 from fedkd.errors import ModelError, PolicyError
 from fedkd.models.base import TrainableModel
 from fedkd.models.bow.config import BagOfWords
-from fedkd.models.mlp.config import MLP
+from fedkd.models.tabular.mlp import MLP
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret

@@ -7,13 +7,13 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from fedkd.models.mlp.network import parse_vectors
 from flwr.app import Context, Message
 
 from clients.app import app
 from fedkd._utils.files import read_json, read_rows
 from fedkd.errors import DataError, ScenarioError
 from fedkd.models import classifier
-from fedkd.models.mlp.network import parse_vectors
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.guarantee import guarantees_by_client
 from fedkd.protocol.messages import parse_request

@@ -18,7 +18,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import eval_batches, training_batches
-from fedkd.models.mlp.config import MLP
+from fedkd.models.tabular.mlp import MLP
 from fedkd.training import trainer
 from tests.errors import raises
 from tests.models.conftest import LABELS, make, sentences

@@ -17,8 +17,6 @@ from fedkd.inputs import get_input_type
 from fedkd.inputs.text import Texts
 
 HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = { train = '…' }`."
-NA_MARKERS = frozenset({"nan", "NaN", "None", "null", "NULL", "NA", "N/A", "<NA>", "NaT", "#N/A"})
-_THOUSANDS = re.compile(r"-?[1-9]\d{0,2},\d{3}")
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)
 _INDEX = re.compile(r"0|[1-9]\d{0,8}", re.ASCII)
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
@@ -118,14 +116,6 @@ def to_label(value: object) -> str:
     if isinstance(value, list):
         value = value[0] if len(value) == 1 else None
     return to_class_name(value)
-
-
-def to_number(value: object) -> float:
-    """Convert a cell to a float, or NaN if it is missing. Accept an unambiguous decimal comma."""
-    text = to_text(value)
-    if not text or text in NA_MARKERS:
-        return float("nan")
-    return float(text if _THOUSANDS.fullmatch(text) else text.replace(",", "."))
 
 
 def sort_class_names(names: Iterable[str]) -> tuple[str, ...]:

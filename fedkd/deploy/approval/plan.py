@@ -158,8 +158,7 @@ class JobPlan:
 
     def _check_policy(self, *, secure: bool) -> None:
         rules, settings, topics = self.own_policy.approval, self.settings, self.scenario.topics
-        pretrained = is_pretrained(settings.teacher.model)
-        policies.check_teacher(self.policy, settings.teacher, pretrained=pretrained)
+        policies.check_teacher(self.policy, settings.teacher)
         if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
             message = "The client's policy requires $key, which the job does not enable."
             raise PolicyError(message, key="privacy.secure_aggregation", value=False)

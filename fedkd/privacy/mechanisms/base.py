@@ -43,11 +43,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Self
 
+import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import PolicyError
-from fedkd.models import Classifier, parse_model
+from fedkd.models import Classifier, is_trainable, parse_model
 from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.requests import Protection
@@ -217,6 +218,8 @@ class Mechanism(BaseConfig):
 
     def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
         """Return the indices of the private samples used only for early stopping."""
+        if not is_trainable(setup.model.model):
+            return np.empty(0, np.int64)
         model = parse_model(setup.model, "teacher")
         return trainer.validation_indices(len(texts), model, setup.seed)
 

@@ -1,0 +1,41 @@
+"""Accuracy of unedited ``fedkd init`` scenarios on scikit-learn's tables, for docs/tables.md.
+
+Run ``python -m benchmarks.tables DIRECTORY``. Finished runs in that directory are reused.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import chdir
+from pathlib import Path
+
+from sklearn import datasets
+
+import fedkd
+from fedkd.cli.init import init
+
+RESULTS = Path(__file__).resolve().with_name("results") / "tables.json"
+SEEDS = range(5)
+
+
+def measure(name: str, teacher: str) -> dict[str, list[float]]:
+    """Return the accuracy of each student and of centralized training, by seed."""
+    data, scenario = Path(f"{name}.csv"), Path(f"{name}.toml")
+    if not scenario.exists():
+        getattr(datasets, f"load_{name}")(as_frame=True).frame.to_csv(data, index=False)
+        init(data, label="target" if sys.stdin.isatty() else None)  # an option disables prompts
+    run = fedkd.run(scenario, overrides={"seeds": SEEDS, "teacher.model": teacher})
+    results = [json.loads(seed.result.read_text()) for seed in run.seeds]
+    scores = [r["methods"] | {"centralized": r["baselines"]["centralized"]} for r in results]
+    return {key: [round(s[key]["accuracy"], 4) for s in scores] for key in scores[0]}
+
+
+if __name__ == "__main__":
+    Path(sys.argv[1]).mkdir(parents=True, exist_ok=True)
+    with chdir(sys.argv[1]):
+        accuracy = {
+            name: {teacher: measure(name, teacher) for teacher in ("mlp", "sklearn")}
+            for name in ("breast_cancer", "wine", "digits")
+        }
+    RESULTS.write_text(json.dumps(accuracy, indent=1) + "\n")

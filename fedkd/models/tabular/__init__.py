@@ -1,0 +1,1 @@
+"""Models for tables: preprocessing, a multilayer perceptron and scikit-learn teachers."""

@@ -1,0 +1,99 @@
+"""A multilayer perceptron on encoded table rows."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from pydantic import Field
+
+from fedkd._utils.arrays import Float32Array
+from fedkd._utils.seeds import derive_seed
+from fedkd.models import serialization
+from fedkd.models.base import SPEC_KEY, Epochs, ExportSpec, LearningRate, Patience, TrainableModel
+from fedkd.models.determinism import fork_rng
+from fedkd.models.features import FeatureClassifier, Head
+from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.scenario.base import PositiveInt
+
+
+class MLP(TrainableModel):
+    """A multilayer perceptron with ReLU activations, for tables and feature vectors."""
+
+    input_types = ("table",)
+    cpu_only = cheap_queries = is_portable = True
+
+    model: Literal["mlp"] = "mlp"
+    epochs: Epochs = 100
+    learning_rate: LearningRate = 0.005
+    patience: Patience = 10
+    hidden_sizes: tuple[PositiveInt, ...] = Field(
+        (64,), description="Sizes of the hidden layers, from input to output."
+    )
+
+    @property
+    def feature_dim(self) -> int | None:
+        """Size of the last hidden layer, or None for a linear model."""
+        return self.hidden_sizes[-1] if self.hidden_sizes else None
+
+    def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> MLPClassifier:
+        """Build an untrained MLP whose preprocessing is fitted on the public rows alone."""
+        encoder = TableEncoder.fit(public_inputs)
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            head = Head(encoder.dim, self.hidden_sizes, num_classes, layer_norm=False)
+        return MLPClassifier(head, encoder)
+
+    @classmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> MLPClassifier:
+        """Load a saved MLP with its preprocessing."""
+        metadata = serialization.read_metadata(folder)
+        try:
+            encoder, sizes = TableEncoder(**metadata.values), metadata.values["hidden_sizes"]
+            with fork_rng(0):
+                head = Head(encoder.dim, sizes, len(metadata.class_names), layer_norm=False)
+            head.load_state_dict(serialization.read_weights(folder))
+        except (KeyError, TypeError, ValueError, RuntimeError) as error:
+            file = serialization.METADATA_FILE
+            raise serialization.corrupt_model_error(file, folder, repr(error)) from error
+        return MLPClassifier(head.eval(), encoder)
+
+
+@dataclass(frozen=True)
+class MLPClassifier(FeatureClassifier):
+    """A fitted table encoder with a trainable head."""
+
+    encoder: TableEncoder
+
+    def embed(self, samples: Any) -> Float32Array:
+        """Standardize, impute and one-hot encode table rows."""
+        return self.encoder.transform(samples)
+
+    def export_spec(self) -> ExportSpec:
+        """Return the ONNX export specification, which includes the preprocessing."""
+        rows, lines = self.encoder.probe_rows(), ["inputs = {}"]
+        if rows.numeric:
+            lines.append(f"# Columns, NaN if missing: {rows.numeric}")
+            lines.append(f'inputs["numbers"] = np.zeros((1, {len(rows.numeric)}))')
+        if example := [known[0] for known in self.encoder.categories.values()]:
+            lines.append(f'# Columns, "" if missing: {list(rows.categorical)}')
+            lines.append(f'inputs["categories"] = np.array([{example}], object)')
+        return ExportSpec(
+            module=self.module,
+            example_inputs={"vectors": torch.zeros(2, self.encoder.dim)},
+            input_description="unscaled table rows",
+            snippet="\n".join(lines),
+            probe_texts=rows,
+            preprocessor=self.encoder.to_onnx,
+            metadata={SPEC_KEY: json.dumps(asdict(self.encoder.spec))},
+        )
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the weights, preprocessing, class names and a model card."""
+        names = serialization.check_class_names(class_names, self.num_classes)
+        values = {"hidden_sizes": self.module.hidden_sizes, **self.encoder.model_dump()}
+        serialization.write_metadata(folder, serialization.ModelMetadata("mlp", names, values))
+        serialization.write_weights(folder, self.module.state_dict())
