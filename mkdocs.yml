@@ -21,6 +21,7 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 nav:
   - Quickstart: index.md
+  - Installation: installation.md
   - Tutorials:
       - Training on your own data: own-data.md
       - Training with differential privacy: private-run.md

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from fedkd.scenario.load import load_scenario
     from fedkd.student import Prediction, Student
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 __all__ = [
     "DistillResult",
     "Mechanism",

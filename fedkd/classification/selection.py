@@ -65,7 +65,8 @@ def evaluate_students(
 ) -> dict[str, dict[str, float]]:
     """Compute the named :func:`selection_metrics` for each student of a completed run.
 
-    Test results are only used if ``names`` includes a ``test/*`` metric.
+    Test results are only used if ``names`` includes a ``test/*`` metric. The names
+    ``transfer/num_samples`` and ``server/num_samples`` give the sizes of the validation sets.
     """
     folder = RunDirectory(scenario.folder(seed))
     result = read_result(folder)
@@ -80,10 +81,12 @@ def evaluate_students(
         if texts:
             for key, values in metrics.items():
                 values.update(_compare(_predict(folder, key, texts), teachers))
+                values["transfer/num_samples"] = len(texts)
     if "server" in splits:
         validation = ServerDataset.read(folder.server).validation
         labels = read_json(folder.root / "labels.json")
         for key, values in metrics.items():
+            values["server/num_samples"] = len(validation)
             values.update(
                 _score(_predict(folder, key, validation.inputs), validation.label, labels)
             )

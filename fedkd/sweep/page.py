@@ -30,7 +30,7 @@ def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
     titles = short_keys(results.keys)
     scatter_keys = [key for key in results.keys if _needs_scatter(results, key)]
     strips = [key for key in results.keys if key not in scatter_keys]
-    metrics = [metric.heading for metric in results.compared_metrics.values()]
+    metrics = [metric.heading for metric in results.shown_metrics.values()]
     unranked = [index for index in range(len(results.trials)) if index not in results.ranking]
     page = render_page(
         "pages/sweep.html",
@@ -73,7 +73,7 @@ def _row(results: SweepResults, index: int) -> list[str]:
         name = Markup('<a href="../{}/report.html">{}</a>').format(page.parent.name, name)
     cells = [
         format_interval(results.get_stats(index, name).interval, metric.decimals)
-        for name, metric in results.compared_metrics.items()
+        for name, metric in results.shown_metrics.items()
     ]
     values = [to_toml(trial.params[key]) for key in results.keys]
     return [name, *values, *cells, f"{len(result.seeds)} of {len(results.seeds)}"]
@@ -117,7 +117,9 @@ def _marks(results: SweepResults, indices: Sequence[int]) -> tuple[Mark, ...]:
     assert interval is not None  # Ranked trials always have the objective.
     text = f"{format_interval(interval)}, {results.trials[best].trial.name}"
     color = "blue" if best == results.ranking[0] else "grey"
-    return (Mark(interval.mean, color, text, interval.bounds, means if len(means) > 1 else ()),)
+    if (bounds := interval.bounds) and results.objective_is_fraction:
+        bounds = max(bounds[0], 0.0), min(bounds[1], 1.0)
+    return (Mark(interval.mean, color, text, bounds, means if len(means) > 1 else ()),)
 
 
 def _draw_parameters(results: SweepResults, keys: Sequence[str]) -> SvgFigure:

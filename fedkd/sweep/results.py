@@ -16,6 +16,12 @@ from fedkd.sweep.points import Trial
 
 SIGNIFICANCE_LEVEL = 0.05
 TIE_TOLERANCE = 0.01  # Smaller relative differences in cost are ignored.
+TEST_ACCURACY = "test/accuracy"
+
+
+def size_metric(name: str) -> str:
+    """Return the name under which the number of samples behind a metric is recorded."""
+    return f"{name.partition('/')[0]}/num_samples"
 
 
 @dataclass(frozen=True)
@@ -66,6 +72,18 @@ class SweepResults:
     def compared_metrics(self) -> dict[str, Metric]:
         """The objective and the trade-off metric, by name."""
         return {name: self.metrics[name] for name in (self.objective, self.cost_metric)}
+
+    @cached_property
+    def shown_metrics(self) -> dict[str, Metric]:
+        """The compared metrics and any test accuracy, which does not affect the ranking."""
+        if all(self.mean(index, TEST_ACCURACY) is None for index in self.ranking):
+            return self.compared_metrics
+        return self.compared_metrics | {TEST_ACCURACY: Metric("Test accuracy", True, "test acc")}
+
+    @property
+    def objective_is_fraction(self) -> bool:
+        """Whether the objective lies between 0 and 1."""
+        return self.objective.endswith(("/agreement", "/accuracy", "/macro_f1", "/diversity"))
 
     @property
     def uses_test_set(self) -> bool:

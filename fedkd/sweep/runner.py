@@ -18,7 +18,7 @@ from fedkd.sweep.evaluation import TrialResult, run_trial
 from fedkd.sweep.page import write_sweep_page
 from fedkd.sweep.plan import SweepPlan
 from fedkd.sweep.points import Trial, TrialParams
-from fedkd.sweep.results import EvaluatedTrial, SweepResults
+from fedkd.sweep.results import TEST_ACCURACY, EvaluatedTrial, SweepResults, size_metric
 from fedkd.sweep.search import OptunaSearch, mean_score, require_optuna
 
 
@@ -32,7 +32,7 @@ class SweepRunner:
     def run(self, trials: Sequence[Trial]) -> list[TrialResult]:
         """Run trials and return their results in order. Duplicate trials are run only once."""
         unique = {trial.scenario.folder(): trial for trial in trials}
-        names = tuple(self.plan.metrics)
+        names = (*self.plan.metrics, TEST_ACCURACY, size_metric(next(iter(self.plan.metrics))))
         jobs = [(trial, names) for trial in unique.values()]
         results = {}
         for folder, result in zip(unique, coordinate(run_trial, jobs), strict=True):

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import shlex
 
+from scipy.stats import binomtest
+
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.report.formatting import format_interval
 from fedkd.report.terminal.table import print_notes, print_table, print_text
 from fedkd.sweep.points import SweepFile, short_keys, to_toml
-from fedkd.sweep.results import SweepResults
+from fedkd.sweep.results import TEST_ACCURACY, SweepResults, size_metric
 
 MAX_TABLE_ROWS = 20
 TEACHER_KEYS = ("data", "labels", "clients", "teacher", "privacy", "adversary", "faults")
@@ -19,11 +21,22 @@ def describe_best(results: SweepResults) -> str:
     """Describe the best trial and its objective value."""
     best = results.ranking[0]
     metric = results.metrics[results.objective]
-    value = format_interval(results.get_stats(best, results.objective).interval, metric.decimals)
-    seeds = len(results.seeds)
-    over = f"{seeds} seeds" if seeds > 1 else "one seed"
+    interval = results.get_stats(best, results.objective).interval
+    value, size = (
+        format_interval(interval, metric.decimals),
+        results.mean(best, size_metric(results.objective)),
+    )
+    if interval and size and results.objective.endswith(("/agreement", "/accuracy")):
+        # A few seeds can tie on a small validation set, so their interval would be too narrow.
+        low, high = binomtest(round(interval.mean * round(size)), round(size)).proportion_ci()
+        value = f"{interval.mean:.3f} (95% interval {low:.3f} to {high:.3f} on {size:,.0f} samples)"
+    over = f"{len(results.seeds)} seeds" if len(results.seeds) > 1 else "one seed"
     noun = metric.noun or metric.title
-    return f"The best trial is {results.trials[best].trial.name}: {noun} {value} over {over}."
+    text = f"The best trial is {results.trials[best].trial.name}: {noun} {value} over {over}."
+    accuracy = results.get_stats(best, TEST_ACCURACY).interval
+    if accuracy and results.objective != TEST_ACCURACY:
+        text += f" Its test accuracy is {format_interval(accuracy)}."
+    return text
 
 
 def describe_ties(results: SweepResults) -> str:
@@ -71,7 +84,7 @@ def best_trial_command(results: SweepResults, source: SweepFile) -> str:
 def print_sweep_table(results: SweepResults, source: SweepFile) -> None:
     """Print the top trials, a summary and the command that reproduces the best one."""
     titles = short_keys(results.keys)
-    metrics = results.compared_metrics
+    metrics = results.shown_metrics
     header = ["", *titles.values(), *(m.short_name or m.title for m in metrics.values())]
     rows = []
     for index in results.ranking[:MAX_TABLE_ROWS]:
