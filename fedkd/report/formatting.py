@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from rich.cells import cell_len
 
-from fedkd.metrics.intervals import Interval
+from fedkd.metrics.intervals import ROUNDING_TOLERANCE, Interval
 
 MINUS = "\N{MINUS SIGN}"
 DASH = "\N{EN DASH}"
@@ -42,7 +42,7 @@ def format_interval(
     if interval is None:
         return DASH
     text = format_number(interval.mean, decimals, signed=signed)
-    if interval.half_width is not None:
+    if (interval.half_width or 0.0) > ROUNDING_TOLERANCE:  # Tied seeds do not imply certainty.
         text += f" ± {format_number(interval.half_width, decimals)}"
     if with_bootstrap and interval.bootstrap_error is not None:
         text += f" (± {format_number(interval.bootstrap_error, decimals)})"
