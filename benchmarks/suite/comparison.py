@@ -14,6 +14,7 @@ MINILM = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 PARTITIONS = {"non-iid": {"by": "dirichlet", "alpha": 0.1}, "iid": {"by": "iid"}}
 UNCORRECTED = {"instance_weights": "none", "prior_correction": "none"}
 NUM_ROUNDS = 5
+MAIN_METHODS = ("local-only", "averaging", "knot", "fedavg")
 
 
 @dataclass(frozen=True)
@@ -23,13 +24,18 @@ class Dataset:
     title: str
     data: dict[str, Any]
     model: dict[str, Any]
+    reduced: bool = False  # only the non-IID runs of MAIN_METHODS, to save time
 
 
 DATASETS = {
     "banking77": Dataset("Banking77", {"source": "banking77"}, MINILM),
+    "clinc150": Dataset("CLINC150", {"source": "clinc150"}, MINILM, reduced=True),
     "snips": Dataset("SNIPS", {"source": "snips"}, MINILM),
     "ag_news": Dataset("AG News", {"source": "ag_news"}, MINILM),
     "sst2": Dataset("SST-2", {"source": "sst2", "max_samples": 10_000}, MINILM),
+    "adult": Dataset(
+        "Adult", {"source": "adult", "input_type": "table", "max_samples": 6000}, {"model": "mlp"}
+    ),
 }
 
 
@@ -84,6 +90,8 @@ def comparison_runs() -> Iterator[Run]:
         }
         tables = group.get("baseline") or group["method"]
         methods = tuple(table.get("display_name", table["name"]) for table in tables)
+        if dataset.reduced and (partition == "iid" or methods[0] not in MAIN_METHODS):
+            continue
         tuned_on = None
         if methods[0] in ("fedavg", "fedprox"):  # The best rate varies between non-IID partitions.
             tuned_on = SEEDS[0] if partition == "iid" else seed
