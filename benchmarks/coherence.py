@@ -1,4 +1,4 @@
-"""Benchmark topic coherence against gensim's ``CoherenceModel`` on 20 Newsgroups.
+"""Benchmark topic coherence against gensim's ``CoherenceModel``.
 
     python -m benchmarks.coherence --json benchmarks/results/coherence.json
 
@@ -115,7 +115,7 @@ def row(source: str, metric: str, topics: Int64Array, repeats: int) -> dict[str,
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--source", default="20newsgroups")
+    parser.add_argument("--source", default="m10")
     parser.add_argument("--topics", type=int, default=100)
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also save the results as JSON")
