@@ -15,6 +15,7 @@ INPUT_TYPES: Registry[Inputs] = Registry(
     "fedkd.inputs",
     Inputs,
     {
+        "image": "fedkd.inputs.image:Images",
         "pair": "fedkd.inputs.text:TextPairs",
         "table": "fedkd.inputs.table:TableRows",
         "text": "fedkd.inputs.text:Texts",

@@ -35,8 +35,10 @@ MODELS = Registry(
     ModelConfig,
     {
         "predictions": "fedkd.teachers.predictions_file:PredictionsFileTeacher",
+        "backbone": "fedkd.models.vision.backbone:BackboneModel",
         "bow": "fedkd.models.bow.config:BagOfWords",
         "callable": "fedkd.teachers.callable:CallableTeacher",
+        "cnn": "fedkd.models.vision.cnn:CNN",
         "encoder": "fedkd.models.hf.encoder:EncoderModel",
         "endpoint": "fedkd.teachers.endpoint:EndpointTeacher",
         "frozen": "fedkd.teachers.frozen:FrozenTeacher",

@@ -40,7 +40,7 @@ def resolve_model_dir(name: str) -> Path:
     Raises:
         ModelError: If the model or one of its files is missing.
     """
-    folder = _locate(name)
+    folder = locate(name)
     for files in (CONFIG_FILES, TOKENIZER_FILES, WEIGHTS):
         if not find_dir_with(folder, files):
             names = f"{files[0]} (or {' or '.join(files[1:])})"
@@ -100,13 +100,14 @@ def find_base_model(folder: Path) -> Path | None:
             return download_model(name, revision)
         beside = fetch_input(str(folder.parent / name))
         is_beside = beside.is_dir() and not fetch_input(name).is_dir()
-        return beside if is_beside else _locate(name, revision)
+        return beside if is_beside else locate(name, revision)
     except ModelError as error:
         error.hint = f"Correct `base_model_name_or_path` in {folder / 'adapter_config.json'}."
         raise
 
 
-def _locate(name: str, revision: str | None = None) -> Path:
+def locate(name: str, revision: str | None = None) -> Path:
+    """Return a local directory, or download the model with this Hub ID."""
     if (path := fetch_input(name)).is_dir():
         return path
     if path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:

@@ -1,0 +1,1 @@
+"""Image classifiers: a small CNN and pretrained backbones."""

@@ -1,0 +1,201 @@
+"""Pretrained Transformers and timm backbones, frozen or fine-tuned."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from PIL import Image
+from pydantic import Field, model_validator
+from torch import Tensor, nn
+
+from fedkd._utils.arrays import Float32Array
+from fedkd._utils.files import hash_directory, read_json_or_none
+from fedkd._utils.imports import import_optional
+from fedkd._utils.progress import track
+from fedkd._utils.seeds import derive_seed
+from fedkd.cache.texts import cached_embeddings
+from fedkd.inputs.image import Images
+from fedkd.models import serialization as files
+from fedkd.models.base import Classifier, Epochs, ExportSpec, LearningRate, TrainableModel
+from fedkd.models.determinism import fork_rng
+from fedkd.models.features import FeatureClassifier, Head
+from fedkd.models.hf import hub, loading
+from fedkd.models.runtime import default_device, use_hardware
+from fedkd.models.vision.classifier import ImageClassifier
+from fedkd.scenario.base import PositiveInt
+
+EVAL_BATCH_SIZE = 16
+
+
+class BackboneModel(TrainableModel):
+    """A classification head on a pretrained vision model, which is frozen or fine-tuned."""
+
+    input_types = ("image",)
+    relative_cost = 2
+    cosine_decay = True
+
+    model: Literal["backbone"] = "backbone"
+    name: str = Field(description="Hub ID or directory of a Transformers or timm vision model.")
+    fine_tune: bool = Field(False, description="Train all weights, starting from a linear probe.")
+    image_size: PositiveInt | None = Field(None, description="Input size, if not the model's own.")
+    hidden_size: int = Field(0, ge=0, description="Hidden size of the head, or 0 if it is linear.")
+    epochs: Epochs = Field(20, description="Maximum training epochs (default 4 if fine-tuning).")
+    learning_rate: LearningRate = Field(0.003, description="Initial rate (1e-5 if fine-tuning).")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _fine_tuning_defaults(cls, settings: dict[str, Any]) -> dict[str, Any]:
+        defaults = {"epochs": 4, "learning_rate": 1e-5, "batch_size": 16}
+        return defaults | settings if settings.get("fine_tune") else settings
+
+    def files(self) -> tuple[Path, ...]:
+        """Return the directory of the pretrained weights."""
+        return (hub.locate(self.name),)
+
+    def open_set_model(self) -> BackboneModel:
+        """Return a head on the frozen backbone, which cannot memorize the background."""
+        return BackboneModel(name=self.name, image_size=self.image_size)
+
+    def build(
+        self, num_classes: int, *, seed: int, cache_dir: Path | None = None, **_: Any
+    ) -> FrozenClassifier | FineTunedClassifier:
+        """Load the backbone and add an untrained head."""
+        load = Backbone if self.fine_tune else _shared_backbone
+        backbone = load(self.name, self.image_size, _fingerprint(self.name))
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            head = Head(backbone.dim, [self.hidden_size], num_classes)
+        if not self.fine_tune:
+            return FrozenClassifier(head, backbone, cache_dir)
+        vars(head.out)["needs_probe"] = True  # see trainer.fit
+        module = nn.Sequential(backbone, head).to(default_device())
+        return FineTunedClassifier(num_classes, module, backbone.shape)
+
+    @classmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
+        """Load a saved head and its backbone, which must not have changed since training."""
+        saved = files.read_metadata(folder)
+        config = cls(**{"name": str(folder.resolve() / "backbone")} | saved.values["settings"])
+        if not config.fine_tune and _fingerprint(config.name) != saved.values["fingerprint"]:
+            raise files.corrupt_model_error("backbone", folder, f"{config.name} has changed")
+        model = config.build(len(saved.class_names), seed=0, cache_dir=cache_dir)
+        head = model.module if isinstance(model, FrozenClassifier) else model.module[1]
+        head.load_state_dict(files.read_weights(folder))
+        vars(head.out)["needs_probe"] = False
+        return model
+
+
+class Backbone(nn.Module):
+    """A pretrained vision model with its normalization and pooling."""
+
+    def __init__(self, name: str, size: int | None, fingerprint: str) -> None:
+        super().__init__()
+        self.name, self.fingerprint, folder = name, fingerprint, hub.locate(name)
+        if "pretrained_cfg" in (read_json_or_none(folder / "config.json") or {}):
+            import_optional("timm", "images")
+        config = loading.load_config(folder, name)
+        with loading.quiet_transformers(), loading.wrap_load_errors(name, "image processor"):
+            auto = loading.import_transformers().AutoImageProcessor
+            self.processor = auto.from_pretrained(folder, trust_remote_code=False)
+            # Four plain colors determine the processor's affine map, which ONNX can then include.
+            colors = [Image.new("RGB", (64, 64), c) for c in ("#000", "#f00", "#0f0", "#00f")]
+            probe = self.processor(colors, return_tensors="pt")["pixel_values"].float()
+        self.offset = nn.Buffer(probe[0, :, 0, 0].clone())
+        self.mixing = nn.Buffer((probe[1:, :, 0, 0] - self.offset) / 255)
+        self.shape = (size or probe.shape[-1],) * 2 + (3,)
+        with fork_rng(0):
+            self.model = loading.load_model("AutoModel", folder, name, config, new_head=True)
+        if hasattr(getattr(self.model, "pooler", None), "dense"):  # untrained in ViT classifiers
+            self.model.pooler = None
+        try:
+            self.dim = self(torch.zeros(1, *self.shape)).shape[1]
+        except Exception as error:  # each architecture checks its inputs in its own way
+            reason = f"it fails with `image_size = {self.shape[0]}` ({error})"
+            raise hub.model_load_error(name, reason, code="image_size") from error
+
+    def forward(self, images: Tensor) -> Tensor:
+        """Map uint8 RGB images with channels last to embeddings, shape (batch_size, dim)."""
+        # Batch normalization keeps its statistics: small non-IID batches would corrupt them.
+        model = getattr(self.model, "vision_model", self.model).eval()
+        options = inspect.signature(model.forward).parameters.keys() & {"interpolate_pos_encoding"}
+        pixels = (images.float() @ self.mixing + self.offset).permute(0, 3, 1, 2)
+        output = model(pixels, **dict.fromkeys(options, True))
+        if (pooled := output.get("pooler_output")) is None:
+            pooled = output[0][:, 0] if output[0].ndim == 3 else output[0].mean((2, 3))
+        return torch.flatten(pooled, 1)
+
+    def save_head(self, head: Head, folder: Path, names: Sequence[str], **settings: Any) -> None:
+        """Save a head with the settings that rebuild its classifier."""
+        names = files.check_class_names(names, head.out.out_features)
+        settings |= {"image_size": self.shape[0], "hidden_size": head.hidden_sizes[0]}
+        values = {"settings": settings, "fingerprint": self.fingerprint}
+        files.write_metadata(folder, files.ModelMetadata("backbone", names, values))
+        files.write_weights(folder, head.state_dict())
+
+
+_shared_backbone = lru_cache(maxsize=2)(Backbone)
+
+
+def _fingerprint(name: str) -> str:
+    folder = hub.locate(name)
+    weights = list(folder.glob("*.safetensors")) or folder.glob("*.bin")
+    return hash_directory(folder, *(file.name for file in (*weights, *folder.glob("*config.json"))))
+
+
+@dataclass(frozen=True)
+class FrozenClassifier(FeatureClassifier):
+    """A trainable head on a shared backbone."""
+
+    backbone: Backbone
+    cache_dir: Path | None
+
+    def embed(self, samples: Images) -> Float32Array:
+        """Embed images, reusing cached embeddings."""
+        backbone, keys, device = self.backbone, samples.content_keys(), default_device()
+        rows = {key: row for row, key in enumerate(keys)}
+
+        def compute(missing: Sequence[str]) -> Float32Array:
+            images, size = samples[[rows[key] for key in missing]], EVAL_BATCH_SIZE
+            vectors = np.empty((len(images), backbone.dim), np.float32)
+            with use_hardware(backbone.to(device), "model.image_size"), torch.no_grad():
+                for start in track(range(0, len(images), size), "Embedding images"):
+                    batch = np.arange(start, min(start + size, len(images)))
+                    # Rounding depends on the batch size, so cached results use full batches.
+                    batch = np.resize(batch, size) if self.cache_dir else batch
+                    pixels = torch.from_numpy(images[batch].to_array(backbone.shape))
+                    vectors[batch] = backbone(pixels.to(device)).cpu().numpy()
+            return vectors
+
+        if self.cache_dir is None:
+            return compute(keys)
+        identity = backbone.fingerprint, backbone.shape, device.type
+        return cached_embeddings(self.cache_dir, identity, keys, backbone.dim, compute)
+
+    def export_spec(self) -> ExportSpec:
+        """Return the ONNX export specification of the backbone and head."""
+        module = nn.Sequential(self.backbone, self.module)
+        return ImageClassifier(self.num_classes, module, self.backbone.shape).export_spec()
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the head, and the backbone's name and fingerprint."""
+        self.backbone.save_head(self.module, folder, class_names, name=self.backbone.name)
+
+
+class FineTunedClassifier(ImageClassifier):
+    """A trainable backbone followed by a head."""
+
+    eval_batch_size = EVAL_BATCH_SIZE
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the head, and the backbone in the ``save_pretrained`` format."""
+        backbone, head = list[Any](self.module)
+        backbone.save_head(head, folder, class_names, fine_tune=True)
+        with loading.quiet_transformers():
+            backbone.model.save_pretrained(folder / "backbone")
+            backbone.processor.save_pretrained(folder / "backbone")

@@ -1,0 +1,102 @@
+"""A small convolutional network that is trained from scratch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+from pydantic import Field
+from torch import Tensor, nn
+
+from fedkd._utils.seeds import derive_seed
+from fedkd.models import serialization as files
+from fedkd.models.base import DenseNetwork, Epochs, LearningRate, StepConfig, TrainableModel
+from fedkd.models.determinism import fork_rng
+from fedkd.models.runtime import default_device
+from fedkd.models.vision.classifier import ImageClassifier
+from fedkd.scenario.base import PositiveInt
+
+
+class CNN(TrainableModel):
+    """Strided 3×3 convolutions and one hidden layer, for small images."""
+
+    input_types = ("image",)
+    is_portable = True
+
+    model: Literal["cnn"] = "cnn"
+    epochs: Epochs = Field(12, description="Maximum epochs, after at least 100 steps.")
+    learning_rate: LearningRate = 0.004
+    channels: tuple[PositiveInt, ...] = Field(
+        (16, 32), description="Output channels of each convolution, or [] for an MLP on pixels."
+    )
+    hidden_size: PositiveInt = Field(64, description="Size of the fully connected layer.")
+    image_size: PositiveInt = Field(64, description="Maximum input height and width in pixels.")
+
+    @property
+    def feature_dim(self) -> int:
+        """Size of the hidden layer."""
+        return self.hidden_size
+
+    @property
+    def step_config(self) -> StepConfig:
+        """A linear schedule that is long enough for small clients."""
+        return StepConfig(warmup_ratio=0.06, min_steps=100)
+
+    def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> CNNClassifier:
+        """Build an untrained network whose input shape and scale come from public images."""
+        shape = public_inputs.typical_shape(self.image_size)
+        pixels = public_inputs[:: len(public_inputs) // 64 + 1].to_array(shape)
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            return self._build(num_classes, shape, Normalize(pixels.mean(), max(pixels.std(), 1)))
+
+    def _build(self, num_classes: int, shape: Sequence[int], first: Normalize) -> CNNClassifier:
+        module, widths = nn.Sequential(first), (shape[2], *self.channels)
+        for before, after in pairwise(widths):  # Striding is twice as fast as max pooling.
+            module.extend([nn.Conv2d(before, after, 3, stride=2, padding=1), nn.ReLU()])
+        area = math.prod(math.ceil(side / 2 ** len(self.channels)) for side in shape[:2])
+        module.extend([nn.Flatten(), nn.Linear(area * widths[-1], self.hidden_size), nn.ReLU()])
+        module.append(nn.Linear(self.hidden_size, num_classes))
+        return CNNClassifier(num_classes, module.eval().to(default_device()), tuple(shape))
+
+    @classmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> CNNClassifier:
+        """Load a saved CNN."""
+        saved = files.read_metadata(folder)
+        config = cls(channels=saved.values["channels"], hidden_size=saved.get_int("hidden_size"))
+        with fork_rng(0):
+            model = config._build(len(saved.class_names), saved.values["shape"], Normalize(0, 1))
+        model.module.load_state_dict(files.read_weights(folder))
+        return model
+
+
+class Normalize(nn.Module):
+    """Standardization with fixed statistics, since batch statistics would break DP-SGD."""
+
+    def __init__(self, mean: float, std: float) -> None:
+        super().__init__()
+        self.moments = nn.Buffer(torch.tensor([mean, std], dtype=torch.float32))
+
+    def forward(self, images: Tensor) -> Tensor:
+        """Map uint8 images with channels last to floats with channels first."""
+        return (images.permute(0, 3, 1, 2).float() - self.moments[0]) / self.moments[1]
+
+
+class CNNClassifier(ImageClassifier):
+    """The network that :class:`CNN` builds."""
+
+    def as_dense(self) -> DenseNetwork:
+        """Return the layers for training with DP-SGD, which runs on the CPU."""
+        first, *layers = self.module.cpu()
+        return DenseNetwork(nn.Sequential(*layers), lambda x, rows: first(**x.batch(rows)), 0.3)
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the weights, class names and a model card."""
+        names = files.check_class_names(class_names, self.num_classes)
+        *channels, hidden, _ = (len(p) for p in self.module.parameters() if p.ndim == 1)
+        values = {"shape": self.shape, "channels": channels, "hidden_size": hidden}
+        files.write_metadata(folder, files.ModelMetadata("cnn", names, values))
+        files.write_weights(folder, self.module.state_dict())
