@@ -6,6 +6,7 @@ import hashlib
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -75,7 +76,8 @@ class FrameWriter:
         if isinstance(frame, pd.DataFrame):
             columns, metadata = list(frame.items()), None
         else:
-            table = frame.with_format("arrow")[:]
+            embed_images = import_module("datasets.table").embed_table_storage
+            table = embed_images(frame.with_format("arrow")[:])
             columns = list(zip(table.column_names, table.columns, strict=True))
             metadata = frame.features.arrow_schema.metadata  # has the names of a ClassLabel
         names = [str(name) for name, _ in columns]

@@ -12,6 +12,7 @@ from fedkd._utils.files import read_arrays
 from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table, to_python_values
 from fedkd.errors import DataError
+from fedkd.inputs import to_inputs
 from fedkd.inputs.table import TableRows
 
 CLASS_NAMES = ("even", "odd")
@@ -58,7 +59,7 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
 
 
 def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
-    """Read an npz file with ``x`` (num_samples, num_features), ``y`` and optionally ``domain``.
+    """Read an npz file with ``x`` (feature vectors or images), ``y`` and optionally ``domain``.
 
     Raises:
         DataError: If the file is unreadable, or an array is missing or has the wrong shape.
@@ -72,10 +73,10 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
         hint = "Save `y.astype(str)`." if is_object else "Write it with `np.savez(file, x=…, y=…)`."
         raise DataError(message, file=origin, code="unreadable_file", hint=hint) from error
     rows = contents.get("x")
-    if rows is None or rows.ndim != 2 or not rows.size or rows.dtype.kind not in "bfiu":
+    if rows is None or rows.ndim < 2 or not rows.size or rows.dtype.kind not in "bfiu":
         found = ", ".join(f"{name} {array.shape}" for name, array in contents.items())
         message = (
-            f"A numeric array `x` of shape (num_samples, num_features) is required in {origin}."
+            f"A numeric array `x` of feature vectors or images is required in {origin}."
         )
         raise DataError(f"{message} Found {found or 'no arrays'}.", code="bad_array", value="x")
     values: dict[str, list[Any]] = {}
@@ -91,7 +92,7 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
             fix = "`ravel()`" if array.size == len(rows) else "`argmax(axis=1)` if it is one-hot"
             raise DataError(message, file=origin, code="bad_array", value=name, hint=f"Use {fix}.")
         values[key] = to_python_values(array)
-    return RawTable(("label", "domain"), values, inputs=TableRows.from_python(rows, origin))
+    return RawTable(("label", "domain"), values, inputs=to_inputs(rows, origin))
 
 
 def _digits(rng: np.random.Generator) -> tuple[Float64Array, Int64Array]:

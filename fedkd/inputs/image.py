@@ -160,7 +160,10 @@ def _parse_cell(cell: Any, origin: str, root: Path | None) -> str | AnyArray:
     if isinstance(cell, Mapping):  # the storage of `datasets.Image`
         cell = cell.get("bytes") or cell.get("path")
     if isinstance(cell, str | Path):
-        return str(root / cell if root else cell)
+        if root is not None:  # Only the data file is hashed, so edited images would go unnoticed.
+            hint = "Name it metadata.csv, with a column `file_name`, and pass its directory."
+            raise DataError(f"{origin} lists image paths.", code="image_paths", hint=hint)
+        return str(cell)
     if isinstance(cell, Image.Image):
         cell = np.asarray(_standardize(cell))
     if isinstance(cell, bytes | memoryview):

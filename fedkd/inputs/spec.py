@@ -60,7 +60,7 @@ class InputSpec:
             if len(inputs.schema.get("columns", ())) != len(names) or not names:
                 return self.conform(inputs, key)
             data = dict(zip(names, np.asarray(data, object).T, strict=True))  # by position
-        inputs = kind.from_columns(data, key, Path())
+        inputs = kind.from_columns(data, key, None)
         for index, reason in inputs.invalid_samples().items():
             raise ArgumentError(f"Sample $value of $key has {reason}.", key=key, value=index)
         return self.conform(inputs, key)

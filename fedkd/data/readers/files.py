@@ -16,6 +16,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from fedkd.data.readers.images import METADATA_FILES, read_image_folder
 from fedkd.data.readers.tables import (
     NPZ_SUFFIX,
     AllColumns,
@@ -46,7 +47,7 @@ def read_files(paths: Sequence[Path], origin: str, columns: ColumnNames) -> RawT
     """Read and concatenate the files of one split, without writing any cache files.
 
     Args:
-        paths: Data files, or directories written by ``Dataset.save_to_disk``.
+        paths: Data files, image folders, or directories written by ``Dataset.save_to_disk``.
         origin: Name to show in messages instead of the path, which may be confidential.
         columns: Columns to read.
 
@@ -103,8 +104,12 @@ def _read_file(path: Path, origin: str, columns: ColumnNames) -> RawTable:
     with _checked(path, origin):
         if suffix == NPZ_SUFFIX:
             return read_vectors(path, origin, columns)
-        if path.is_dir():
+        if (path / "state.json").is_file():
             return _read_saved(path, origin, columns)
+        if path.is_dir():
+            found = [path / name for name in METADATA_FILES if (path / name).is_file()]
+            metadata = _read_file(found[0], origin, AllColumns()).values if found else {}
+            return read_image_folder(path, origin, columns, metadata)
         if suffix == ".jsonl" and path.with_suffix(INPUTS_SUFFIX).is_file():  # from a run directory
             data = load_dataset(path)
             labels = {"label": data["label"]} if columns.label else {}
@@ -169,6 +174,10 @@ def _read_arrow(
 
 
 def _python_values(column: pa.ChunkedArray) -> list[Any]:
+    if pa.types.is_struct(column.type) and "bytes" in column.type.names:  # `datasets.Image`
+        data = column.flatten()[column.type.get_field_index("bytes")]
+        if not data.null_count:  # Views leave the images of a memory-mapped dataset on disk.
+            return [{"bytes": memoryview(cell.as_buffer())} for cell in data]
     is_low_precision = pa.types.is_floating(column.type) and column.type != pa.float64()
     return to_python_values(column.to_numpy()) if is_low_precision else list(column.to_pylist())
 

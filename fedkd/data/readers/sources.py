@@ -13,6 +13,7 @@ from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import Recipe, find_dataset, load_catalog
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.cleaning import HOLD_OUT_HINT, clean_tables, to_class_name
+from fedkd.data.readers.images import METADATA_FILES, find_images
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames, RawTable, Table
 from fedkd.data.samples import format_truncated, unknown_name_error
 from fedkd.data.vectors import CLASS_NAMES, DATASET_NAMES, generate_vectors
@@ -22,6 +23,7 @@ Points = dict[str, tuple[float, ...]]
 _SHARD = re.compile(r"(.+)-\d{5}-of-(\d{5})(-[0-9a-f]+)?")
 _SPARK_PART = re.compile(r"part-\d{5}\b")
 _SPLIT_NAME = re.compile(r"(?<![a-z])(train|test)(ing|set)?(?![a-z])", re.IGNORECASE)
+_SPLIT_DIR = re.compile(r"(?:.*[_-])?(train|test)(ing)?([_-]?(set|data|images))?", re.IGNORECASE)
 _DATASET_DICT_MARKER, _DATASET_MARKER = "dataset_dict.json", "state.json"
 _COMPRESSED = (".gz", ".zip", ".bz2", ".xz", ".zst")
 
@@ -149,7 +151,8 @@ def find_client_files(folder: Path) -> list[Path]:
 
 def _data_files(folder: Path) -> list[Path]:
     suffixes = set(SUFFIXES) - {".json"}  # usually metadata, such as labels.json
-    return sorted(p for p in folder.glob("[!.]*") if p.suffix.lower() in suffixes and p.is_file())
+    paths = (path for path in folder.glob("[!.]*") if path.name not in METADATA_FILES)
+    return sorted(path for path in paths if path.suffix.lower() in suffixes and path.is_file())
 
 
 def read_source(
@@ -264,7 +267,7 @@ def _find_splits(folder: Path) -> dict[str, tuple[Path, ...]]:
     """Group the data files of a directory, or of its ``data`` subdirectory, by split.
 
     Recognizes ``train.csv``, shards such as ``train-00000-of-00002.parquet``, Spark's
-    ``part-00000-*`` files (as the training split) and the output of ``save_to_disk``.
+    ``part-00000-*`` files (as the training split), image folders and the output of ``save_to_disk``.
     """
     if (folder / _DATASET_MARKER).is_file():
         return {"train": (folder,)}
@@ -277,6 +280,13 @@ def _find_splits(folder: Path) -> dict[str, tuple[Path, ...]]:
         return {"train": tuple(parts)}
     if not parts and (folder / "data").is_dir():
         return _find_splits(folder / "data")
+    if not parts and any(find_images(folder)):
+        names = {path: _SPLIT_DIR.fullmatch(path.name) for path in sorted(folder.glob("[!.]*/"))}
+        splits = {match[1].lower() if match else p.name: (p,) for p, match in names.items()}
+        # "train" may also be a class. Unlike a split, it then holds nothing but images.
+        inner = splits["train"][0].glob("[!.]*") if "train" in splits else ()
+        is_split = "test" in splits or any(p.is_dir() or p.name in METADATA_FILES for p in inner)
+        return _require_train(folder, splits) if is_split else {"train": (folder,)}
     files: dict[str, list[Path]] = {}
     for path in parts:
         shard = _SHARD.fullmatch(path.stem)

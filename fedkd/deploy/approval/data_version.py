@@ -10,7 +10,14 @@ import shutil
 from contextlib import chdir
 from pathlib import Path
 
-from fedkd._utils.files import file_lock, hash_file, list_files, read_json_or_none, write_json
+from fedkd._utils.files import (
+    file_lock,
+    hash_directory,
+    hash_file,
+    list_files,
+    read_json_or_none,
+    write_json,
+)
 from fedkd.deploy.settings import STATE_DIR, read_client_settings
 from fedkd.errors import DataError
 from fedkd.models import is_pretrained, parse_teacher
@@ -78,5 +85,7 @@ def _hash_inputs(folder: Path, settings: ClientSettings) -> str:
             teacher = parse_teacher(settings.teacher, "teacher")
             paths += teacher.files() if isinstance(teacher, PretrainedTeacher) else ()
         hashes = sorted(map(hash_file, list_files(paths).values()))
+        if settings.data.path and paths[0].is_dir():  # An image's directory is its label.
+            hashes.append(hash_directory(paths[0], ""))
     options = settings.data.model_dump_json(exclude={"path", "test"}, exclude_defaults=True)
     return fingerprint([options, *hashes])
