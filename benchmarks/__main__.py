@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.suite.comparison import comparison_runs
+from benchmarks.suite.images import image_runs
 from benchmarks.suite.papers import paper_runs
 from benchmarks.suite.plots import write_plots
 from benchmarks.suite.runs import RESULTS, is_complete, measure
@@ -18,7 +19,7 @@ OUTPUT_DIR = Path("runs/benchmark")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    runs = [*comparison_runs(), *paper_runs()]
+    runs = [*comparison_runs(), *image_runs(), *paper_runs()]
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     filters = {
         "experiment": [run.experiment for run in runs],

@@ -36,6 +36,11 @@ DATASETS = {
     "adult": Dataset(
         "Adult", {"source": "adult", "input_type": "table", "max_samples": 6000}, {"model": "mlp"}
     ),
+    "fashion_mnist": Dataset(
+        "Fashion-MNIST",
+        {"source": "fashion_mnist", "max_samples": 4000},
+        {"model": "cnn", "channels": [8]},
+    ),
 }
 
 
