@@ -96,7 +96,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             "The model type of the student $value does not support ONNX export.",
             key="student",
             value=str(student),
-            hint="Use a 'bow', 'mlp', 'static', 'encoder' or 'transformer' student.",
+            hint="Use a 'bow', 'mlp', 'cnn', 'encoder' or 'transformer' student.",
         )
     spec = inner.export_spec()
     texts = spec.probe_texts or probe_texts()

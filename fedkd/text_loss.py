@@ -58,9 +58,9 @@ def measure_text_loss(
 
 def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
     """Return a built-in model's Transformers tokenizer and length limit, if it has them."""
-    if model.model in ("encoder", "static"):
+    if model.model == "encoder":
         own = load_sentence_encoder(model.name, model.max_length)
-        return own.tokenizer, model.max_length if model.model == "static" else own.max_tokens
+        return own.tokenizer, own.max_tokens
     if model.model not in ("transformer", "frozen", "prompt", "nli"):
         return None
     if (path := next(iter(model.files()), None)) is None:  # trained from scratch

@@ -38,7 +38,6 @@ def write_result(result: SeedResult, context: RunContext) -> None:
         bytes=traffic_totals(folder),
         seconds=stage_seconds(folder),
         devices={stage: ", ".join(d for s, d in used if s == stage) for stage, _ in used},
-        epoch_seconds=epoch_seconds(folder),
         warnings=[*manifest.warnings, *result.warnings, *folder.warnings()],
     ).write()
 
@@ -74,12 +73,6 @@ def stage_seconds(folder: RunDirectory) -> dict[str, float]:
         if record.get("event") == "stage":
             seconds[record["stage"]] = seconds.get(record["stage"], 0.0) + record["seconds"]
     return {stage: round(value, 3) for stage, value in seconds.items()}
-
-
-def epoch_seconds(folder: RunDirectory) -> dict[str, dict[str, float]]:
-    """Return each student's per-epoch seconds for the forward, loss, backward and step phases."""
-    events = folder.records("events")
-    return {e["student"]: e["seconds"] for e in events if e.get("event") == "epoch"}
 
 
 def student_hash(folder: RunDirectory, key: str) -> str:

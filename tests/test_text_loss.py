@@ -12,7 +12,6 @@ from fedkd.errors import ModelError
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.load import parse_scenario
@@ -91,8 +90,7 @@ def test_saved_student_and_topic_encoder_are_measured(bert, tmp_path):
 
 
 def test_models_without_a_pretrained_limit_are_measured(bert):
-    for model, truncated in ((StaticEmbeddingModel(name=bert), 0), (Transformer(), 0.5)):
-        assert next(measure_text_loss("", model, (), TEXTS)).details["truncated"] == truncated
+    assert next(measure_text_loss("", Transformer(), (), TEXTS)).details["truncated"] == 0.5
     (note,) = measure_text_loss("", BagOfWords(), ["A, b"], ["a c", "d"])
     assert (note.code, note.details["unknown"]) == ("text_loss", 0.75)
 

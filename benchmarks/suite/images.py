@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.suite.comparison import SEEDS, UNCORRECTED, method
 from benchmarks.suite.runs import Run
-from fedkd.data.catalog import load_catalog
+from fedkd.data.catalog.recipes import load_catalog
 
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "examples" / "fashion-mnist.toml"
 MIXED_TEACHERS = [

@@ -40,7 +40,6 @@ from fedkd.subclass.query import (
     query_name,
 )
 from fedkd.training import trainer
-from fedkd.training.label_losses import supervised_loss
 from fedkd.training.subclass_distillation import subclass_training_loss
 
 from ..adversary import poison_follow_up, poison_odds, poison_probabilities
@@ -300,7 +299,7 @@ class ClassifierClient:
                 else load_with_extended_vocab(setup.init_from, data["inputs"], client.cache_dir)
             )
             loss = (
-                supervised_loss(label, model, np.array(config.ground_cost))
+                trainer.hard_label_loss(label)
                 if no_subclasses
                 else subclass_training_loss(label, layout)
             )

@@ -24,7 +24,6 @@ from fedkd.protocol.messages import Fields
 from fedkd.scenario.rounds import RoundsConfig
 from fedkd.subclass.query import decode_membership
 from fedkd.training import trainer
-from fedkd.training.label_losses import supervised_loss
 from fedkd.training.trainer import LossFunction
 
 from ..client import Client
@@ -105,12 +104,12 @@ def train_on_consensus(
         mechanism.fit_teacher(replace(setup, init_from=init_dir), data["inputs"], label, public)
         return None
     # FedMD's revisit phase. It reuses the validation split of the first training.
-    settings, cost = _with_epochs(model, rounds.revisit_epochs), np.array(config.ground_cost)
+    settings = _with_epochs(model, rounds.revisit_epochs)
     train, validation = trainer.train_val_split(len(label), model.validation_fraction, setup.seed)
     inputs = trainer.as_inputs(teacher, data["inputs"])
-    full_loss = supervised_loss(label, model, cost)
+    full_loss = trainer.hard_label_loss(label)
     val_loss = partial(trainer.mean_loss, teacher, inputs, full_loss, validation)
-    loss = supervised_loss(label[train], model, cost)
+    loss = trainer.hard_label_loss(label[train])
     trainer.fit(teacher, Subset(inputs, train), loss, settings, seed=seed, val_loss_fn=val_loss)
     return teacher
 

@@ -10,8 +10,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-import numpy as np
-
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import Samples
 from fedkd.data.transfer import exclude_samples
@@ -22,7 +20,6 @@ from fedkd.models.determinism import single_thread
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.protocol.client_config import LABELED_FILE
 from fedkd.training import trainer
-from fedkd.training.label_losses import supervised_loss
 
 from ..client import Client
 
@@ -54,7 +51,7 @@ def pretrain(client: Client) -> Path | None:
         trainer.fit(
             teacher,
             labeled.inputs,
-            supervised_loss(labeled.label, model, np.array(config.ground_cost)),
+            trainer.hard_label_loss(labeled.label),
             model,
             seed=derive_seed(config.seed, config.name, 0, "pretraining"),
             progress=f"pretraining teacher {config.name}",

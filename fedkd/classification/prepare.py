@@ -216,7 +216,7 @@ def _check_models(
                 f"The {private[model]!r} mechanism cannot train $key = $value.",
                 key="teacher.model",
                 value=model.model,
-                hint="Use 'bow', 'encoder', 'static' or 'mlp'.",
+                hint="Use 'bow', 'encoder', 'cnn' or 'mlp'.",
             )
 
 

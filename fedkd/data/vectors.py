@@ -75,9 +75,7 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
     rows = contents.get("x")
     if rows is None or rows.ndim < 2 or not rows.size or rows.dtype.kind not in "bfiu":
         found = ", ".join(f"{name} {array.shape}" for name, array in contents.items())
-        message = (
-            f"A numeric array `x` of feature vectors or images is required in {origin}."
-        )
+        message = f"A numeric array `x` of feature vectors or images is required in {origin}."
         raise DataError(f"{message} Found {found or 'no arrays'}.", code="bad_array", value="x")
     values: dict[str, list[Any]] = {}
     selected = {"label": ("y", columns.label), "domain": ("domain", columns.domain)}

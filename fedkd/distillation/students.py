@@ -159,8 +159,8 @@ def parse_student(
     """Return the ``student`` with all set ``overrides``, its inputs and their specification."""
     given = student if isinstance(student, Mapping) else {"model": student}
     table = {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
-    if unused := table.keys() & {"loss", "balance_classes", "num_subclasses"}:
-        raise ArgumentError("$key only applies to teachers.", key=f"student.{min(unused)}")
+    if "num_subclasses" in table:
+        raise ArgumentError("$key only applies to teachers.", key="student.num_subclasses")
     model = table.get("model")
     if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
         inputs = read_inputs(data, column, "transfer")

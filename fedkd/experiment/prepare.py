@@ -166,7 +166,7 @@ def with_attack(
 ) -> ClientConfig:
     """Add an attack (None for an honest client) to a client's configuration.
 
-    The ground cost is added too if the attack or the teacher's optimal transport loss needs it.
+    The ground cost is added too if the attack needs it.
     """
     config = replace(config, adversary=attack)
     if not needs_ground_cost(config):
@@ -177,9 +177,8 @@ def with_attack(
 
 
 def needs_ground_cost(config: ClientConfig) -> bool:
-    """Return whether a client's attack or its teacher's loss uses the cost between classes."""
-    attack = config.adversary and config.adversary.kind
-    return attack == "farthest" or config.teacher.settings.get("loss") == "transport"
+    """Return whether a client's attack uses the cost between classes."""
+    return config.adversary is not None and config.adversary.kind == "farthest"
 
 
 def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:

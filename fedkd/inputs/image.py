@@ -97,7 +97,8 @@ class Images(Inputs):
     def invalid_samples(self) -> dict[int, str]:
         """Decode every file once, and name those that fail."""
         reasons = {}
-        for index, entry in enumerate(track(self._entries, "Checking images")):
+        files = [(i, e) for i, e in enumerate(self._entries) if getattr(e.source, "ndim", 1) == 1]
+        for index, entry in track(files, "Checking images"):
             try:
                 entry.hashed(decode=True)
             except Exception:  # Pillow's decoders raise many types

@@ -46,7 +46,6 @@ MODELS = Registry(
         "nli": "fedkd.teachers.nli:NLITeacher",
         "prompt": "fedkd.teachers.prompt:CausalLMTeacher",
         "sklearn": "fedkd.models.tabular.estimator:SklearnTeacher",
-        "static": "fedkd.models.hf.static:StaticEmbeddingModel",
         "transformer": "fedkd.models.hf.transformer:Transformer",
     },
     key="model",

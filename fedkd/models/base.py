@@ -64,13 +64,13 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Protocol, Self, runtime_checkable
+from typing import Annotated, Any, ClassVar, Literal, Protocol, runtime_checkable
 
-from pydantic import Field, model_validator
+from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.errors import ModelError, ScenarioError
+from fedkd.errors import ModelError
 from fedkd.inputs.base import Inputs
 from fedkd.models.inputs import ModelInputs
 from fedkd.scenario.base import BaseConfig, Fraction, PositiveInt
@@ -212,21 +212,6 @@ class TrainableModel(ModelConfig):
     num_subclasses: Annotated[int, Field(ge=2)] | None = Field(
         None, description="Within-class clusters that a teacher learns per class, for LELP."
     )
-    loss: Literal["cross-entropy", "transport"] = Field(
-        "cross-entropy",
-        description="Training loss of a teacher. 'transport' is the optimal transport cost from "
-        "the prediction to the true class, which suits ordinal classes.",
-    )
-    balance_classes: bool = Field(
-        False, description="Weight a teacher's training loss by inverse class frequency."
-    )
-
-    @model_validator(mode="after")
-    def _check_loss(self) -> Self:
-        if self.num_subclasses and (self.loss != "cross-entropy" or self.balance_classes):
-            message = "$key cannot be combined with `balance_classes` or `loss = 'transport'`."
-            raise ScenarioError(message, key="num_subclasses", value=self.num_subclasses)
-        return self
 
     @property
     def step_config(self) -> StepConfig:

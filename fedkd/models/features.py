@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd.models.base import DenseNetwork
-from fedkd.models.inputs import ModelInputs, VectorInputs, as_indices
+from fedkd.models.inputs import VectorInputs, as_indices
 
 
 class Head(nn.Module):
@@ -44,14 +44,6 @@ class Head(nn.Module):
         """Return the input of the first linear layer."""
         return F.layer_norm(vectors, vectors.shape[-1:]) if self.layer_norm else vectors
 
-    def as_dense(self, vectors: Callable[[ModelInputs, Int64Array], Tensor]) -> DenseNetwork:
-        """Wrap the head for DP-SGD; ``vectors`` looks up a batch's features."""
-
-        def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
-            return self.standardize(vectors(inputs, indices))
-
-        return DenseNetwork(nn.Sequential(*self.hidden, self.out), features, 0.1)
-
 
 @dataclass(frozen=True)
 class FeatureClassifier(ABC):
@@ -79,4 +71,6 @@ class FeatureClassifier(ABC):
 
     def as_dense(self) -> DenseNetwork:
         """Return the head for training with DP-SGD."""
-        return self.module.as_dense(lambda inputs, indices: inputs.batch(indices)["vectors"])
+        head = self.module
+        layers = nn.Sequential(*head.hidden, head.out)
+        return DenseNetwork(layers, lambda x, rows: head.standardize(**x.batch(rows)), 0.1)

@@ -14,16 +14,15 @@ from torch import nn
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.models.determinism import fork_rng
-from fedkd.models.hf.encoder_network import MODULES_DIR, EncoderClassifier, load_encoder_classifier
+from fedkd.models.features import Head
+from fedkd.models.hf.encoder_network import MODULES_DIR, load_encoder_classifier
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
-from fedkd.models.hf.static_network import StaticClassifier, load_static
 from fedkd.models.serialization import METADATA_FILE, ONNX_USAGE, read_metadata, update_readme
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, read_layout
 
 _MODULES_FILE = "modules.json"
 _PROMPTS_FILE = "config_sentence_transformers.json"
-_LOADERS: dict[str, Any] = {"encoder": load_encoder_classifier, "static": load_static}
 _PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
 _LOGITS_CODE = {
     "sentence-transformers": """from sentence_transformers import SentenceTransformer
@@ -54,10 +53,10 @@ def make_standalone(folder: Path) -> None:
     is_text = not metadata.values.get("pairs")
     if is_text and metadata.kind == "transformer":
         library = "sentence-transformers" if metadata.values.get("pooled") else "transformers"
-    elif is_text and metadata.kind in _LOADERS and _save_sentence_transformer(folder, has_copy):
+    elif is_text and metadata.kind == "encoder" and _save_sentence_transformer(folder, has_copy):
         library = "sentence-transformers"
     else:
-        if metadata.kind in ("bow", "mlp", "encoder", "static", "transformer"):
+        if metadata.kind in ("bow", "mlp", "encoder", "cnn", "backbone", "transformer"):
             update_readme(folder, {title: ONNX_USAGE}, {"library_name": "fedkd"})
         return
     names, layout = read_layout(folder) or (metadata.class_names, DEFAULT_LAYOUT)
@@ -79,9 +78,9 @@ def make_standalone(folder: Path) -> None:
 def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
     """Save sentence-transformers modules, and return whether they reproduce the student."""
     entries, root, metadata = [], folder / MODULES_DIR, read_json(folder / METADATA_FILE)
-    student: Any = _LOADERS[metadata["kind"]](folder)
+    student = load_encoder_classifier(folder)
     with quiet_transformers(), fork_rng(0):
-        encoder, head = _to_modules(student)
+        encoder, head = list(student.encoder.network), _to_modules(student.module)
         # SentenceTransformer.save would overwrite the student's own model.safetensors.
         for index, module in enumerate(encoder + head):
             name, kind = type(module).__name__, f"{module.__module__}.{type(module).__name__}"
@@ -90,11 +89,10 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
             if not has_copy or module in head:  # an interrupted write would lose the only copy
                 module.save(str(root / path))
             entries.append({"idx": index, "name": str(index), "path": path, "type": kind})
-        if isinstance(student, EncoderClassifier):  # from now on, fedkd loads the copy too
-            _save_preprocessing(student.encoder, root)
-            write_json(root / _MODULES_FILE, entries[: len(encoder)])
-            write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})
-            student = replace(student, encoder=replace(student.encoder, precision=None))
+        _save_preprocessing(student.encoder, root)
+        write_json(root / _MODULES_FILE, entries[: len(encoder)])
+        write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})  # fedkd uses it too
+        student = replace(student, encoder=replace(student.encoder, precision=None))
         entries = [e | {"path": f"{MODULES_DIR}/{e['path']}".rstrip("/")} for e in entries]
         write_json(folder / _MODULES_FILE, entries)
         model = import_module("sentence_transformers").SentenceTransformer(
@@ -117,21 +115,14 @@ def _save_preprocessing(encoder: SentenceEncoder, root: Path) -> None:
         write_json(file, read_json(file) | {"do_lower_case": True})
 
 
-def _to_modules(student: EncoderClassifier | StaticClassifier) -> tuple[list[Any], list[Any]]:
-    """Convert a classifier's encoder and its head to stock sentence-transformers modules."""
+def _to_modules(head: Head) -> list[Any]:
+    """Convert a classification head to stock sentence-transformers modules."""
     stock = import_module("sentence_transformers.sentence_transformer.modules")
 
     def dense(weight: torch.Tensor, bias: torch.Tensor, activation: nn.Module | None = None) -> Any:
         return stock.Dense(weight.shape[1], len(weight), True, activation, weight, bias)
 
-    if isinstance(student, StaticClassifier):
-        head, table = student.module.head, student.module.table
-        add_bias = dense(torch.eye(len(table.bias)), table.bias)
-        modules = [stock.StaticEmbedding(student.tokenizer, table.weight), add_bias]
-        modules[0].tokenizer.enable_truncation(student.max_tokens)
-    else:
-        head, modules = student.module, list(student.encoder.network)
     hidden = [layer for layer in head.hidden if isinstance(layer, nn.Linear)]
     layers = [stock.LayerNorm((hidden or [head.out])[0].in_features)]
     layers += [dense(layer.weight, layer.bias, nn.ReLU()) for layer in hidden]
-    return modules, [*layers, dense(head.out.weight, head.out.bias)]
+    return [*layers, dense(head.out.weight, head.out.bias)]

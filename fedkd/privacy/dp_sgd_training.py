@@ -57,7 +57,7 @@ def fit_dp_sgd(
     """
     if not isinstance(classifier, DenseClassifier):
         raise ModelError(
-            "DP-SGD requires $key to be 'bow', 'encoder', 'static' or 'mlp', but got $value.",
+            "DP-SGD requires $key to be 'bow', 'encoder', 'cnn' or 'mlp', but got $value.",
             key="teacher.model",
             value=type(classifier).__name__,
         )

@@ -234,21 +234,13 @@ def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> 
 
 def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:
     """Raise :class:`PolicyError` if the policy's mechanism must train the teacher but cannot."""
-    mechanism, settings = get_mechanism(policy), teacher.settings
-    if not mechanism.trains_teacher:
-        return
-    if not is_trainable(teacher.model):
+    mechanism = get_mechanism(policy)
+    if mechanism.trains_teacher and not is_trainable(teacher.model):
         raise PolicyError(
             f"$key is $value, which cannot train a {teacher.model!r} teacher.",
             key="mechanism",
             value=mechanism.name,
             hint="Use a trainable teacher.",
-        )
-    for key in {"loss", "balance_classes"} & settings.keys():
-        raise PolicyError(
-            f"Remove $key: {mechanism.name!r} only supports unweighted cross-entropy.",
-            key=f"teacher.{key}",
-            value=settings[key],
         )
 
 

@@ -110,7 +110,6 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         rounds=rounds_section(results),
         subclasses=subclass_section(results),
         audit=audit_section(results),
-        epoch_seconds=_epoch_seconds(results),
     )
 
 
@@ -206,16 +205,6 @@ def _per_class_f1(
         for entries in zip(*(tables[name] for name in names), strict=True)
     ]
     return ["Class", "Support", *names], rows
-
-
-def _epoch_seconds(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
-    """Tabulate the duration of each phase of a student's epoch, averaged over seeds."""
-    phases = ("forward", "loss", "backward", "step")
-    return [
-        (name, *(format_number(fmean(seed[phase] for seed in seeds)) for phase in phases))
-        for name in results[0].methods
-        if (seeds := [r.epoch_seconds[name] for r in results if r.epoch_seconds.get(name)])
-    ]
 
 
 def _per_class_tables(results: Sequence[SeedResult]) -> dict[str, list[tuple[str, ...]]]:

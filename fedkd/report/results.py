@@ -32,7 +32,6 @@ class SeedResult:
         clients: Dataset statistics and self-reported metrics of each client.
         bytes: Traffic of each client, "up" and "down".
         seconds: Duration of each stage.
-        epoch_seconds: Duration of the phases of a training epoch, by method.
         hashes: Hashes of the stored predictions and, under "student", of each student.
         rounds: Metrics of each round. Empty for a single round.
         per_class: Per-class precision, recall, F1 and support of each classifier.
@@ -53,7 +52,6 @@ class SeedResult:
     clients: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     bytes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     seconds: Mapping[str, float] = field(default_factory=dict)
-    epoch_seconds: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     devices: Mapping[str, str] = field(default_factory=dict)
     hashes: Mapping[str, Any] = field(default_factory=dict)
     warnings: Sequence[str] = ()

@@ -138,7 +138,7 @@ class TeacherSpec(ModelSpec):
         for override in self.override:
             # A transformer's hidden size is unrelated to that of a small classification head.
             models = {settings["model"], override.model}
-            switches = "transformer" in models and models & {"bow", "encoder", "static"}
+            switches = "transformer" in models and models & {"bow", "encoder"}
             if switches and override.applies_to(index, name):
                 settings.pop("hidden_size", None)
             settings = apply_overrides(settings, [override], index, name)
@@ -262,12 +262,9 @@ class Scenario(BaseConfig):
 
     @model_validator(mode="after")
     def _check_student(self) -> Self:
-        for key in ("num_subclasses", "loss", "balance_classes"):
-            if key in self.student.settings:
-                message = (
-                    "$key does not apply to students. Configure it in [teacher] or [[method]]."
-                )
-                raise ScenarioError(message, key=f"student.{key}", value=self.student.settings[key])
+        if (value := self.student.settings.get("num_subclasses")) is not None:
+            message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
+            raise ScenarioError(message, key="student.num_subclasses", value=value)
         return self
 
     @model_validator(mode="after")

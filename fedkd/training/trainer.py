@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -34,7 +33,6 @@ LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 
 MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
-PHASES = ("forward", "loss", "backward", "step")
 DEFAULT_STEP_CONFIG = StepConfig()
 
 
@@ -45,8 +43,6 @@ class History:
     Attributes:
         val_loss: Validation loss before training and after each epoch.
         best_epoch: Index into ``val_loss`` of the checkpoint that was kept.
-        seconds: Mean time per epoch spent in ``forward``, ``loss``, ``backward`` and the optimizer
-            ``step``. GPU work is not synchronized before timing.
         head_fitted: Whether a linear probe improved the head before the first ``val_loss``.
     """
 
@@ -55,7 +51,6 @@ class History:
     num_train: int
     num_val: int
     warnings: tuple[str, ...] = ()
-    seconds: Mapping[str, float] = field(default_factory=dict, compare=False)
     head_fitted: bool = False
 
 
@@ -116,9 +111,7 @@ def fit(
     if gain > max(0.02 * abs(losses[-2]), 0.01):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
-    per_epoch = np.mean(loop.seconds or [np.zeros(len(PHASES))], axis=0) * loop.epoch_steps
-    seconds = dict(zip(PHASES, per_epoch.tolist(), strict=True))
-    return History(tuple(losses), best, len(indices), len(val_indices), warnings, seconds, probed)
+    return History(tuple(losses), best, len(indices), len(val_indices), warnings, probed)
 
 
 def _fit_new_head(
@@ -147,7 +140,7 @@ def layer_inputs(
     vectors = np.empty((len(inputs), layer.in_features), np.float32)
     with evaluating(classifier) as size, autocast(classifier), capture_inputs(layer) as features:
         batches = list(eval_batches(np.arange(len(inputs)), inputs.lengths, size))
-        for batch in track(batches, "Embedding texts"):
+        for batch in track(batches, "Embedding samples"):
             classifier.logits(inputs, batch)
             vectors[batch] = pool_features(features.pop(), inputs, batch).float().cpu().numpy()
     return vectors
@@ -165,7 +158,6 @@ class _TrainingLoop:
 
     def __post_init__(self) -> None:
         settings, module = self.settings, self.classifier.module
-        self.seconds: list[Float64Array] = []
         precision = _option(self.classifier, "precision")
         for weight in module.parameters():
             if precision and weight.requires_grad:  # small updates vanish in half precision
@@ -227,7 +219,7 @@ class _TrainingLoop:
         if config.warmup_ratio is not None and not settings.max_steps:
             self.optimizer.scale_lr(config.lr_scale(index, self.steps))
         arguments = self.classifier, self.inputs, self.loss, batch, self.optimizer
-        self.seconds.append(training_step(*arguments, step_config=config, accelerator=accelerator))
+        training_step(*arguments, step_config=config, accelerator=accelerator)
         if settings.cosine_decay or settings.max_steps:
             self.optimizer.cosine_anneal(index + 1, self.steps)
 
@@ -325,28 +317,23 @@ def training_step(
     *,
     step_config: StepConfig = DEFAULT_STEP_CONFIG,
     accelerator: Any = None,
-) -> Float64Array:
-    """Take one optimizer step on a batch, and return the seconds spent in each of ``PHASES``.
+) -> None:
+    """Take one optimizer step on a batch.
 
     With an ``accelerate.Accelerator``, its processes split the batch and sum their gradients.
     """
-    times = [time.perf_counter()]
     optimizer.zero_grad()
     own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
     for micro in filter(len, np.array_split(own, step_config.num_microbatches)):
         with autocast(classifier):
             logits = classifier.logits(inputs, micro)
-        times.append(time.perf_counter())
         scaled_loss = loss(logits.float(), torch.from_numpy(micro)) * (len(micro) / len(indices))
-        times.append(time.perf_counter())
         torch.autograd.backward(optimizer.scaler.scale(scaled_loss))
-        times.append(time.perf_counter())
     if accelerator is not None:
         optimizer.sum_gradients(accelerator)
     if step_config.max_grad_norm is not None:
         optimizer.clip_grad_norm(step_config.max_grad_norm)
     optimizer.step()
-    return np.append(np.diff(times).reshape(-1, 3).sum(axis=0), time.perf_counter() - times[-1])
 
 
 def autocast(classifier: Classifier) -> AbstractContextManager[object]:

@@ -361,9 +361,6 @@ class StudentTrainer:
         if self.calibration_set is not None:
             record["temperature"] = temperature
         write_json(folder / HISTORY_FILE, record)
-        # Timings stay out of the student's directory, whose hash must be reproducible.
-        seconds = {"event": "epoch", "student": method.key, "seconds": history.seconds}
-        self.folder.log("events", seconds)
         for epoch, loss in enumerate(losses):
             self.folder.log("metrics", {"student": method.key, "epoch": epoch, "val_loss": loss})
 

@@ -52,8 +52,8 @@ DP_SGD = {"epsilon": 9, "mechanism": {"name": "dp-sgd"}}
             {"privacy": PATE, "method": [{"name": "lelp"}], "teacher": {"hidden_size": 64}},
             {"key": "privacy.mechanism", "value": "pate"},
         ),
-        ({"student": {"model": "static", "name": "./gone"}}, {"key": "student.name"}),
-        ({"teacher": {"model": "static", "name": "./gone"}}, {"key": "teacher.name"}),
+        ({"student": {"model": "encoder", "name": "./gone"}}, {"key": "student.name"}),
+        ({"teacher": {"model": "encoder", "name": "./gone"}}, {"key": "teacher.name"}),
         (
             {
                 "method": [{"name": "lelp", "split_at": "server", "num_subclasses": 9}],

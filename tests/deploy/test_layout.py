@@ -185,12 +185,13 @@ def test_scenario_paths_are_only_opened_on_the_server(tmp_path: Path) -> None:
         },
         labels={"geometry": "matrix", "matrix": "cost.npy"},
         clients={"count": 1},
-        teacher={"model": "bow", "loss": "transport"},
     )
     root = tmp_path / "deployment"
     init_deployment(root, ["a"], "localhost", 8443, write_scenario(tmp_path / "s.toml", scenario))
     server, client = root / "server", root / "clients" / "a"
     set_data(client, str(tmp_path / "public.csv"))
+    with (client / "client.toml").open("a") as file:  # the only use of the ground cost on a client
+        file.write('\n[adversary]\nkind = "farthest"\n')
     with raises(DataError, key="data.source", mentions="public.csv"):
         submit(root)
     for name in ("public.csv", "cost.npy"):

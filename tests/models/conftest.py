@@ -12,7 +12,6 @@ from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.transformer import Transformer
 from tests.tiny_bert import write_tiny_bert
 
@@ -48,7 +47,7 @@ def tiny_bert(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture(
-    params=["bow", "bow hidden", "encoder", "encoder hidden", "static", "transformer", "pretrained"]
+    params=["bow", "bow hidden", "encoder", "encoder hidden", "transformer", "pretrained"]
 )
 def model(request: pytest.FixtureRequest, tiny_bert: str) -> TrainableModel:
     """A small configuration of each trainable text model."""
@@ -70,10 +69,6 @@ def model(request: pytest.FixtureRequest, tiny_bert: str) -> TrainableModel:
             # The encoder is random, so a smaller validation set favors the untrained head.
             short |= {"validation_fraction": 0.12}
             return EncoderModel(name=tiny_bert, hidden_size=hidden, max_length=32, **short)
-        case "static":
-            return StaticEmbeddingModel(
-                name=tiny_bert, embedding_dim=16, hidden_size=8, max_length=32, **short
-            )
         case "transformer":
             return Transformer(max_length=32, **small, **short)
         case _:

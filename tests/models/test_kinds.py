@@ -14,9 +14,10 @@ from fedkd.errors import ScenarioError
 from fedkd.models import MODELS, base, check_model_specs, classifier, parse_model, parse_teachers
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.tabular.mlp import MLP
+from fedkd.models.vision.backbone import BackboneModel
+from fedkd.models.vision.cnn import CNN
 from fedkd.registry import load_plugins
 from fedkd.scenario.config import ModelSpec, TeacherSpec
 from fedkd.scenario.load import parse_scenario
@@ -36,6 +37,8 @@ from .conftest import LABELS, make, sentences
 def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
     assert MODELS.built_in() == {
         "predictions": PredictionsFileTeacher,
+        "backbone": BackboneModel,
+        "cnn": CNN,
         "bow": BagOfWords,
         "callable": CallableTeacher,
         "encoder": EncoderModel,
@@ -44,7 +47,6 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         "mlp": MLP,
         "nli": NLITeacher,
         "prompt": CausalLMTeacher,
-        "static": StaticEmbeddingModel,
         "transformer": Transformer,
     }
     assert parse_model(ModelSpec(), "student") == BagOfWords(

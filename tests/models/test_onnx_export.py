@@ -11,8 +11,6 @@ import torch
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.config import BagOfWords
-from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.models.tabular.mlp import MLP
@@ -41,10 +39,6 @@ def random_student(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Cla
     model = {
         "bow": lambda: BagOfWords(hidden_size=8),
         "mlp": lambda: MLP(hidden_sizes=(5,)),
-        "static": lambda: StaticEmbeddingModel(
-            name=tiny_bert, embedding_dim=8, hidden_size=4, max_length=16
-        ),
-        "encoder": lambda: EncoderModel(name=tiny_bert, hidden_size=8, max_length=16),
         "transformer": lambda: Transformer(max_length=16, **small),
     }[kind]()
     texts = VECTORS if kind == "mlp" else [*TEXTS, *EDGE_CASES]
@@ -62,7 +56,6 @@ def random_student(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Cla
     [
         ("bow", OutputLayout(2, 3)),
         pytest.param("mlp", OutputLayout(1, 2, temperature=4.0), marks=pytest.mark.slow),
-        ("static", DEFAULT_LAYOUT),
         pytest.param("encoder", OutputLayout(1, 2, label_head=True), marks=pytest.mark.slow),
         pytest.param("transformer", DEFAULT_LAYOUT, marks=pytest.mark.slow),
     ],

@@ -15,7 +15,6 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
-from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.onnx_export import TOLERANCE, export_onnx
 from tests.errors import raises
 
@@ -99,9 +98,8 @@ def test_encoder_file_check_rejects_broken_sentence_transformers_modules(
         path.unlink()
     else:
         write_json(path, read_json(path) | value)
-    for model in (EncoderModel(name=str(folder)), StaticEmbeddingModel(name=str(folder))):
-        with raises(ModelError, key="model.name", value=str(folder)):
-            model.check_files()
+    with raises(ModelError, key="model.name", value=str(folder)):
+        EncoderModel(name=str(folder)).check_files()
 
 
 def test_code_in_model_directory_is_not_executed(tiny_bert: str, tmp_path: Path) -> None:

@@ -18,7 +18,6 @@ from fedkd.classification.calibrate import calibrate_student
 from fedkd.models import standalone
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.static import StaticEmbeddingModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.task import task_from_student
@@ -28,6 +27,7 @@ from fedkd.topics.model.text_encoder import fit_text_encoder
 from tests.topics.synthetic import make_architecture
 
 from .conftest import LABELS, sentences
+from .test_static import save_model2vec
 
 TEXTS, Y_TRUE = sentences(60)
 PROBES = [*TEXTS[:5], " A LÓVELY Box, box! ", " ".join(TEXTS), "漢字"]
@@ -75,8 +75,7 @@ def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_be
             EncoderModel(hidden_size=64, **base),
             OutputLayout(1, 2, label_head=True),
         ),
-        save_random(tmp_path / "static", StaticEmbeddingModel(**base)),
-        save_random(tmp_path / "frozen", EncoderModel(name=str(tmp_path / "static"))),
+        save_random(tmp_path / "frozen", EncoderModel(name=save_model2vec(tmp_path / "static"))),
         save_random(tmp_path / "bert", Transformer(**base)),
         save_random(tmp_path / "bert-lelp", Transformer(**base), lelp),
         tmp_path / "calibrated",
@@ -109,7 +108,7 @@ def test_sentence_transformers_config_is_omitted_if_predictions_differ(
 
 
 def test_student_does_not_need_the_original_encoder(tiny_bert, tmp_path):
-    static = save_random(tmp_path / "static", StaticEmbeddingModel(name=tiny_bert))
+    static = save_model2vec(tmp_path / "static")
     for encoder in (shutil.copytree(tiny_bert, tmp_path / "bert"), static):
         model, folder = EncoderModel(name=str(encoder), max_length=16), tmp_path / "student"
         model.build(3, seed=0, public_inputs=TEXTS, fit_inputs=TEXTS).save(folder, LABELS)

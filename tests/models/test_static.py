@@ -14,8 +14,6 @@ from fedkd.errors import ModelError
 from fedkd.models import classifier
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
-from fedkd.models.hf.static import StaticEmbeddingModel
-from fedkd.models.hf.static_network import sif_weighted_pca
 from fedkd.training import trainer
 from tests.errors import raises
 
@@ -33,6 +31,13 @@ def write_tokenizer(folder: Path) -> None:
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer.post_processor = processors.TemplateProcessing("[CLS] $A", None, [("[CLS]", 1)])
     tokenizer.save(str(folder / "tokenizer.json"))
+
+
+def save_model2vec(folder: Path) -> str:
+    write_json(folder / "config.json", {"model_type": "model2vec", "normalize": True})
+    write_tokenizer(folder)
+    save_file({"embeddings": VECTORS}, folder / "model.safetensors")
+    return str(folder)
 
 
 @pytest.fixture(params=["model2vec", "model2vec, shared vectors", "sentence-transformers"])
@@ -72,11 +77,8 @@ def test_static_embedding_averages_word_vectors_as_its_library_does(static_folde
     np.testing.assert_allclose(with_unknown, (in_vocab * 4 + unknown) / 5, atol=1e-6)
 
 
-@pytest.mark.parametrize("kind", [EncoderModel, StaticEmbeddingModel])
-def test_frozen_and_trainable_static_embeddings_fit_and_reload(
-    kind: type[EncoderModel | StaticEmbeddingModel], static_folder: str, tmp_path: Path
-):
-    model = kind(name=static_folder, hidden_size=8, max_steps=150, learning_rate=0.01)
+def test_head_on_static_embeddings_fits_and_reloads(static_folder: str, tmp_path: Path):
+    model = EncoderModel(name=static_folder, hidden_size=8, max_steps=150, learning_rate=0.01)
     built = make(model, TEXTS)
     trainer.fit(built, TEXTS, trainer.hard_label_loss(Y_TRUE), model, seed=0)
     probs = trainer.predict_proba(built, TEXTS)
@@ -87,26 +89,7 @@ def test_frozen_and_trainable_static_embeddings_fit_and_reload(
     )
 
 
-def test_saved_static_student_loads_as_pretrained_embeddings(tiny_bert: str, tmp_path: Path):
-    first = make(StaticEmbeddingModel(name=tiny_bert, embedding_dim=16), TEXTS)
-    first.save(tmp_path / "first", LABELS)
-    second = make(StaticEmbeddingModel(name=str(tmp_path / "first")), TEXTS)
-    tables = (built.module.state_dict()["table.weight"] for built in (first, second))
-    np.testing.assert_allclose(*tables, atol=1e-5)
-
-
-def test_sif_weighted_pca_downweights_frequent_tokens_and_preserves_inner_products():
-    vectors = np.random.default_rng(0).normal(size=(500, 8)).astype(np.float32)
-    full_rank = sif_weighted_pca(vectors, 8)
-    centered = vectors - vectors.mean(axis=0)
-    weights = np.linalg.norm(full_rank, axis=1) / np.linalg.norm(centered, axis=1)
-    assert (np.diff(weights) > 0).all()
-    unweighted = full_rank / weights[:, None]
-    np.testing.assert_allclose(unweighted @ unweighted.T, centered @ centered.T, atol=1e-3)
-    np.testing.assert_allclose(sif_weighted_pca(vectors, 3), full_rank[:, :3])
-
-
 def test_missing_static_embedding_weights_are_reported(static_folder: str):
     next(Path(static_folder).rglob("*.safetensors")).unlink()
     with raises(ModelError, key="model.name", code="missing_file"):
-        make(StaticEmbeddingModel(name=static_folder), TEXTS)
+        make(EncoderModel(name=static_folder), TEXTS)

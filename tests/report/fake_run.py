@@ -102,10 +102,6 @@ def _write_seed(  # noqa: PLR0917
             },
             "bytes": {p: {"up": 43_100 + 900 * i, "down": 288_000} for i, p in enumerate(clients)},
             "seconds": _seconds(generator),
-            "epoch_seconds": {
-                name: {"forward": 0.25, "loss": 0.5, "backward": 1.0 + seed, "step": 0.125}
-                for name in methods
-            },
             "clients": {
                 p: {
                     "num_samples": 1200 // (i + 1),

@@ -85,10 +85,6 @@ def test_report_shows_per_class_metrics(html: str, five_seeds: Path) -> None:
     assert re.search(row, Page(html).text)
 
 
-def test_report_shows_epoch_time_breakdown(html: str) -> None:
-    assert re.search(r"cross-entropy\s*0.250\s*0.500\s*3.000\s*0.125", Page(html).text)
-
-
 def test_report_is_copied_to_parent_directory_without_temporary_files(
     five_seeds: Path, html: str
 ) -> None:

@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from fedkd import load_student
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json, read_rows
 from fedkd.errors import DataError, ModelError, ScenarioError
@@ -58,18 +57,6 @@ def test_heterogeneous_teachers_distill_into_transformers_compatible_student(ber
     plain = AutoModelForSequenceClassification.from_pretrained(folder.root / "student")
     assert AutoTokenizer.from_pretrained(folder.root / "student")
     assert list(plain.config.id2label.values()) == result["class_names"]
-
-
-def test_static_embedding_model_works_as_teacher_and_student(bert, tmp_path):
-    model = {"model": "static", "name": bert, "epochs": 1}
-    method = [{"name": "cross-entropy"}]
-    folder = run(small(tmp_path, teacher=model, student=model, method=method))
-    result = read_json(folder.result)
-    assert {client["teacher"] for client in result["clients"].values()} == {"static"}
-    assert (
-        load_student(folder.root / "student").predict(["what a day"]).labels[0]
-        in result["class_names"]
-    )
 
 
 def test_public_texts_are_embedded_once_across_server_clients_and_seeds(

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,7 +16,6 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import eval_batches, training_batches
-from fedkd.models.tabular.mlp import MLP
 from fedkd.training import trainer
 from tests.errors import raises
 from tests.models.conftest import LABELS, make, sentences
@@ -92,25 +89,6 @@ def test_fit_restores_best_weights_after_nan_loss():
     assert np.isnan(history.val_loss[-1])
     assert history.best_epoch > 0
     assert np.isfinite(trainer.predict_proba(built, TEXTS)).all()
-
-
-@pytest.mark.parametrize("steps", [None, 7])
-def test_fit_records_time_per_training_phase(steps, monkeypatch):
-    """The fake clock advances by one second per call."""
-    clock = itertools.count()
-    monkeypatch.setattr(trainer, "time", SimpleNamespace(perf_counter=lambda: next(clock)))
-    model = MLP(
-        hidden_sizes=(8,), batch_size=40, epochs=2, validation_fraction=1 / 3, max_steps=steps
-    )
-
-    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
-        return trainer.hard_label_loss(Y_TRUE)(logits, indices)
-
-    vectors = [f"{index} {index % 3}" for index in range(len(TEXTS))]
-    history = trainer.fit(make(model, vectors), vectors, loss, model, seed=0)
-    batches = 2 if steps is None else 3
-    phases = ("forward", "loss", "backward", "step")
-    assert history.seconds == pytest.approx(dict.fromkeys(phases, batches))
 
 
 def test_fit_rejects_non_finite_initial_loss():

@@ -267,7 +267,7 @@ def _find_splits(folder: Path) -> dict[str, tuple[Path, ...]]:
     """Group the data files of a directory, or of its ``data`` subdirectory, by split.
 
     Recognizes ``train.csv``, shards such as ``train-00000-of-00002.parquet``, Spark's
-    ``part-00000-*`` files (as the training split), image folders and the output of ``save_to_disk``.
+    ``part-00000-*`` files (as the training split), image folders and ``save_to_disk`` output.
     """
     if (folder / _DATASET_MARKER).is_file():
         return {"train": (folder,)}

@@ -65,7 +65,7 @@ class Transformer(TrainableModel):
     hidden_size: PositiveInt = Field(
         128,
         description="Hidden size when training from scratch. A teacher override does not inherit "
-        "it between 'transformer' and 'bow', 'encoder' or 'static'.",
+        "it between 'transformer' and 'bow' or 'encoder'.",
     )
     num_heads: PositiveInt = Field(2, description="Attention heads when training from scratch.")
     vocab_size: PositiveInt = Field(4096, description="Vocabulary size when training from scratch.")

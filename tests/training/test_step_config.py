@@ -1,4 +1,4 @@
-"""Tests of supervised losses, LoRA, warmup, gradient accumulation and clipping."""
+"""Tests of LoRA, warmup, gradient accumulation and clipping."""
 
 from __future__ import annotations
 
@@ -6,51 +6,18 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import ot
 import pytest
 import torch
 
-from fedkd.errors import ModelError, ScenarioError
-from fedkd.models import classifier, parse_model
+from fedkd.models import classifier
 from fedkd.models.base import StepConfig
-from fedkd.models.bow.config import BagOfWords
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
-from fedkd.scenario.config import ModelSpec
 from fedkd.training import trainer
-from fedkd.training.label_losses import supervised_loss
 from fedkd.training.optimizer import Optimizer
-from tests.errors import raises
 from tests.models.conftest import LABELS, make, sentences
 
 TEXTS, Y_TRUE = sentences(24)
-ORDINAL_COST = np.abs(np.subtract.outer(np.arange(3.0), np.arange(3.0)))
-INDICES = torch.arange(len(Y_TRUE))
-LOGITS = torch.randn(len(Y_TRUE), 3, generator=torch.Generator().manual_seed(1))
-
-
-def test_transport_loss_matches_exact_solver() -> None:
-    loss = supervised_loss(Y_TRUE, BagOfWords(loss="transport"), ORDINAL_COST)(LOGITS, INDICES)
-    probs = torch.softmax(LOGITS.double(), 1).numpy()
-    exact = [ot.emd2(p, np.eye(3)[y], ORDINAL_COST) for p, y in zip(probs, Y_TRUE, strict=True)]
-    assert float(loss) == pytest.approx(np.mean(exact), rel=1e-5)
-    with raises(ModelError, code="missing_ground_cost"):
-        supervised_loss(Y_TRUE, BagOfWords(loss="transport"), np.array(()))
-
-
-@pytest.mark.parametrize("kind", ["cross-entropy", "transport"])
-def test_balanced_loss_weights_classes_equally(kind: Any) -> None:
-    plain = supervised_loss(Y_TRUE, BagOfWords(loss=kind), ORDINAL_COST)
-    per_class = [plain(LOGITS[y == Y_TRUE], INDICES[y == Y_TRUE]) for y in range(3)]
-    balanced = supervised_loss(Y_TRUE, BagOfWords(loss=kind, balance_classes=True), ORDINAL_COST)(
-        LOGITS, INDICES
-    )
-    assert float(balanced) == pytest.approx(float(sum(per_class)) / 3, rel=1e-5)
-
-
-def test_subclass_distillation_teacher_rejects_optimal_transport_loss() -> None:
-    with raises(ScenarioError, key="teacher.num_subclasses", value=2):
-        parse_model(ModelSpec(num_subclasses=2, loss="transport"), "teacher")
 
 
 @pytest.mark.slow
