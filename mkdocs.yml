@@ -38,6 +38,7 @@ nav:
       - Datasets: datasets.md
       - Choosing models and settings: choosing.md
       - Input types: inputs.md
+      - Images: images.md
       - Languages and long texts: text.md
       - Non-IID clients: non-iid.md
       - Comparing with FedAvg: fedavg.md

@@ -49,6 +49,7 @@ class ColumnRoles:
     label: str | None
     domain: str | None
     features: tuple[str, ...] = ()
+    input_type: str = "table"
 
 
 @dataclass(frozen=True)
@@ -124,6 +125,9 @@ def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
     counts = _count_values(columns)
     if not known.text:
         table = _infer_table_roles(counts, columns, known)
+        images = tuple(name for name, cells in columns.items() if any(map(_is_image, cells[:20])))
+        if images:
+            return replace(table, features=images[:1], input_type="image")
         if known.text == "" or not _has_text(counts, table):
             return table
     taken = {known.text, known.label, known.domain}
@@ -155,6 +159,10 @@ def _infer_table_roles(
         return name == label or 1 < len(pairs) == len(set(labels)) == len(counts[name])
 
     return ColumnRoles("", label, domain, tuple(filterfalse(is_label, names)))
+
+
+def _is_image(cell: object) -> bool:
+    return isinstance(cell, dict) and "bytes" in cell  # the storage of `datasets.Image`
 
 
 def _is_identifier(name: str, cells: Sequence[Any]) -> bool:
@@ -205,7 +213,7 @@ def profile_sources(
         raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
     if roles.features:
-        names = replace(names, input_type="table", inputs=roles.features)
+        names = replace(names, input_type=roles.input_type, inputs=roles.features)
     tables = [read_source(each, names, ("train",)).tables["train"] for each in sources]
     labels = Counter(label for table in tables for label in table.label or ())
     if not 2 <= len(labels) <= _MAX_CLASSES:

@@ -13,12 +13,14 @@ from tempfile import TemporaryDirectory
 from fedkd._utils.progress import disable_progress
 from fedkd.cache.stages import DRY_RUN, read_stamps, shared_cache_dir
 from fedkd.errors import FedkdError
+from fedkd.models import parse_model
 from fedkd.report.terminal.plan import Plan
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 
 _STAGES = ("teachers", "predictions", "students", "baselines")
 MAX_FORECAST_CLIENTS = 100
+MAX_FORECAST_IMAGES = 2000  # A dry run copies the whole dataset.
 
 
 def describe_reuse(folders: Iterable[RunDirectory]) -> str:
@@ -36,7 +38,11 @@ def add_cache_forecast(plan: Plan) -> Plan:
         return plan
     seeds = [seed for seed in scenario.seeds if not RunDirectory(scenario.folder(seed)).done]
     reused, text = Counter[str](), "nothing to reuse" if seeds else "all seeds are complete"
-    if seeds and scenario.clients.count > MAX_FORECAST_CLIENTS:
+    has_images = parse_model(scenario.student, "student").input_types == ("image",)
+    size = plan.num_transfer + sum(client.num_samples for client in plan.clients)
+    if seeds and has_images and size > MAX_FORECAST_IMAGES:
+        text = f"not searched for more than {MAX_FORECAST_IMAGES:,} images"
+    elif seeds and scenario.clients.count > MAX_FORECAST_CLIENTS:
         text = f"not searched for more than {MAX_FORECAST_CLIENTS} clients"
     elif seeds and any(cache.glob("*/*.zip")) and (reused := _dry_run(scenario, seeds[0], cache)):
         counts = ", ".join(f"{stage}: {reused[stage]}" for stage in _STAGES if reused[stage])

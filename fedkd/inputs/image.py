@@ -7,6 +7,7 @@ import io
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
@@ -31,7 +32,10 @@ class _Entry:
     pixel_key: str = ""
 
     def read(self) -> AnyArray:
-        return np.fromfile(self.source, np.uint8) if isinstance(self.source, str) else self.source
+        if not isinstance(self.source, str):
+            return self.source
+        with io.FileIO(self.source) as file:  # a fraction of the system calls of np.fromfile
+            return np.frombuffer(file.read(), np.uint8)
 
     def hashed(self, *, decode: bool) -> Self:
         if not (self.pixel_key if decode else self.key):
@@ -58,6 +62,9 @@ class Images(Inputs):
     def __len__(self) -> int:
         return len(self._entries)
 
+    def __str__(self) -> str:
+        return "about {} × {} × {} pixels".format(*self.typical_shape(2**16))
+
     @classmethod
     def default_columns(cls, available: Sequence[str]) -> Sequence[str]:
         """Prefer the column names that Hugging Face datasets use."""
@@ -73,6 +80,14 @@ class Images(Inputs):
         if isinstance(cells, np.ndarray) and cells.ndim > 2:
             return cls(list(map(_Entry, _to_pixels(cells, origin))))
         return cls([_Entry(_parse_cell(cell, origin, root)) for cell in cells])
+
+    @classmethod
+    def from_python(cls, data: Any, origin: str) -> Self:
+        """Wrap a list or array, or raise a ``DataError`` that names an unreadable image."""
+        images = super().from_python(data, origin)
+        for index, reason in images.invalid_samples().items():
+            raise DataError(f"Sample $value of $key has {reason}.", key=origin, value=index)
+        return images
 
     def sample(self, index: int) -> Image.Image:
         """Decode one image, in grayscale or RGB."""
@@ -98,7 +113,8 @@ class Images(Inputs):
         """Decode every file once, and name those that fail."""
         reasons = {}
         files = [(i, e) for i, e in enumerate(self._entries) if getattr(e.source, "ndim", 1) == 1]
-        for index, entry in track(files, "Checking images"):
+        chunks = [files[start : start + 100] for start in range(0, len(files), 100)]
+        for index, entry in chain.from_iterable(track(chunks, "Checking images")):
             try:
                 entry.hashed(decode=True)
             except Exception:  # Pillow's decoders raise many types

@@ -73,6 +73,8 @@ def decode_inputs(value: Any) -> Inputs:
             return Texts.from_python(value, "inputs")
         inputs = _parse(memoryview(base64.b64decode(value, validate=True)))
         "".join(inputs.content_keys()).encode()  # Lazy types must fail here, not during a run.
+        if not inputs.as_text() and inputs.invalid_samples():
+            raise ValueError("unusable samples")
     except Exception as error:  # Each type's parser has its own exceptions.
         raise ArgumentError("The inputs are malformed.", code="malformed_inputs") from error
     return inputs

@@ -51,12 +51,13 @@ class OnnxClassifier:
         self.shape = [n if isinstance(n, int) else None for n in self.session.get_inputs()[0].shape]
         self.batch_size = (self.shape and self.shape[0]) or batch_size
         self.output = _choose_output(self.session.get_outputs(), file)
+        kinds = list(self.inputs.values())
         if (
             "input_ids" in self.inputs
             and {n.removeprefix("pair_") for n in self.inputs} <= _TOKEN_INPUTS
         ):
             self._load_tokenizer(file.parent, max_tokens)
-        elif list(self.inputs.values()) != ["string"] and SPEC_KEY not in self.metadata:
+        elif kinds not in (["string"], ["uint8"]) and SPEC_KEY not in self.metadata:
             message = f"The ONNX model $value must take text or input_ids, not {list(self.inputs)}."
             hint = "Export the whole pipeline, including text preprocessing."
             raise ModelError(message, key="teacher.name", value=str(file), hint=hint)
@@ -119,6 +120,9 @@ class OnnxClassifier:
         if SPEC_KEY in self.metadata:
             table = InputSpec(**json.loads(self.metadata[SPEC_KEY])).read(texts, "inputs")
             arrays = {name: getattr(table, name) for name in self.inputs}
+        elif "uint8" in self.inputs.values():
+            images: Any = InputSpec("image").read(texts, "inputs")
+            arrays = dict.fromkeys(self.inputs, images.to_array(self.shape[1:]))
         else:  # Models exported from scikit-learn take strings of shape (n, 1) or (n,).
             if LOWERCASE_KEY in self.metadata:
                 texts = list(map(normalize, as_documents(texts)))

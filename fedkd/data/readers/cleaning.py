@@ -104,7 +104,7 @@ def to_class_name(value: object) -> str:
     Leading zeros are kept ("007" is not "7"), but 1.0 becomes "1", because tools such as pandas
     write integer columns with missing values as floats.
     """
-    if isinstance(value, float) and value.is_integer():
+    if type(value) is int or (isinstance(value, float) and value.is_integer()):
         return str(int(value))
     text = to_text(value)
     match = _INTEGRAL_FLOAT.fullmatch(text)

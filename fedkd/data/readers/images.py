@@ -36,4 +36,6 @@ def read_image_folder(
     cells["image"] = [f"{folder}/{file}" for file in files]
     names, selected = tuple(cells), replace(columns, inputs=("image",))
     values = {role: cells[names[index]] for role, index in selected.find(names, origin).items()}
-    return RawTable(names, values, inputs=Images.from_python(cells["image"], origin))
+    if "image" in values:  # `fedkd init` reads all columns, and recognizes images by this form.
+        values["image"] = [{"bytes": None, "path": path} for path in cells["image"]]
+    return RawTable(names, values, inputs=Images.from_columns({"x": cells["image"]}, origin, None))

@@ -59,6 +59,10 @@ class BackboneModel(TrainableModel):
         """Return the directory of the pretrained weights."""
         return (hub.locate(self.name),)
 
+    def check_files(self) -> None:
+        """Raise :class:`~fedkd.errors.ModelError` if the backbone cannot be loaded."""
+        self.open_set_model().build(2, seed=0)
+
     def open_set_model(self) -> BackboneModel:
         """Return a head on the frozen backbone, which cannot memorize the background."""
         return BackboneModel(name=self.name, image_size=self.image_size)

@@ -1,0 +1,75 @@
+"""Compare planning a run on 50,000 CIFAR-sized images with only reading and hashing them.
+
+    python -m benchmarks.image_planning npz
+    python -m benchmarks.image_planning folder
+
+Times are CPU seconds after imports. Memory is the growth of the peak resident set size on Linux.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import sys
+import time
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+from PIL import Image
+
+import fedkd
+from fedkd._utils.files import read_json_or_none, write_json
+
+RESULTS = Path(__file__).with_name("results") / "image_planning.json"
+NUM_IMAGES, SHAPE = 50_000, (32, 32, 3)
+
+
+def write_images(path: Path, count: int) -> Path:
+    x, y = np.random.default_rng(0).integers(0, 256, (count, *SHAPE), "u1"), np.arange(count) % 10
+    if path.suffix == ".npz":
+        np.savez(path, x=x, y=y)
+        return path
+    for label in range(10):
+        (path / str(label)).mkdir(parents=True)
+    for index in range(count):
+        Image.fromarray(x[index]).save(f"{path}/{y[index]}/{index}.png", compress_level=0)
+    return path
+
+
+def read_and_hash(path: Path, *, decode: bool) -> float:
+    start, read = time.process_time(), Image.open if decode else Path.read_bytes
+    for image in np.load(path)["x"] if path.is_file() else map(read, path.glob("*/*")):
+        hashlib.sha256(image.tobytes() if decode else image).hexdigest()
+    return time.process_time() - start
+
+
+def plan(path: Path) -> float:
+    start, data = time.process_time(), {"source": str(path), "transfer": {"max_samples": 5000}}
+    if path.stem == "warmup":
+        data["transfer"] = {"max_samples": 100}
+    tables = {"teacher": {"model": "cnn"}, "student": {"model": "cnn"}, "clients": {"count": 10}}
+    fedkd.plan({"name": "images", "data": data, "method": [{"name": "knot"}]} | tables)
+    return time.process_time() - start
+
+
+def peak_bytes() -> int:
+    return 1024 * int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0])
+
+
+def main(kind: str) -> None:
+    with TemporaryDirectory() as folder:
+        plan(write_images(Path(folder, f"warmup.{kind}"), 500))
+        path = write_images(Path(folder, f"images.{kind}"), NUM_IMAGES)
+        Path("/proc/self/clear_refs").write_text("5")  # resets the peak
+        before = peak_bytes()
+        result = {"plan": plan(path), "added_mb": (peak_bytes() - before) / 1e6}
+        result["raw_mb"] = NUM_IMAGES * np.prod(SHAPE).item() / 1e6
+        result["read_and_hash"] = read_and_hash(path, decode=True)
+        result["without_decoding"] = read_and_hash(path, decode=False)
+    print(result := {key: round(value, 2) for key, value in result.items()})
+    write_json(RESULTS, (read_json_or_none(RESULTS) or {}) | {kind: result})
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,68 @@
+"""Pretrained vision backbones, with Transformers' own preprocessing and pooling as the oracle."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+import transformers as hf
+
+from fedkd.errors import ModelError
+from fedkd.inputs.image import Images
+from fedkd.models.classifier import load_classifier
+from fedkd.models.head import capture_inputs, output_layer
+from fedkd.models.vision.backbone import BackboneModel
+from fedkd.training import trainer
+from tests.errors import raises
+
+PIXELS = np.random.default_rng(0).integers(0, 100, (20, 16, 16, 3), np.uint8)
+PIXELS[1::2, ..., 0] += 150
+IMAGES, Y_TRUE = Images.from_python(PIXELS, "x"), np.arange(20) % 2
+
+
+def save_checkpoint(folder, kind="resnet", seed=0):
+    torch.manual_seed(seed)
+    config = hf.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[1])
+    if kind == "vit":
+        config = hf.ViTConfig(hidden_size=24, num_hidden_layers=1, image_size=16, patch_size=8)
+    model = hf.AutoModelForImageClassification.from_config(config).eval()
+    processor = hf.ViTImageProcessorPil(size=16, image_mean=[0.2, 0.4, 0.6], image_std=[1, 2, 0.5])
+    for part in (model, processor):
+        part.save_pretrained(folder)
+    return model, processor
+
+
+@pytest.mark.parametrize("kind", ["resnet", "vit"])
+def test_embeddings_match_the_input_of_the_checkpoints_own_head(kind, tmp_path):
+    model, processor = save_checkpoint(tmp_path, kind)
+    with torch.no_grad(), capture_inputs(output_layer(model)) as expected:
+        model(**processor(list(IMAGES), return_tensors="pt"))
+    built = BackboneModel(name=str(tmp_path)).build(2, seed=0, cache_dir=tmp_path / "cache")
+    built.embed(IMAGES[[7, 3]])
+    np.testing.assert_allclose(built.embed(IMAGES), expected[0], atol=1e-4)
+
+
+@pytest.mark.parametrize("fine_tune", [False, True])
+def test_training_and_reloading(fine_tune, tmp_path):
+    original = save_checkpoint(tmp_path / "base")[0].base_model
+    settings = {"fine_tune": fine_tune, "max_steps": 30, "image_size": 8}
+    config = BackboneModel(name=str(tmp_path / "base"), **settings)
+    built = config.build(2, seed=0)
+    trainer.fit(built, IMAGES, trainer.hard_label_loss(Y_TRUE), config, seed=0)
+    trained = (built.module[0] if fine_tune else built.backbone).model
+    assert all(map(torch.equal, trained.parameters(), original.parameters())) != fine_tune
+    assert all(map(torch.equal, trained.buffers(), original.buffers()))
+    probs = trainer.predict_proba(built, IMAGES)
+    assert (probs.argmax(axis=1) == Y_TRUE).all()
+    built.save(folder := tmp_path / "saved", ["gray", "red"])
+    np.testing.assert_allclose(trainer.predict_proba(load_classifier(folder), IMAGES), probs, 1e-5)
+
+
+def test_replaced_backbone_and_text_model_are_refused(tiny_bert, tmp_path):
+    save_checkpoint(tmp_path)
+    BackboneModel(name=str(tmp_path)).build(2, seed=0).save(tmp_path / "saved", "ab")
+    save_checkpoint(tmp_path, seed=1)
+    with raises(ModelError, key="backbone"):
+        load_classifier(tmp_path / "saved")
+    with raises(ModelError, key="model.name", value=tiny_bert):
+        BackboneModel(name=tiny_bert).check_files()
