@@ -25,6 +25,7 @@ PARTITIONS = {"iid": {"by": "iid"}, "dirichlet": {"by": "dirichlet", "alpha": 0.
 SETTINGS = {
     "local": ("prototypes", False, 10, (1, 3, 8)),
     "distributed": ("prototypes", True, 10, (1, 3, 8)),
+    "dp-sgd": ("dp-sgd", False, 10, (1, 3, 8)),
     "client": ("client-prototypes", True, 1000, (3,)),
 }
 
@@ -58,7 +59,7 @@ def main(patterns: list[str]) -> None:
         if key not in records and any(fnmatch(key, pattern) for pattern in patterns):
             results = fedkd.run(scenario)
             scores = results.metrics.loc["cross-entropy", ["accuracy", "ece"]]
-            records[key] = {"run": key, **scores.astype(float).round(4)}
+            records[key] = {"run": key, **scores.astype(float).round(4).to_dict()}
             write_results(RESULTS, [records[name] for name in sorted(records)])
             shutil.rmtree(results.folder)
             print(records[key], flush=True)

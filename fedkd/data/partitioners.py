@@ -19,6 +19,7 @@ from fedkd.errors import ArgumentError, DataError
 from fedkd.scenario.config import ClientsConfig
 
 MAX_ATTEMPTS = 11
+LARGE_FEDERATION = 100  # From this size, redrawing rarely gives every client a sample.
 
 
 def partition_indices(private: Samples, clients: ClientsConfig, seed: int) -> list[Int64Array]:
@@ -26,7 +27,8 @@ def partition_indices(private: Samples, clients: ClientsConfig, seed: int) -> li
 
     - ``iid``: Random partitions of equal size.
     - ``dirichlet``: Each class is divided in proportions drawn from Dir(α) (Yurochkin et al., ICML
-      2019; Hsu et al., 2019, instead draw each client's class distribution).
+      2019; Hsu et al., 2019, instead draw each client's class distribution). With 100 or more
+      clients, one that stays empty gets a single random sample, where flwr-datasets would fail.
     - ``shards``: Samples are sorted by label and cut into shards, which are assigned at random
       (McMahan et al., AISTATS 2017).
     - ``quantity``: Random partitions with sizes in the ratio 1 : 2 : 3 and so on.
@@ -117,7 +119,11 @@ def _assign_dirichlet(
             ends[1:] = np.cumsum(rng.dirichlet(np.full(count, alpha))) * len(indices)
             owner[indices] = _assign_ranges(len(indices), ends[1:] - ends[:-1])
         if np.bincount(owner, minlength=count).all():
-            break
+            return owner
+    if LARGE_FEDERATION <= count <= len(label):
+        empty = np.setdiff1d(np.arange(count), owner)
+        spare = np.delete(np.arange(len(label)), np.unique(owner, return_index=True)[1])
+        owner[rng.choice(spare, len(empty), replace=False)] = empty
     return owner
 
 

@@ -153,7 +153,7 @@ def _calibrate(
     axes = (prototypes - prototypes.mean(axis=0)).T
     within = (public @ axes).var(axis=0) - prior @ np.square((means - prior @ means) @ axes)
     discriminant = lengths.mean() / max(within.mean(), 1e-9)
-    scale = float(min(25, 35 * reliability.mean(), 0.8 * discriminant))
+    scale = float(min(25, 39 * reliability.mean(), 0.8 * discriminant))
     offsets = reliability.mean() ** 2 * np.linalg.norm(means, axis=1) / 2
     return scale, np.log(prior) - scale * offsets
 

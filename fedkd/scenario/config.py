@@ -50,7 +50,8 @@ class PartitionConfig(BaseConfig):
     )
     alpha: PositiveFloat | None = Field(
         None,
-        description="Concentration of the Dirichlet partition. Smaller values are more non-IID.",
+        description="Concentration of the Dirichlet partition. Smaller values are more non-IID. "
+        "With 100 or more clients, one that would be empty gets a single sample.",
     )
     shards_per_client: PositiveInt = Field(
         2, description="Number of label-sorted shards that each client gets with `by = 'shards'`."

@@ -135,6 +135,13 @@ def test_client_names_are_distinct_portable_directory_names(domains) -> None:
     assert all(len(name.encode()) <= 120 and not set(name) & set("/:") for name in names)
 
 
+def test_dirichlet_leaves_no_client_of_a_large_federation_empty() -> None:
+    private, test = make_dataset(1000, 0), make_dataset(300, 1, "test")
+    clients = make_partitions(private, test, {"by": "dirichlet", "alpha": 0.1}, 200)
+    sizes = [len(client.train) for client in clients]
+    assert (min(sizes), sum(sizes)) == (1, 1000) and max(sizes) > 20
+
+
 def test_rejects_infeasible_partitions() -> None:
     private, test = make_dataset(10, 0), make_dataset(5, 1, "test")
     with raises(DataError, key="clients.count", value=11):
