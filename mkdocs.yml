@@ -40,6 +40,7 @@ nav:
       - Input types: inputs.md
       - Images: images.md
       - Languages and long texts: text.md
+      - Tables: tables.md
       - Non-IID clients: non-iid.md
       - Comparing with FedAvg: fedavg.md
       - Different label sets: label-sets.md

@@ -132,11 +132,12 @@ def step_costs(steps: int = 300) -> dict[str, dict[str, float]]:
     """Return each student's CPU milliseconds per step for KD, LELP and five-head LELP."""
     from fedkd.data.generated import generate_moods
     from fedkd.data.readers.tables import ColumnNames
+    from fedkd.inputs import to_inputs
     from fedkd.models import parse_model
     from fedkd.scenario.config import ModelSpec
 
     rng = np.random.default_rng(0)
-    vectors = [" ".join(f"{v:.3f}" for v in row) for row in rng.normal(size=(4000, EMBEDDING_DIM))]
+    vectors = to_inputs(rng.normal(size=(4000, EMBEDDING_DIM)))
     sentences = generate_moods(ColumnNames("text", "label", None))[0]["train"].inputs
     small = {"num_layers": 2, "hidden_size": 128, "num_heads": 2, "max_length": 32}
     students: list[tuple[str, dict[str, Any], Any]] = [

@@ -100,7 +100,7 @@ def test_table_columns_are_selected_by_name(tmp_path):
 def test_module_teacher_is_evaluated_and_keeps_its_mode():
     teacher, images = network(), torch.tensor(X).view(-1, 2, 4)
     expected = deepcopy(teacher).eval()(images.float()).softmax(dim=1).detach().numpy()
-    assert uncorrected(teacher, images) == expected
+    assert uncorrected(teacher, images, student=network()) == expected
     assert teacher.training
 
 
@@ -125,7 +125,7 @@ def test_student_uses_only_the_text_column_of_a_dataframe_row():
 
 
 @pytest.mark.parametrize("method", ["knot", "cross-entropy", "kd", "lelp"])
-@pytest.mark.parametrize("inputs", [TEXTS, X.reshape(-1, 2, 4)], ids=["bow", "mlp"])
+@pytest.mark.parametrize("inputs", [TEXTS, X], ids=["bow", "mlp"])
 def test_student_learns_and_can_be_reloaded_as_a_teacher(method, inputs, tmp_path):
     extra = {"embeddings": [X, -X], "head_weights": [np.eye(3, 8)] * 2} if method == "lelp" else {}
     result = fedkd.distill([FRAME, FRAME], inputs, method=method, epochs=20, **extra)
@@ -209,7 +209,7 @@ def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
         ("class_names", {"teachers": FRAME, "cost": 1 - np.eye(3)}),
         ("class_names", {"class_names": ["a", "a", "b"]}),
         ("transfer", {"transfer": pd.DataFrame({"review": TEXTS})}),
-        ("transfer", {"transfer": [None, *TEXTS[1:]]}),
+        ("transfer[0]", {"transfer": [None, *TEXTS[1:]]}),
         ("transfer", {"transfer": X * np.nan}),
         ("transfer", {"transfer": "texts.csv"}),
         ("transfer", {"transfer": []}),

@@ -21,7 +21,7 @@ from fedkd._utils.progress import disable_progress, track
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import known_indices, soft_labels
 from fedkd.aggregation.robust import check_variation
-from fedkd.distillation.inputs import read_inputs, read_typed
+from fedkd.distillation.inputs import default_columns, read_inputs, read_typed
 from fedkd.distillation.students import (
     ModuleClassifier,
     ModuleConfig,
@@ -165,6 +165,7 @@ def distill(
     if method == "lelp" and embeddings is None:
         raise ArgumentError("$key is required with `method='lelp'`.", key="embeddings")
     temperature = DEFAULT_TEMPERATURES.get(method, 1.0) if temperature is None else temperature
+    input_column = default_columns(transfer, input_column)
     if not len(inputs := read_inputs(transfer, input_column, "transfer")):
         raise ArgumentError("$key must not be empty.", key="transfer")
     training = {"epochs": epochs, "learning_rate": learning_rate, "batch_size": batch_size}
@@ -242,6 +243,7 @@ def open_set_odds(
         >>> bool(odds[0] > odds[1])
         True
     """
+    input_column = default_columns(transfer, input_column)
     config, public, spec = parse_student(model, transfer, input_column)
     own, _ = read_typed(private, input_column, "private")
     if isinstance(config, ModuleConfig):

@@ -9,6 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from fedkd._utils.array_checks import as_array
+from fedkd.errors import ArgumentError
 from fedkd.inputs import to_inputs
 from fedkd.inputs.base import Inputs
 from fedkd.inputs.spec import InputSpec, as_rows, select_samples
@@ -29,22 +30,34 @@ def read_inputs(data: Any, column: str | Sequence[str], key: str) -> Any:
         if (
             is_pair(data[0])
             or hasattr(data[0], "getbands")
-            or np.asarray(data[0]).dtype.kind in "OU"
+            or any(np.asarray(row).dtype.kind in "OU" for row in data)
         ):
             return data  # text pairs, PIL images or rows with categories
     array = as_array(key, data)
+    if np.isinf(array).any() or (array.size and np.isnan(array).all()):  # NaN marks a missing value
+        raise ArgumentError("$key contains infinity or only NaN.", key=key, code="not_finite")
     return array[:, None] if array.ndim == 1 else array
 
 
 def read_typed(data: Any, column: str | Sequence[str], key: str) -> tuple[Inputs, InputSpec]:
     """Return the samples for a built-in model, and the specification for reading similar ones."""
-    if not isinstance(data, Inputs):
-        inputs = to_inputs(samples := read_inputs(data, column, key), key)
-        is_named = "columns" in inputs.schema and not isinstance(column, str)
-        data = InputSpec(inputs.name, column).read(samples, key) if is_named else inputs
-    return data, InputSpec.of(data, as_columns(column))
+    columns = as_columns(column)
+    if isinstance(data, Inputs):
+        return data, InputSpec.of(data, columns)
+    inputs = to_inputs(samples := read_inputs(data, columns, key), key)
+    if "columns" not in inputs.schema or columns == ["text"]:
+        return inputs, InputSpec.of(inputs, columns)
+    inputs = InputSpec(inputs.name, columns).read(samples, key)
+    return inputs, InputSpec(inputs.name, columns, inputs.schema)
+
+
+def default_columns(data: Any, column: str | Sequence[str]) -> list[str]:
+    """Resolve ``input_column``. A DataFrame of features, without "text", uses all its columns."""
+    is_default = as_columns(column) == ["text"] and hasattr(data, "select_dtypes")
+    is_table = is_default and "text" not in data and data.select_dtypes("number").shape[1] > 1
+    return as_columns(data.columns if is_table else column)
 
 
 def as_columns(column: str | Sequence[str]) -> list[str]:
     """Normalize an ``input_column`` argument."""
-    return [column] if isinstance(column, str) else list(column)
+    return [column] if isinstance(column, str) else list(map(str, column))

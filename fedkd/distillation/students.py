@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd.distillation.inputs import as_columns, read_inputs, read_typed
-from fedkd.errors import ArgumentError, ArgumentTypeError
+from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
 from fedkd.inputs.spec import InputSpec
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
@@ -172,7 +172,10 @@ def parse_student(
     if not isinstance(config, TrainableModel):
         message = "$key must be a trainable `nn.Module` or model type such as 'bow', got $value."
         raise ArgumentTypeError(message, key="student", value=str(model))
-    config.check_inputs(inputs, "student")
+    try:
+        config.check_inputs(inputs, "student")
+    except ModelError as error:
+        raise ArgumentError.from_errors([error]) from None
     config.check_files()
     return _extend(config, "epochs", len(inputs)) if model == "bow" else config, inputs, spec
 

@@ -18,6 +18,7 @@ from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.distillation.students import TrainedClassifier, eval_logits
 from fedkd.errors import ArgumentError, ArgumentTypeError, rescope_error_key
+from fedkd.inputs.spec import InputSpec
 from fedkd.inputs.text import is_pair
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.student import Prediction
@@ -65,7 +66,10 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
             hint = "For numeric inputs, pass the loaded model."
             raise ArgumentTypeError("A model name in $key needs text inputs.", key=key, hint=hint)
         with rescope_error_key("teacher.name", key), rescope_error_key("model.name", key):
-            names, probs = FrozenTeacher(name=fspath(teacher)).predict_raw(inputs)
+            spec = InputSpec.load(Path(teacher))
+            by_name = isinstance(transfer, pd.DataFrame) and len(spec.columns) > 1
+            samples = spec.read(transfer, "transfer") if by_name else inputs
+            names, probs = FrozenTeacher(name=fspath(teacher)).predict_raw(samples)
     elif isinstance(teacher, nn.Module):
         probs = eval_logits(teacher, inputs, key).softmax(dim=1).numpy()
         if labels := getattr(getattr(teacher, "config", None), "id2label", None):

@@ -177,10 +177,10 @@ def _is_identifier(name: str, cells: Sequence[Any]) -> bool:
 
 def _has_text(counts: Mapping[str, Counter[str]], table: ColumnRoles) -> bool:
     """Guess whether some column's words say more than the table's features."""
-    num_features = sum(not _is_metadata(name) for name in table.features)
+    num_features = max(1, sum(not _is_metadata(name) for name in table.features))
     for name in counts.keys() - {table.label, table.domain}:
         words = _count_words(counts[name]) * (3 if _matches(name, *_NAMES["text"]) else 1)
-        if words and (name == "text" or num_features < 2):
+        if words and (name == "text" or len(table.features) < 2):
             return True
         if words > min(num_features, _SENTENCE_LENGTH) and not _matches(name, _TABLE["identifier"]):
             return True

@@ -49,7 +49,10 @@ class TableRows(Inputs):
 
     @classmethod
     def from_columns(cls, columns: Mapping[str, Any], origin: str, root: Path | None) -> Self:
-        """Infer the type of each column, or raise :class:`DataError` for nested values."""
+        """Infer the type of each column. A sole column of vectors is read as an array."""
+        first, *others = columns.values()
+        if not others and np.asarray(first, object).ndim == 2:
+            return cls.from_python(first, origin)
         arrays = {}
         for name, cells in columns.items():
             try:

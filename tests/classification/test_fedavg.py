@@ -10,9 +10,10 @@ import pytest
 import torch
 
 from fedkd.classification.fedavg import FedAvgTrainer, tune_learning_rate
-from fedkd.data.samples import Samples
+from fedkd.data.samples import Samples, concat_datasets
 from fedkd.errors import ScenarioError
 from fedkd.experiment.runner import run_scenario
+from fedkd.inputs import to_inputs
 from fedkd.models import parse_model
 from fedkd.registry import parse_config
 from fedkd.report.formatting import format_bytes
@@ -28,18 +29,15 @@ from tests.errors import raises
 
 def dataset(size: int, label: int) -> Samples:
     vectors = np.random.default_rng(size).normal(label, 1, (size, 3))
-    texts = tuple(" ".join(map(str, row)) for row in vectors)
-    return Samples(texts, np.full(size, label), (str(size),) * size)
+    return Samples(to_inputs(vectors), np.full(size, label), (str(size),) * size)
 
 
 @pytest.fixture
 def trainer() -> FedAvgTrainer:
     settings = parse_model(ModelSpec(model="mlp", batch_size=64), "student")
     clients = [dataset(40, 0), dataset(20, 1), dataset(2, 1)]
-    model = settings.build(2, seed=0, public_inputs=clients[0].text, fit_inputs=clients[0].text)
-    texts, owners = sum((c.text for c in clients), ()), sum((c.domain for c in clients), ())
-    data = Samples(texts, np.concatenate([c.label for c in clients]), owners)
-    return FedAvgTrainer(model, settings, data, 0)
+    model = settings.build(2, seed=0, public_inputs=clients[0].inputs, fit_inputs=clients[0].inputs)
+    return FedAvgTrainer(model, settings, concat_datasets(clients), 0)
 
 
 def test_full_batch_fedavg_round_equals_pooled_gradient_step(trainer: FedAvgTrainer) -> None:
@@ -85,7 +83,7 @@ def test_grid_is_extended_past_the_best_rate_and_out_of_divergence(best: float) 
 
 def test_model_selection_ignores_test_labels(trainer: FedAvgTrainer) -> None:
     config, test = BaselineConfig(name="fedavg", num_rounds=3), dataset(30, 1)
-    first, flipped = (trainer.fit(config, test.text, y)[0] for y in (test.label, 1 - test.label))
+    first, flipped = (trainer.fit(config, test.inputs, y)[0] for y in (test.label, 1 - test.label))
     np.testing.assert_array_equal(first, flipped)
 
 

@@ -158,7 +158,7 @@ def test_plan_warns_about_suspicious_data(
             {"server": {"model_path": "gone", "max_samples": 9}},
             {"key": "server.model_path", "value": "gone"},
         ),
-        (CLEAN, {"student": {"model": "mlp"}}, {"code": "invalid_vector"}),
+        (CLEAN, {"student": {"model": "mlp"}}, {"code": "wrong_input_type"}),
         ({"train.csv": make_csv("a")}, {}, {"key": "data.label_column", "code": "too_few_classes"}),
         (
             {"Reviews_Train.csv": make_csv("a", "b"), "reviews_test.csv": make_csv("a", "b")},

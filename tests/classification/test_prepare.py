@@ -32,7 +32,7 @@ def plan(**tables: Any) -> Plan:
 
 @pytest.mark.parametrize("table", ["teacher", "student"])
 def test_plan_rejects_mlp_on_text_data(table: str) -> None:
-    with raises(FedkdError, code="invalid_vector"):
+    with raises(FedkdError, code="wrong_input_type"):
         plan(**{table: {"model": "mlp"}})
 
 

@@ -16,8 +16,7 @@ ALL = ColumnNames("text", "label", "domain")
 @pytest.mark.parametrize("name", DATASET_NAMES)
 def test_synthetic_vectors_are_determined_by_name_and_seed(name):
     first, again, other = (generate_vectors(name, ALL, seed) for seed in (0, 0, 1))
-    assert first == again
-    assert first["train"].inputs != other["train"].inputs
+    assert list(first["train"].inputs) == list(again["train"].inputs) != list(other["train"].inputs)
     for table in first.values():
         assert [("even", "odd")[int(d) % 2] for d in table.domain] == list(table.label)
     texts = [text for table in first.values() for text in table.inputs]
@@ -27,7 +26,7 @@ def test_synthetic_vectors_are_determined_by_name_and_seed(name):
 def test_synthetic_cluster_datasets_have_expected_centroid_norm_and_anisotropy():
     for name, norm, anisotropic in (("clusters", 3.2, True), ("round-clusters", 4.4, False)):
         table = generate_vectors(name, ALL, 0)["train"]
-        rows = np.array([text.split() for text in table.inputs], float)
+        rows = table.inputs.numbers
         fine = np.array(table.domain)
         centers = np.stack([rows[fine == cluster].mean(axis=0) for cluster in np.unique(fine)])
         assert np.linalg.norm(centers, axis=1).mean() == pytest.approx(norm, rel=0.03)
@@ -40,18 +39,18 @@ def test_synthetic_vectors_reject_unknown_column():
         generate_vectors("digits", ColumnNames("text", "stars", None), 0)
 
 
-def test_npz_values_round_trip_exactly_and_nan_rows_are_flagged(tmp_path):
+def test_npz_values_round_trip_exactly_and_infinite_rows_are_flagged(tmp_path):
     rows = 1e6 + np.arange(12).reshape(4, 3) / 8192
-    rows[2, 1] = np.nan
+    rows[1:3, 1] = np.nan, np.inf
     columns = ColumnNames("text", "label", None)
     for dtype in ("f8", "f4", "i8"):
-        saved = np.nan_to_num(rows).astype(dtype) if dtype == "i8" else rows.astype(dtype)
+        saved = np.nan_to_num(rows, posinf=0).astype(dtype) if dtype == "i8" else rows.astype(dtype)
         np.savez(tmp_path / "train.npz", x=saved, y=np.array(["a", "b", "a", "b"]))
         table = read_vectors(tmp_path / "train.npz", "own", columns)
-        read = np.array([text.split() for text in table.values["text"]], dtype)
+        read = table.inputs.numbers
         np.testing.assert_array_equal(read, saved)
         assert table.values["label"] == ["a", "b", "a", "b"]
-        assert list(table.row_errors) == ([] if dtype == "i8" else [2])
+        assert list(table.inputs.invalid_samples()) == ([] if dtype == "i8" else [2])
 
 
 @pytest.mark.parametrize(

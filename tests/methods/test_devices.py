@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from fedkd.models.mlp.network import MLPClassifier
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.data.label_space import build_label_space
+from fedkd.inputs import to_inputs
 from fedkd.methods import METHODS, Method
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.knot import KNOT
@@ -20,7 +20,7 @@ from fedkd.methods.lelp import LELP
 from fedkd.models.base import TrainableModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs, as_indices
-from fedkd.models.tabular.mlp import MLP
+from fedkd.models.tabular.mlp import MLP, MLPClassifier
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.data import LabelsConfig
@@ -32,7 +32,7 @@ from .follow_ups import write_follow_ups
 NUM_SAMPLES, CLASS_NAMES = 12, ("bad", "fine", "good")
 # This geometry has no closed form, so it exercises the Sinkhorn solver.
 SPACE = build_label_space(LabelsConfig(geometry="hybrid", values=(0, 1, 4)), CLASS_NAMES)
-VECTORS = [f"{index} {index % 3} 1" for index in range(NUM_SAMPLES)]
+TEXTS = [f"{index} {index % 3} 1" for index in range(NUM_SAMPLES)]
 SHORT: dict[str, Any] = {"max_steps": 2, "learning_rate": 0.01}
 TRANSFORMER = Transformer(
     num_layers=1, hidden_size=8, num_heads=1, vocab_size=300, max_length=16, **SHORT
@@ -46,9 +46,8 @@ class DeviceMLP(MLP):
 
     def build(self, num_classes: int, **kwargs: Any) -> DeviceClassifier:
         """Return an untrained network on its device."""
-        return DeviceClassifier(
-            num_classes, super().build(num_classes, **kwargs).module.to(self.place)
-        )
+        built = super().build(num_classes, **kwargs)
+        return DeviceClassifier(built.module.to(self.place), built.encoder)
 
 
 class DeviceClassifier(MLPClassifier):
@@ -56,7 +55,7 @@ class DeviceClassifier(MLPClassifier):
 
     def logits(self, inputs: VectorInputs, indices: torch.Tensor | Int64Array) -> torch.Tensor:
         """Return logits of shape (batch_size, num_classes)."""
-        vectors = inputs.batch(as_indices(indices))["vectors"].to(self.module.mean.device)
+        vectors = inputs.batch(as_indices(indices))["vectors"].to(self.module.out.bias.device)
         logits: torch.Tensor = self.module(vectors)
         return logits
 
@@ -90,7 +89,8 @@ def weights(
         )
         predictions = make_predictions(rng.dirichlet(np.ones(len(CLASS_NAMES)), (2, NUM_SAMPLES)))
         write_follow_ups(predictions, follow_up_queries(method, predictions, space), rng)
-        trainer = StudentTrainer(RunDirectory(tmp_path), student, CLASS_NAMES, 0, VECTORS, VECTORS)
+        inputs = to_inputs([text.split() for text in TEXTS] if student.model == "mlp" else TEXTS)
+        trainer = StudentTrainer(RunDirectory(tmp_path), student, CLASS_NAMES, 0, inputs, inputs)
         trained, _ = trainer.train_student(
             method, method.build_targets(predictions, space), predictions, space
         )

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from fedkd.data.label_space import build_label_space
+from fedkd.inputs import to_inputs
 from fedkd.methods import base, parse_methods
 from fedkd.models.tabular.mlp import MLP
 from fedkd.registry import load_plugins
@@ -37,10 +38,8 @@ def test_docstring_example_method_trains_a_student(tmp_path: Path, make_predicti
     np.testing.assert_allclose(targets.probs, 0.8 * votes + 0.1, rtol=1e-6)
 
     model = MLP(hidden_sizes=(8,), epochs=5, patience=5)
-    texts = [" ".join(map(str, row)) for row in inputs]
-    student = model.build(2, seed=0, public_inputs=texts, fit_inputs=texts)
-    history = fit(
-        student, texts, lambda z, indices: method.loss(z, targets, indices), model, seed=0
-    )
+    rows = to_inputs(inputs)
+    student = model.build(2, seed=0, public_inputs=rows, fit_inputs=rows)
+    history = fit(student, rows, lambda z, indices: method.loss(z, targets, indices), model, seed=0)
     assert min(history.val_loss) < history.val_loss[0]
     assert all(torch.isfinite(weight).all() for weight in student.module.parameters())

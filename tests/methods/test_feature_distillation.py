@@ -8,6 +8,7 @@ import torch
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.label_space import build_label_space
+from fedkd.inputs import to_inputs
 from fedkd.methods import parse_methods
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.feature_distillation import (
@@ -167,7 +168,7 @@ def trainer(make_predictions, tmp_path):
 
     def make(method) -> tuple[StudentTrainer, TeacherPredictions]:
         rng = np.random.default_rng(0)
-        texts = [" ".join(map(str, row)) for row in rng.normal(size=(60, 5)).round(3)]
+        rows = to_inputs(rng.normal(size=(60, 5)))
         predictions = make_predictions(rng.dirichlet(np.ones(2), (2, 60)))
         for query in follow_up_queries(method, predictions, SPACE):
             for index, client in enumerate(predictions.clients):
@@ -175,7 +176,7 @@ def trainer(make_predictions, tmp_path):
                 np.save(predictions.folder / client / f"{query.name}.npy", values)
         model = MLP(hidden_sizes=(8,), epochs=3, patience=3)
         folder = RunDirectory(tmp_path)
-        return StudentTrainer(folder, model, ("no", "yes"), 0, texts, texts), predictions
+        return StudentTrainer(folder, model, ("no", "yes"), 0, rows, rows), predictions
 
     return make
 

@@ -15,6 +15,7 @@ from fedkd.models import MODELS, base, check_model_specs, classifier, parse_mode
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.tabular.estimator import SklearnTeacher
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.vision.backbone import BackboneModel
 from fedkd.models.vision.cnn import CNN
@@ -45,6 +46,7 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         "endpoint": EndpointTeacher,
         "frozen": FrozenTeacher,
         "mlp": MLP,
+        "sklearn": SklearnTeacher,
         "nli": NLITeacher,
         "prompt": CausalLMTeacher,
         "transformer": Transformer,

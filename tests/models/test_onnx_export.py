@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from fedkd.errors import ModelError
+from fedkd.inputs import to_inputs
 from fedkd.models.base import Classifier
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.hf.transformer import Transformer
@@ -28,9 +29,7 @@ EDGE_CASES = [
     *("", " ", "\n\t", "\x00", "[PAD]", "[UNK] [CLS] box [SEP]", "Ærø ﬁ ½ \u202ebox", "漢字 👍🏽"),
     *("box " * 40, "x" * 3000, "the\u00a0box\u200bcame"),
 ]
-VECTORS = [
-    " ".join(map(str, row)) for row in np.random.default_rng(0).normal(size=(60, 3)).round(3)
-]
+VECTORS = to_inputs(np.random.default_rng(0).normal(size=(60, 3)))
 
 
 def random_student(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Classifier, list[str]]:
@@ -84,7 +83,7 @@ def test_onnx_export_matches_pytorch_predictions(
     namespace: dict[str, object] = {}
     exec(code, namespace)
     assert namespace["labels"] == list(LABELS)
-    example = "0.0 " * 3 if kind == "mlp" else "a text"
+    example = [0.0] * 3 if kind == "mlp" else "a text"
     np.testing.assert_allclose(
         namespace["probabilities"], trainer.predict_proba(student, [example]), atol=TOLERANCE
     )

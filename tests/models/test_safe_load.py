@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd.errors import ScenarioError
+from fedkd.inputs import to_inputs
 from fedkd.models import classifier
 from fedkd.models.base import TrainableModel
 from fedkd.models.safe_load import architecture_hash, check_portable, load_untrusted_weights
@@ -24,7 +25,9 @@ def assert_weights_round_trip(model: TrainableModel, texts: list[str], folder: P
     trainer.fit(source, texts, trainer.hard_label_loss(label), model, seed=1)
     source.save(folder / "source", LABELS)
     data = (folder / "source" / WEIGHTS_FILE).read_bytes()
-    make(model, texts[:9], seed=2).save(folder / "rebuilt", LABELS)
+    model.build(3, seed=2, public_inputs=texts, fit_inputs=texts[:9]).save(
+        folder / "rebuilt", LABELS
+    )
     load_untrusted_weights(folder / "rebuilt", data, model.vocab_weight_names)
     rebuilt = classifier.load_classifier(folder / "rebuilt")
     np.testing.assert_array_equal(
@@ -45,5 +48,5 @@ def test_portable_student_is_rebuilt_from_config_and_weights(
 
 def test_mlp_student_is_rebuilt_from_config_and_weights(tmp_path: Path) -> None:
     vectors = np.random.default_rng(0).normal(size=(40, 3))
-    texts = [" ".join(map(str, row)) for row in vectors.round(3)]
+    texts = to_inputs(vectors)
     assert_weights_round_trip(MLP(hidden_sizes=(4,), epochs=2), texts, tmp_path)

@@ -12,6 +12,7 @@ from scipy.stats import kstest, laplace, norm
 from torch.nn import functional as F
 
 from fedkd.errors import ModelError, PolicyError
+from fedkd.inputs import to_inputs
 from fedkd.models.base import TrainableModel
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.tabular.mlp import MLP
@@ -128,7 +129,7 @@ MODELS = [BagOfWords(), BagOfWords(hidden_size=4), MLP(hidden_sizes=(5,))]
 
 def texts_for(model: TrainableModel) -> list[str]:
     if model.model == "mlp":
-        return [f"{1 - 2 * y} {i % 7} 1" for i, y in enumerate(LABEL)]
+        return to_inputs([(1 - 2 * y, i % 7, 1) for i, y in enumerate(LABEL)])
     return TEXTS
 
 
@@ -163,18 +164,19 @@ def test_dp_sgd_ignores_sample_whose_gradient_norm_overflows():
     )
     texts = texts_for(model)
 
-    def train(first: str) -> list[torch.Tensor]:
+    def train(*first: float) -> list[torch.Tensor]:
         teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
-        inputs = teacher.featurize([first, *texts[1:]])
+        inputs = teacher.featurize(texts)
+        inputs.values[0] = first
         fit_dp_sgd(
             teacher, inputs, LABEL, event=full_batch, max_grad_norm=1, learning_rate=1, key=KEY
         )
         return list(teacher.as_dense().layers.parameters())
 
     # If this sample is classified correctly, its gradient norm is inf * 0.
-    right = train("-1e25 3 1")
+    right = train(-1e25, 3, 1)
     assert all(torch.isfinite(parameter).all() for parameter in right)
-    for one, other in zip(right, train("3 -1e25 1"), strict=True):
+    for one, other in zip(right, train(3, -1e25, 1), strict=True):
         torch.testing.assert_close(one, other)
 
 

@@ -7,12 +7,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from fedkd.models.mlp.network import parse_vectors
 from flwr.app import Context, Message
 
 from clients.app import app
-from fedkd._utils.files import read_json, read_rows
+from fedkd._utils.files import read_json
 from fedkd.errors import DataError, ScenarioError
+from fedkd.inputs.storage import load_dataset
 from fedkd.models import classifier
 from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
 from fedkd.privacy.guarantee import guarantees_by_client
@@ -176,14 +176,11 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path):
     clients = []
     for index, name in enumerate(read_json(folder.root / "federation.json")["clients"]):
         client_dir = folder.client(index)
-        rows = read_rows(client_dir / "private.jsonl")
-        vectors, label = torch.from_numpy(parse_vectors(rows["text"])), torch.tensor(rows["label"])
-        clients.append(
-            ReferenceClient(
-                name, classifier.load_classifier(client_dir / "teacher").module, vectors, label
-            )
-        )
-    public = torch.from_numpy(parse_vectors(read_rows(folder.public / "transfer.jsonl")["text"]))
+        rows = load_dataset(client_dir / "private.jsonl")
+        teacher = classifier.load_classifier(client_dir / "teacher")
+        vectors = torch.from_numpy(teacher.embed(rows["inputs"]))
+        clients.append(ReferenceClient(name, teacher.module, vectors, torch.tensor(rows["label"])))
+    public = torch.from_numpy(teacher.embed(folder.public_inputs("transfer")))
     fedmd(clients, public, seed=0, rounds=3, epochs=2, lr=0.005)
     for index, client in enumerate(clients):
         actual = classifier.load_classifier(

@@ -1,0 +1,230 @@
+"""Tables: parsing, preprocessing, scikit-learn teachers and every command that reads them."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+import pytest
+import tomli_w
+from sklearn.compose import make_column_transformer
+from sklearn.ensemble import HistGradientBoostingClassifier
+from sklearn.linear_model import LogisticRegression
+from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from sklearn.svm import SVC
+
+import fedkd
+from fedkd.audit.run import audit_run
+from fedkd.errors import DataError, StructuredError
+from fedkd.experiment.profile import ColumnRoles, infer_column_roles
+from fedkd.experiment.results import find_student_dir, predict_arguments
+from fedkd.inputs.spec import InputSpec
+from fedkd.inputs.storage import decode_inputs, encode_inputs
+from fedkd.inputs.table import parse_column
+from fedkd.models.classifier import load_classifier
+from fedkd.models.tabular.estimator import ESTIMATORS, SklearnTeacher
+from fedkd.models.tabular.mlp import MLP
+from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.onnx_export import export_onnx
+from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.training.trainer import predict_proba
+from tests.deploy.federation import init_deployment
+from tests.deploy.jobs import approve, run_job, submit
+from tests.errors import raises, run_cli
+
+FEATURES = ["income", "plan", "age"]
+SHORT = {"model": "mlp", "epochs": 10, "learning_rate": 0.03}
+
+
+def customers(count, seed=0):
+    """A third are positive, which depends on both a number and a category."""
+    rng = np.random.default_rng(seed)
+    income = rng.choice([2e4, 8e4], count) + rng.normal(0, 3e3, count).round(2)
+    plan = rng.choice(np.array(["basic", "prö", None], object), count)
+    age = np.where(rng.random(count) < 0.2, np.nan, rng.integers(20, 70, count))
+    label = np.where((income > 5e4) & (plan != "basic"), "yes", "no")
+    return pd.DataFrame({"income": income, "plan": plan, "age": age, "label": label})
+
+
+def rows(frame, columns=FEATURES):
+    return InputSpec("table", columns).read(frame, "frame")
+
+
+def accuracy(student):
+    new = customers(100, 9)
+    return (student.predict(new.iloc[:, ::-1]).labels == new.label.to_numpy()).mean()
+
+
+@pytest.fixture
+def scenario(tmp_path):
+    return {
+        "name": "table",
+        "data": {"source": customers(400), "input_type": "table", "transfer": {"max_samples": 80}},
+        "clients": {"count": 2},
+        "teacher": {"model": "sklearn", "estimator": "DecisionTreeClassifier"},
+        "student": SHORT,
+        "method": [{"name": "cross-entropy"}],
+        "run": {"output_dir": str(tmp_path)},
+    }
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [
+        ([" 1e3", "?", "", None, pd.NA, "TRUE", False], [1000, *[np.nan] * 4, 1, 0]),
+        (["0,5", "1,095"], [0.5, 1.095]),
+        (["1.0", 1, "3+", "NA", "18_24"], ["1", "1", "3+", "", "18_24"]),
+        ([*range(30), "12 kg"], [*range(30), np.inf]),
+    ],
+)
+def test_column_types_are_inferred(cells, expected):
+    np.testing.assert_array_equal(parse_column(cells), expected)
+
+
+def test_keys_do_not_depend_on_format_or_column_order():
+    table = rows(frame := customers(30))
+    other = rows(frame.astype(str), FEATURES[::-1]).conform(table.schema, "other")
+    for same in (other, decode_inputs(encode_inputs(table)), rows(table.to_python())):
+        assert same.content_keys() == table.content_keys()
+    assert not set(rows(frame.assign(plan="x")).content_keys()) & set(table.content_keys())
+    assert decode_inputs(encode_inputs(table[:0])).schema == table.schema
+    with raises(ValueError, code="malformed_inputs"):
+        decode_inputs(encode_inputs(table)[:-32])
+
+
+def test_mlp_features_equal_a_scikit_learn_pipeline_fitted_on_public_rows():
+    public, private = customers(40), customers(20, 1).replace("basic", "secret")
+    one_hot = OneHotEncoder(handle_unknown="ignore")
+    oracle = make_column_transformer((StandardScaler(), ["income", "age"]), (one_hot, ["plan"]))
+    z = oracle.fit(public).transform(private)
+    expected = np.c_[np.arcsinh(np.nan_to_num(z[:, :2])), private.age.isna(), z[:, 2:]]
+    model = MLP().build(2, seed=0, public_inputs=rows(public), fit_inputs=rows(private))
+    actual = model.embed(private)
+    np.testing.assert_allclose(actual @ actual.T, expected @ expected.T, atol=1e-5)  # in any order
+
+
+@pytest.mark.parametrize("columns", [["income"], ["plan"], [*FEATURES, "empty", "constant"]])
+def test_onnx_preprocessing_equals_transform(columns):
+    from onnxruntime import InferenceSession
+
+    encoder = TableEncoder.fit(rows(customers(30).assign(empty=None, constant=0.1), columns))
+    session, probe = InferenceSession(encoder.to_onnx().SerializeToString()), encoder.probe_rows()
+    probe.numbers[0] = 1e300
+    (actual,) = session.run(None, {i.name: getattr(probe, i.name) for i in session.get_inputs()})
+    np.testing.assert_allclose(actual, encoder.transform(probe), atol=1e-5, equal_nan=False)
+
+
+@pytest.mark.parametrize("classes", [(0, 2), (1, 1)])
+@pytest.mark.parametrize("name", ESTIMATORS)
+def test_estimator_of_a_small_client_with_missing_classes_reloads(name, classes, tmp_path):
+    table = rows(frame := customers(16), ["income"])
+    label = np.where(frame.income > 5e4, *classes)
+    sizes = ESTIMATORS[name]().get_params().keys() & {"n_estimators", "max_iter"}
+    teacher = SklearnTeacher(estimator=name, params=dict.fromkeys(sizes, 10))
+    teacher.fit(table, label, 4, public=table, seed=0).save(tmp_path, "abcd")
+    probs = predict_proba(load_classifier(tmp_path), table)
+    assert (probs.argmax(axis=1) == label).all() and probs[:, 3].max() < 1e-5
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key"),
+    [
+        ({"teacher.estimator": "os.system"}, "teacher.estimator"),
+        ({"teacher": SVC()}, "teacher.estimator"),
+        ({"teacher.params": {"max_depth": -1}}, "teacher.params"),
+        ({"teacher.learning_rate": 0.1}, "teacher.learning_rate"),
+        ({"student.model": "sklearn"}, "student.model"),
+        ({"student.model": "bow"}, "student.model"),
+        ({"method": "lelp"}, "teacher.model"),
+        ({"privacy": {"epsilon": 3.0, "mechanism": {"name": "dp-sgd"}}}, "privacy.mechanism"),
+    ],
+)
+def test_unsuitable_settings_are_refused_when_planning(scenario, overrides, key):
+    with raises(StructuredError, key=key):
+        fedkd.plan(scenario, overrides)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [lambda f: f.drop(columns="age"), lambda f: f.assign(age="old"), lambda f: f.assign(age2=1)],
+)
+def test_client_file_with_other_columns_is_named(scenario, tmp_path, damage):
+    files = [str(tmp_path / name) for name in ("a.parquet", "b.csv")]
+    customers(99).to_parquet(files[0])
+    damage(customers(99, 1)).to_csv(files[1])
+    with raises(DataError, key="data.input_columns", mentions=["b.csv", "'age"]):
+        fedkd.plan(scenario, {"data.source": files})
+
+
+@pytest.mark.parametrize(
+    ("row", "label", "features"),
+    [
+        ("PassengerId={n};Survived={y};Name=Mr A B C{n};Class=c{k};Fare={n}.{k}", 1, [3, 4]),
+        ("row={n};region=r{k};body mass index={n}.{k};late={y}", 3, [1, 2]),
+        ("kind=k{y};code=A{n};x={k};y={n}.{k}", 0, [2, 3]),
+        ("a={k};hospital=h{k};b={n}.{k};target={y};target_name=t{y}", 3, [0, 2]),
+        ("votes={k};price={n}.{k};opinion=it is very good {n};label={y}", 3, []),
+    ],
+)
+def test_init_separates_features_from_labels_identifiers_and_text(row, label, features):
+    cells = dict(item.split("=") for item in row.split(";"))
+    columns = {a: [b.format(n=n, y=n % 2, k=n % 3) for n in range(40)] for a, b in cells.items()}
+    roles, names = infer_column_roles(columns, ColumnRoles(None, None, None)), list(cells)
+    assert (roles.label, list(roles.features)) == (names[label], [names[i] for i in features])
+
+
+def test_distill_reads_a_dataframe_with_categories_and_missing_values():
+    private, public = (customers(200, s).astype({"plan": "category"}) for s in (0, 1))
+    teacher = HistGradientBoostingClassifier(max_iter=20).fit(private[FEATURES], private.label)
+    assert accuracy(fedkd.distill(teacher, public[FEATURES], SHORT)) > 0.95
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        {"teacher": LogisticRegression(C=100), "clients.evaluate_student": True},
+        {
+            "teacher.override": [{"clients": [0], **SHORT}],
+            "rounds.count": 2,
+            "method.0.weights": "bias",
+        },
+    ],
+)
+def test_run_with_estimators(scenario, overrides):
+    assert accuracy(fedkd.run(scenario, overrides).student) > 0.95
+
+
+@pytest.mark.slow
+def test_init_run_predict_audit_and_export(tmp_path):
+    frame = customers(300).rename(columns={"label": "left"})
+    frame.to_csv(tmp_path / "a.csv", index_label="customer_id")
+    run_cli("init", "a.csv", "--clients", "2", cwd=tmp_path)
+    teacher = LogisticRegression(C=100)
+    overrides = {"teacher": teacher, "student": SHORT, "run.output_dir": str(tmp_path)}
+    run, new = fedkd.run(tmp_path / "a.toml", overrides), customers(20, 1).replace("prö", "unseen")
+    new.iloc[:, ::-1].to_csv(file := tmp_path / "new.csv")
+    expected, lines = run.student.predict(new), predict_arguments(run.folder, [str(file)])
+    assert accuracy(run.student) > 0.95
+    assert tuple(line.split()[0] for line in lines) == expected.labels
+    audit_run(run.folder, max_samples=10, log=print)
+    export_onnx(find_student_dir(run.folder, None), tmp_path / "a.onnx")
+    _, probs = FrozenTeacher(name=str(tmp_path / "a.onnx")).predict_raw(rows(new))
+    np.testing.assert_allclose(probs, expected.probabilities, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_deployed_clients_match_columns_by_name(scenario, tmp_path):
+    customers(200).to_csv(source := tmp_path / "public.csv")
+    scenario["data"]["source"], scenario["run"] = str(source), {"backend": "remote"}
+    (tmp_path / "table.toml").write_text(tomli_w.dumps(scenario))
+    init_deployment(tmp_path, ["a", "b"], "localhost", 8443, tmp_path / "table.toml")
+    job, data = submit(tmp_path), {"path": "data.csv", "input_type": "table"}
+    for seed, name in enumerate(job.clients, 1):
+        client, settings = tmp_path / "clients" / name, {"name": name, "server": "localhost:8443"}
+        settings |= {"data": data, "teacher": scenario["teacher"]}
+        (client / "client.toml").write_text(tomli_w.dumps(settings))
+        customers(100, seed).drop(columns="age").to_csv(client / "data.csv")
+        with raises(DataError, key="data.input_columns", value="age"):
+            approve(client, job)
+        customers(100, seed).iloc[:, ::-1].to_csv(client / "data.csv")
+    assert accuracy(fedkd.load_student(run_job(tmp_path, job).student("cross-entropy"))) > 0.95
