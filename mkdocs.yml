@@ -54,7 +54,8 @@ nav:
       - Language model teachers: language-models.md
       - Multi-round co-distillation: rounds.md
       - Differential privacy: privacy.md
-      - Auditing and secure aggregation: audit.md
+      - Secure aggregation: secure-aggregation.md
+      - Auditing: audit.md
       - Using students without fedkd: serving.md
       - Extending fedkd: extending.md
   - Standalone API:

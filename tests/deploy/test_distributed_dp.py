@@ -9,16 +9,19 @@ from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 from clients.classification.secure_aggregation import release_masked
 from clients.faults import ClientCrashError
 from fedkd.classification.prototypes import expected_snr
+from fedkd.deploy.demo import run_demo
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
 from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.prototypes import SENSITIVITY
-from tests.cache.tiny import complete, tiny
+from fedkd.run_directory import RunDirectory
+from tests.cache.tiny import complete, outcome, tiny
 from tests.clients.secure_sum import make_terms
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_side_channels import ask
-from tests.errors import assert_refused, raises
+from tests.errors import assert_refused, events, raises
+from tests.system.small import write_scenario
 
 PRIVACY = {"epsilon": 3, "mechanism": {"name": "prototypes"}, "secure_aggregation": True}
 JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='prototypes'}"
@@ -118,3 +121,15 @@ def test_job_cannot_assume_less_collusion_than_the_client(tmp_path):
 def test_overflow_is_refused_from_public_sizes(tmp_path):
     with raises(PolicyError, code="overflow"):
         expected_snr(tiny(tmp_path, {"privacy": PRIVACY}), [200_000] * 3, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+def test_loopback_deployment(tmp_path):
+    file = write_scenario(tmp_path / "private.toml", tiny(tmp_path, {"privacy": PRIVACY}))
+    run = RunDirectory(run_demo(tmp_path / "demo", file, print).parent / "0")
+    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.6
+    (event,) = events(run, event="secure aggregation", masked=True, left_out=[])
+    for name in event["clients"]:
+        (entry,) = charges(tmp_path / "demo/clients" / name)
+        assert entry["epsilon_spent"] <= 3 < entry["parameters"]["epsilon_unmasked"]

@@ -31,7 +31,7 @@ def audit_class_sums(
     results, count = {}, num_seeds * len(settings)
     for entry in settings.values():
         noise, num_honest = (
-            entry["parameters"]["noise_multiplier"],
+            entry["event"]["noise"] if entry["event"] else entry["parameters"]["noise_multiplier"],
             entry["parameters"].get("num_honest", 1),
         )
         mechanism = MECHANISMS.parse({"name": entry["mechanism"], "noise_multiplier": noise}, "")
