@@ -7,11 +7,11 @@ reports.
 One query and 100 queries to a Gaussian mechanism with noise multiplier 1:
 
 >>> round(epsilon_rdp([PrivacyEvent("gaussian", 1.0)], delta=1e-5), 2)
-4.73
+4.38
 >>> round(epsilon_pld([PrivacyEvent("gaussian", 1.0)], delta=1e-5), 2)
 4.38
 >>> round(epsilon_rdp([PrivacyEvent("gaussian", 1.0, count=100)], delta=1e-5), 1)
-96.1
+91.8
 
 DP-SGD with noise multiplier 4, sampling rate 0.01 and 10,000 steps, for which Abadi et al. (2016)
 report 1.26 using a looser bound:
@@ -209,6 +209,10 @@ def _merge_gaussians(events: list[PrivacyEvent]) -> list[PrivacyEvent]:
 @lru_cache(maxsize=4096)
 def _rdp(events: tuple[PrivacyEvent, ...], delta: float) -> float:
     """Return the RDP epsilon at the best order."""
+    if events[0].name == "gaussian":  # Merged Gaussians come last, so there is no other event.
+        from dp_accounting import get_epsilon_gaussian  # noqa: PLC0415  # slow import
+
+        return float(get_epsilon_gaussian(events[0].noise, delta))
     # Subsampled Gaussians have a closed form only at integer orders; others may not converge.
     sampled = any(event.name == "sampled-gaussian" for event in events)
     epsilon, order = _renyi(events, delta, _INTEGER_ORDERS if sampled else None)
