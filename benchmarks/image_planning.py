@@ -20,6 +20,7 @@ from PIL import Image
 
 import fedkd
 from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.garbage_collection import tune_gc
 
 RESULTS = Path(__file__).with_name("results") / "image_planning.json"
 NUM_IMAGES, SHAPE = 50_000, (32, 32, 3)
@@ -58,6 +59,7 @@ def peak_bytes() -> int:
 
 
 def main(kind: str) -> None:
+    tune_gc()  # as in `fedkd check`
     with TemporaryDirectory() as folder:
         plan(write_images(Path(folder, f"warmup.{kind}"), 500))
         path = write_images(Path(folder, f"images.{kind}"), NUM_IMAGES)
@@ -65,8 +67,12 @@ def main(kind: str) -> None:
         before = peak_bytes()
         result = {"plan": plan(path), "added_mb": (peak_bytes() - before) / 1e6}
         result["raw_mb"] = NUM_IMAGES * np.prod(SHAPE).item() / 1e6
-        result["read_and_hash"] = read_and_hash(path, decode=True)
-        result["without_decoding"] = read_and_hash(path, decode=False)
+        for _ in range(4 if path.is_file() else 0):  # Short times are noisy, so take the best.
+            path.touch()  # or the partition would be cached
+            result["plan"] = min(result["plan"], plan(path))
+        for key, decode in {"read_and_hash": True, "without_decoding": False}.items():
+            repeats = range(5 if path.is_file() else 1)
+            result[key] = min(read_and_hash(path, decode=decode) for _ in repeats)
     print(result := {key: round(value, 2) for key, value in result.items()})
     write_json(RESULTS, (read_json_or_none(RESULTS) or {}) | {kind: result})
 

@@ -68,7 +68,7 @@ class ExportResult:
     snippet: str
 
     def __str__(self) -> str:
-        deviation = f"max absolute error {self.max_abs_error:.1g} on {self.num_samples} texts"
+        deviation = f"max absolute error {self.max_abs_error:.1g} on {self.num_samples} samples"
         return f"onnx     {self.file}  ({deviation})"
 
 

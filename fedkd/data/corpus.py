@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -247,12 +247,14 @@ def _train_test_split(
         group_label[key] = min(label, group_label.get(key, label))
     groups = list(group_label)
     hashes = dict(zip(groups, hash_texts(groups, seed, "test"), strict=True))
-    sizes = Counter(group_label.values())
-    classes = sorted(sizes)
-    quotas = largest_remainder(round(test_size * len(groups)), [sizes[c] for c in classes])
+    by_label: dict[int, list[str]] = defaultdict(list)
+    for key, label in group_label.items():
+        by_label[label].append(key)
+    classes = sorted(by_label)
+    quotas = largest_remainder(round(test_size * len(groups)), [len(by_label[c]) for c in classes])
     held_out: set[str] = set()
     for label, quota in zip(classes, quotas, strict=True):
-        members = sorted((k for k in groups if group_label[k] == label), key=hashes.__getitem__)
+        members = sorted(by_label[label], key=hashes.__getitem__)
         held_out.update(members[: min(quota, len(members) - 1)])  # keep one group for training
     is_test = np.array([key in held_out for key in keys], dtype=bool)
     return splits | {

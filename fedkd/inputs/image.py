@@ -148,7 +148,7 @@ class Images(Inputs):
         for index, entry in enumerate(self._entries):
             if (data := entry.read()).shape != pixels.shape[1:]:
                 image = _decode(data).convert("L" if shape[2] == 1 else "RGB")
-                data = np.atleast_3d(image.resize((shape[1], shape[0])))
+                data = np.asarray(image.resize((shape[1], shape[0]))).reshape(shape)
             pixels[index] = data
         return pixels
 

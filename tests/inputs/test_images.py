@@ -169,6 +169,15 @@ def test_run_predict_audit_and_export(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("mechanism", ["dp-sgd", "prototypes"])
+def test_cnn_learns_with_differential_privacy(mechanism, tmp_path):
+    np.savez(file := tmp_path / "data.npz", **dict(zip("xy", pictures(300), strict=True)))
+    privacy, (pixels, labels) = {"epsilon": 8.0, "mechanism": {"name": mechanism}}, pictures(6, 1)
+    run = fedkd.run(scenario(str(file), tmp_path), {"privacy": privacy, "run.baselines": False})
+    assert run.student.predict(pixels).labels == labels
+
+
+@pytest.mark.slow
 def test_deployed_clients_read_image_folders(tmp_path):
     write_folder(tmp_path / "public", 80)
     tables = scenario(str(tmp_path / "public"), tmp_path) | {"run": {"backend": "remote"}}

@@ -286,7 +286,7 @@ def _find_splits(folder: Path) -> dict[str, tuple[Path, ...]]:
         # "train" may also be a class. Unlike a split, it then holds nothing but images.
         inner = splits["train"][0].glob("[!.]*") if "train" in splits else ()
         is_split = "test" in splits or any(p.is_dir() or p.name in METADATA_FILES for p in inner)
-        return _require_train(folder, splits) if is_split else {"train": (folder,)}
+        return _require_train(folder, {**splits}) if is_split else {"train": (folder,)}
     files: dict[str, list[Path]] = {}
     for path in parts:
         shard = _SHARD.fullmatch(path.stem)

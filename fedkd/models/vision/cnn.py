@@ -89,9 +89,11 @@ class CNNClassifier(ImageClassifier):
     """The network that :class:`CNN` builds."""
 
     def as_dense(self) -> DenseNetwork:
-        """Return the layers for training with DP-SGD, which runs on the CPU."""
-        first, *layers = self.module.cpu()
-        return DenseNetwork(nn.Sequential(*layers), lambda x, rows: first(**x.batch(rows)), 0.3)
+        """Return the linear layers for DP training on the CPU. The convolutions stay frozen."""
+        layers = list(self.module.cpu())
+        embed = torch.no_grad()(nn.Sequential(*layers[:-3]).forward)
+        head = nn.Sequential(*layers[-3:])
+        return DenseNetwork(head, lambda inputs, rows: embed(inputs.batch(rows)["images"]), 0.3)
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, class names and a model card."""
