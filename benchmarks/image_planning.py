@@ -27,7 +27,8 @@ NUM_IMAGES, SHAPE = 50_000, (32, 32, 3)
 
 
 def write_images(path: Path, count: int) -> Path:
-    x, y = np.random.default_rng(0).integers(0, 256, (count, *SHAPE), "u1"), np.arange(count) % 10
+    x = np.random.default_rng(count).integers(0, 256, (count, *SHAPE), np.uint8)
+    y = np.arange(count) % 10
     if path.suffix == ".npz":
         np.savez(path, x=x, y=y)
         return path
@@ -45,10 +46,10 @@ def read_and_hash(path: Path, *, decode: bool) -> float:
     return time.process_time() - start
 
 
-def plan(path: Path) -> float:
-    start, data = time.process_time(), {"source": str(path), "transfer": {"max_samples": 5000}}
-    if path.stem == "warmup":
-        data["transfer"] = {"max_samples": 100}
+def plan(num_transfer: int = 5000, **splits: Path) -> float:
+    splits["train"].touch()  # or a repeated call would reuse the partition
+    start, source = time.process_time(), {name: str(path) for name, path in splits.items()}
+    data = {"source": source, "transfer": {"max_samples": num_transfer}}
     tables = {"teacher": {"model": "cnn"}, "student": {"model": "cnn"}, "clients": {"count": 10}}
     fedkd.plan({"name": "images", "data": data, "method": [{"name": "knot"}]} | tables)
     return time.process_time() - start
@@ -61,17 +62,18 @@ def peak_bytes() -> int:
 def main(kind: str) -> None:
     tune_gc()  # as in `fedkd check`
     with TemporaryDirectory() as folder:
-        plan(write_images(Path(folder, f"warmup.{kind}"), 500))
+        small = write_images(Path(folder, f"small.{kind}"), 500)
+        plan(100, train=small)  # imports everything
         path = write_images(Path(folder, f"images.{kind}"), NUM_IMAGES)
         Path("/proc/self/clear_refs").write_text("5")  # resets the peak
         before = peak_bytes()
-        result = {"plan": plan(path), "added_mb": (peak_bytes() - before) / 1e6}
+        result = {"plan": plan(train=path), "added_mb": (peak_bytes() - before) / 1e6}
         result["raw_mb"] = NUM_IMAGES * np.prod(SHAPE).item() / 1e6
-        for _ in range(4 if path.is_file() else 0):  # Short times are noisy, so take the best.
-            path.touch()  # or the partition would be cached
-            result["plan"] = min(result["plan"], plan(path))
+        repeats = range(5 if path.is_file() else 1)  # Short times are noisy, so take the best.
+        if path.is_file():
+            result["plan"] = min(plan(train=path) for _ in repeats)
+            result["plan_with_test_split"] = min(plan(train=path, test=small) for _ in repeats)
         for key, decode in {"read_and_hash": True, "without_decoding": False}.items():
-            repeats = range(5 if path.is_file() else 1)
             result[key] = min(read_and_hash(path, decode=decode) for _ in repeats)
     print(result := {key: round(value, 2) for key, value in result.items()})
     write_json(RESULTS, (read_json_or_none(RESULTS) or {}) | {kind: result})

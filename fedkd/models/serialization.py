@@ -71,7 +71,9 @@ def write_metadata(folder: Path, metadata: ModelMetadata) -> None:
 def write_classifier_readme(folder: Path, kind: str, class_names: Sequence[str]) -> None:
     """Write a classifier's model card, with its class names and a usage example."""
     about = f"Classes, in output order: {', '.join(class_names)}."
-    write_readme(folder, f"Text classifier ({kind})", about, _CARD["classifier_usage"])
+    modality, example = _CARD["inputs"].get(kind, ("text", '["a text"]'))
+    title, code = f"{modality.title()} classifier ({kind})", _CARD["classifier_usage"]
+    write_readme(folder, title, about, code.format(example), task=f"{modality}-classification")
 
 
 def write_readme(
@@ -102,6 +104,8 @@ def update_readme(
     card = hub.ModelCard(file.read_text(encoding="utf-8"), ignore_metadata_errors=True)
     for key, value in front_matter.items():
         card.data[key] = value
+    for entry in front_matter.get("model-index", ()):
+        entry["results"][0]["task"] = {"type": card.data.pipeline_tag}
     intro, *parts = card.text.split("\n## ")
     present = {title: text for title, _, text in (part.partition("\n") for part in parts)}
     license = {title: present.pop(title) for title in ("License",) if title in present}

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import tomli_w
 import torch
+from huggingface_hub import ModelCard
 from PIL import Image
 
 import fedkd
@@ -160,6 +161,8 @@ def test_run_predict_audit_and_export(tmp_path):
     assert tuple(line.split()[0] for line in predict_arguments(run.folder, files)) == labels
     with raises(DataError, mentions="missing.png"):
         run.student.predict(["missing.png"])
+    card = ModelCard.load(find_student_dir(run.folder, None) / "README.md").data
+    assert card.pipeline_tag == card.eval_results[0].task_type == "image-classification"
     audit_run(run.folder, max_samples=10, log=print)
     export = export_onnx(find_student_dir(run.folder, None), tmp_path / "model.onnx")
     exec(export.snippet.replace("image.png", files[1]), scope := {"np": np})

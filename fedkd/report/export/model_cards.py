@@ -143,11 +143,7 @@ def card_metadata(
     }
     metrics = [{"type": name, "value": v} for name, v in values.items() if v is not None]
     dataset = {"name": data[0], "type": data[0].removeprefix(HUB_PREFIX)}
-    task = {"type": "text-classification"}
-    index = {
-        "name": result.scenario,
-        "results": [{"task": task, "dataset": dataset, "metrics": metrics}],
-    }
+    index = {"name": result.scenario, "results": [{"dataset": dataset, "metrics": metrics}]}
     hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]
     return ({"datasets": hosted} if hosted else {}) | ({"model-index": [index]} if metrics else {})
 
