@@ -201,6 +201,7 @@ class Client:
             epsilon=policy.epsilon,
             delta=policy.delta,
             cache_dir=self.cache_dir,
+            public_cache_dir=self.public_cache_dir,
             declared_samples=self.config.declared_samples,
             num_trainings=1 if rounds is None else rounds.num_trainings,
         )

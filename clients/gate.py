@@ -17,7 +17,7 @@ from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import file_lock, read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.privacy import laplace_threshold
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_pld, epsilon_rdp, threshold_delta
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon, threshold_delta
 from fedkd.privacy.budget import LOCK_FILE, Budget, open_budget
 from fedkd.privacy.guarantee import UNPROTECTED, weakest_unit
 from fedkd.privacy.keystream import NoiseStream
@@ -118,7 +118,7 @@ class Gate:
         cost = (
             self._account(release, draft) if existing is None else PrivacyCost.from_entry(existing)
         )
-        release = replace(release, privacy_cost=cost, epsilon_spent=cost.epsilon_rdp)
+        release = replace(release, privacy_cost=cost)
         content = release_content(release, request)
         entry = release_entry(name, request, release, content_bytes(content))
         return content, self.budget.tag_entry(entry, release.origin)
@@ -198,11 +198,11 @@ class Gate:
             return PrivacyCost(name, parameters, event=cost)
         spent = ledger.events if event is None else (*ledger.events, event)
         if any(other.num_honest for other in spent):
-            unmasked = epsilon_rdp([other.unmasked for other in spent], policy.delta)
+            unmasked = compute_epsilon([other.unmasked for other in spent], policy.delta)
             parameters["epsilon_unmasked"] = unmasked if math.isfinite(unmasked) else None
-        rdp, pld = epsilon_rdp(spent, policy.delta), epsilon_pld(spent, policy.delta)
-        bound = rdp if math.isfinite(rdp) else None  # Vocabulary releases can exhaust delta.
-        return PrivacyCost(name, parameters, unit, policy.delta, cost, bound, pld)
+        total = compute_epsilon(spent, policy.delta)
+        bound = total if math.isfinite(total) else None  # Vocabulary releases can exhaust delta.
+        return PrivacyCost(name, parameters, unit, policy.delta, cost, bound)
 
     def _event(
         self, release: Release, mechanism: Mechanism, *, repeated: bool
@@ -246,8 +246,8 @@ class Gate:
                 code="unprotected_releases",
                 hint="Switch to new data and run `fedkd deploy new-budget`, or unset `epsilon`.",
             )
-        before = epsilon_rdp(ledger.events, policy.delta)
-        after = epsilon_rdp((*ledger.events, event), policy.delta)
+        before = compute_epsilon(ledger.events, policy.delta)
+        after = compute_epsilon((*ledger.events, event), policy.delta)
         if after > policy.epsilon:
             raise BudgetError(
                 f"This release would raise $key from {before:.4g} to $value, exceeding the "
@@ -345,8 +345,7 @@ def _teacher_origin(client: Client) -> str:
 
 def _merge_events(first: PrivacyEvent, second: PrivacyEvent) -> PrivacyEvent:
     """Return a single event that upper-bounds the privacy cost of two training runs."""
-    noise, rate = min(first.noise, second.noise), max(first.rate, second.rate)
-    return replace(first, noise=noise, rate=rate, count=first.count + second.count)
+    return PrivacyEvent("gaussian", min(first.noise, second.noise), first.count + second.count)
 
 
 def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> Float64Array:
@@ -379,7 +378,7 @@ def word_release_cost(
     spent = [other for other in previous_events if other.name == event.name]
     spent += [] if repeated else [event]
     delta = threshold_delta(spent)
-    epsilon = epsilon_rdp(spent, delta)
+    epsilon = compute_epsilon(spent, delta)
     if policy is not None and policy.vocabulary_epsilon is not None:
         for name, after, limit in (
             ("vocabulary_epsilon", epsilon, policy.vocabulary_epsilon),
@@ -395,6 +394,5 @@ def word_release_cost(
         cost,
         delta=delta,
         event=None if repeated else cost.event,
-        epsilon_rdp=epsilon,
-        epsilon_pld=epsilon,
+        epsilon_spent=epsilon,
     )

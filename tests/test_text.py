@@ -66,7 +66,7 @@ def test_onnx_graph_and_snippet_reproduce_the_features():
     exec(spec.snippet.replace('["a text"]', repr(MIXED)), names)
     (actual,) = InferenceSession(spec.preprocessor().SerializeToString()).run(None, names["inputs"])
     expected = model.as_dense().features(model.featurize(MIXED), np.arange(len(MIXED)))
-    np.testing.assert_allclose(actual[:, :-1], expected[:, :-1], atol=1e-6)
+    np.testing.assert_allclose(actual[:, :-1], expected.to_dense(), atol=1e-6)
 
 
 def test_topic_snippet_reproduces_the_words():

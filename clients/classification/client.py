@@ -60,7 +60,7 @@ from .pretrained import (
     prepare_pretrained,
     teacher_context,
 )
-from .pretraining import FINE_TUNE_LR_SCALE, load_with_extended_vocab, pretrain
+from .pretraining import load_with_extended_vocab, pretrain
 from .stages import cached_outputs, cached_teacher
 
 
@@ -278,9 +278,7 @@ class ClassifierClient:
         client, config = self.client, self.client.config
         data, public = client.load_private_data("private"), client.public_inputs("transfer")
         label = np.asarray(data["label"], np.int64)
-        setup, checkpoint = client.teacher_setup, pretrain(client)
-        if checkpoint is not None:
-            setup = replace(setup, init_from=checkpoint, lr_scale=FINE_TUNE_LR_SCALE)
+        setup = replace(client.teacher_setup, init_from=pretrain(client))
         if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
             return {"num_samples": len(label)}
         model, num_classes = parse_teacher(config.teacher, "teacher"), len(config.class_names)

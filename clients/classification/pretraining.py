@@ -24,9 +24,6 @@ from fedkd.training import trainer
 from ..client import Client
 
 PRETRAINED_DIR = "pretrained"
-# A lower DP-SGD learning rate keeps the noise from erasing pretraining. At epsilon 1, sst2/ag_news
-# accuracy is .61/.73 with this scale, .56/.46 with scale 1, and .54/.37 without pretraining.
-FINE_TUNE_LR_SCALE = 0.1
 
 
 def pretrain(client: Client) -> Path | None:

@@ -45,7 +45,7 @@ def cached_outputs(client: Client, name: str, compute: Callable[[], GenericArray
         # Endpoints cache single responses instead, so that failed ones are requested again.
         if teacher.sends_texts or not (teacher.is_self_contained or client.config.code_version):
             cache = replace(cache, shares_stages=False)
-    outputs = [f"predictions/{name}.npy", "not-publishable.json"]  # PATE writes the latter
+    outputs = [f"predictions/{name}.npy"]
     file = client.round_dir / outputs[0]
     cache.run("predictions", key, client.round_dir, outputs, lambda: write_array(file, compute()))
     array: GenericArray = np.load(file, mmap_mode="r", allow_pickle=False)

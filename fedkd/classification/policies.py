@@ -14,9 +14,8 @@ from fedkd.classification.prototypes import class_sum_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.methods import Method, needs_bias, parse_methods
-from fedkd.privacy.accountant import PrivacyEvent
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.forecast import (
-    compute_epsilon,
     expected_vote_accuracy,
     max_queries_within_budget,
 )
@@ -153,7 +152,7 @@ def describe_privacy_cost(
     rounds = scenario.rounds or RoundsConfig(count=1)
     num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
     cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
-    per_seed = compute_epsilon(event, delta)
+    per_seed = compute_epsilon([event], delta)
     spent = f"epsilon {per_seed:.3g}{cap}"
     noise = f"noise multiplier {event.noise:.3g}"
     if uses_prototypes(policy):
@@ -163,7 +162,7 @@ def describe_privacy_cost(
         assert single is not None
         yield Notice(
             f"{noise}; one prediction costs epsilon "
-            f"{compute_epsilon(single, delta):.2g}, and all {event.count:,} of a seed cost {spent}",
+            f"{compute_epsilon([single], delta):.2g}; all {event.count:,} of a seed cost {spent}",
             code="seed_cost",
             count=event.count,
             epsilon=per_seed,
@@ -187,13 +186,13 @@ def describe_privacy_cost(
     covered, budget = num_rounds, policy.epsilon or math.inf
     while (
         covered
-        and compute_epsilon(event_for_first_rounds(event, covered, num_rounds), delta) > budget
+        and compute_epsilon([event_for_first_rounds(event, covered, num_rounds)], delta) > budget
     ):
         covered -= 1
     if covered < num_rounds:
         yield f"the budget is exhausted after {covered} of {num_rounds} rounds"
     seeds = len(scenario.seeds)
-    total = compute_epsilon(event, delta, seeds)
+    total = compute_epsilon([event] * seeds, delta)
     if seeds > 1 and seeds_per_budget(scenario) == 1:
         yield Notice(
             f"each of the {seeds} seeds has a separate budget; in a deployment they would share "
@@ -286,7 +285,7 @@ def _check_budget(
 ) -> None:
     if event is None or policy.epsilon is None:
         return
-    spent = compute_epsilon(event, policy.delta, num_seeds)
+    spent = compute_epsilon([event] * num_seeds, policy.delta)
     if spent > policy.epsilon:
         work = f"{queries} predictions" if get_mechanism(policy).spends_per_release else "training"
         hint = "Increase the noise, or omit it to have it calibrated to the budget."

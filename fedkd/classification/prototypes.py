@@ -20,11 +20,13 @@ from fedkd.privacy.discrete_gaussian import NoiseShare
 from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.privacy.policy import calibrate_policy
 from fedkd.privacy.prototypes import SENSITIVITY, projection_dim, signal_to_noise
+from fedkd.privacy.public_features import latent_basis, sample_features
 from fedkd.privacy.secure_aggregation.terms import Tolerance, plan_tolerance
 from fedkd.protocol.release import MAX_EMBEDDING_DIM
 from fedkd.scenario.config import ModelSpec, Scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 
+NUM_LATENT_FEATURES = 256  # of a bag of words
 NUM_REFERENCES = 4  # Leading transfer samples, on which two encoders must agree.
 
 
@@ -110,7 +112,11 @@ def frozen_features(
             2, seed=0, public_inputs=public, fit_inputs=public, cache_dir=cache_dir
         )
         if isinstance(built, DenseClassifier):
-            features = built.as_dense().features(built.featurize(samples), np.arange(len(samples)))
+            network = built.as_dense()
+            features = network.features(built.featurize(samples), np.arange(len(samples)))
+            if features.is_sparse:
+                words = sample_features(network, built.featurize(public))
+                features = features @ latent_basis(words, NUM_LATENT_FEATURES)
             if features.shape[1] <= MAX_EMBEDDING_DIM:
                 return features.numpy()
     raise ModelError(

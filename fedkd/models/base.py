@@ -268,19 +268,16 @@ class EstimatorModel(ModelConfig):
 
 @dataclass(frozen=True)
 class DenseNetwork:
-    """A classifier expressed as linear layers on dense features, as DP-SGD requires.
+    """A classifier expressed as linear layers on frozen features, as DP-SGD requires.
 
     Attributes:
         layers: The network to train.
         features: Maps inputs and indices to float32 features, shape (batch_size, num_features).
-        learning_rate: Default DP-SGD learning rate for this network.
-        copy_back: Copies the trained weights to the classifier if ``layers`` does not share them.
+            The tensor is sparse for a bag of words.
     """
 
     layers: nn.Sequential
     features: Callable[[ModelInputs, Int64Array], Tensor]
-    learning_rate: float
-    copy_back: Callable[[], None] | None = None
 
 
 @runtime_checkable

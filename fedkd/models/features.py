@@ -73,4 +73,4 @@ class FeatureClassifier(ABC):
         """Return the head for training with DP-SGD."""
         head = self.module
         layers = nn.Sequential(*head.hidden, head.out)
-        return DenseNetwork(layers, lambda x, rows: head.standardize(**x.batch(rows)), 0.1)
+        return DenseNetwork(layers, lambda x, rows: head.standardize(**x.batch(rows)))

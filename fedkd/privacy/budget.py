@@ -29,7 +29,7 @@ from fedkd._utils.files import (
 from fedkd.errors import BudgetError, LedgerError
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.inputs.storage import read_keys
-from fedkd.privacy.accountant import PrivacyEvent, count_events, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon, count_events
 from fedkd.privacy.guarantee import UNPROTECTED, get_privacy_unit
 from fedkd.privacy.keystream import KEY_FILE, load_noise_secret
 from fedkd.privacy.ledger import (
@@ -165,7 +165,7 @@ def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
     )
     if ledger.events:
         cap = "" if policy.epsilon is None else f" of {policy.epsilon:g}"
-        epsilon = epsilon_rdp(ledger.events, policy.delta)
+        epsilon = compute_epsilon(ledger.events, policy.delta)
         spent = f"epsilon {epsilon:.4g}{cap} at delta {policy.delta:g}, {spent}"
     if policy.epsilon is not None and UNPROTECTED in ledger.units:
         spent += (

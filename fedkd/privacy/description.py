@@ -52,11 +52,11 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
     if parameters.get("epsilon_unmasked"):
         trust += "; epsilon {epsilon_unmasked:.4g} if the server unmasks this client's replies"
     processing = _describe_mechanism(str(entry["mechanism"]))
-    if entry["epsilon_rdp"] is None:
+    if entry["epsilon_spent"] is None:
         return f"{subject} ({count}), {processing}; no privacy guarantee"
     cost = "no additional privacy cost" if entry["event"] is None else "spends privacy budget"
     return (
-        f"{subject} ({count}), {processing}; {cost}: total epsilon {entry['epsilon_rdp']:.4g} "
+        f"{subject} ({count}), {processing}; {cost}: total epsilon {entry['epsilon_spent']:.4g} "
         f"at delta {entry['delta']:g} for {_UNITS[str(entry['unit'])]}"
     ) + trust.format_map(parameters)
 
@@ -117,7 +117,6 @@ def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
     ]
     if "record" in units:
         lines.append("The guarantee is weaker for a person who contributes several records.")
-    lines += dict.fromkeys(m.disclaimer for m in mechanisms if m.disclaimer)
     return tuple(lines)
 
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable
-from dataclasses import replace
 
 import numpy as np
 
 from fedkd.errors import BudgetError
-from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise, compute_epsilon
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.ledger import Ledger
 from fedkd.privacy.mechanisms import get_mechanism
@@ -22,17 +21,12 @@ _EXHAUSTED_FRACTION = 0.95  # The rest of a budget would only buy a teacher that
 _MAX_DRAWS = 2_000_000
 
 
-def compute_epsilon(event: PrivacyEvent, delta: float, repeats: int = 1) -> float:
-    """Return the epsilon at ``delta`` of a privacy event composed ``repeats`` times."""
-    return epsilon_rdp([replace(event, count=event.count * repeats)], delta)
-
-
 def max_queries_within_budget(
     event: Callable[[int], PrivacyEvent], epsilon: float, delta: float
 ) -> int:
     """Return the largest n, up to ``MAX_QUERIES``, for which ``event(n)`` is (ε, δ)-DP."""
     counts = range(1, MAX_QUERIES + 1)
-    return bisect_right(counts, epsilon, key=lambda count: epsilon_rdp([event(count)], delta))
+    return bisect_right(counts, epsilon, key=lambda count: compute_epsilon([event(count)], delta))
 
 
 def expected_vote_accuracy(
@@ -65,7 +59,7 @@ def plan_spending(
     Raises:
         BudgetError: If the remaining budget does not cover the work.
     """
-    mechanism, spent = get_mechanism(policy), epsilon_rdp(ledger.events, policy.delta)
+    mechanism, spent = get_mechanism(policy), compute_epsilon(ledger.events, policy.delta)
     if not (mechanism.spends_per_release or isinstance(mechanism, DPSGD)):
         return mechanism, None
     if not num_trainings:
@@ -83,7 +77,7 @@ def plan_spending(
         budget = require_epsilon(policy.epsilon, mechanism.name)
         if not (exhausted := spent > _EXHAUSTED_FRACTION * budget):
             noise = calibrate_noise(event, budget, policy.delta, ledger.events)
-    total = epsilon_rdp([*ledger.events, event(noise)], policy.delta)
+    total = compute_epsilon([*ledger.events, event(noise)], policy.delta)
     if exhausted or total > (policy.epsilon or total):
         raise BudgetError(
             f"$key is $value and {spent:.4g} is spent, which leaves too little for a new teacher.",

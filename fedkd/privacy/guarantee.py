@@ -4,10 +4,10 @@ The result holds for the weakest privacy unit involved: client-level DP implies 
 but not the reverse. A single unprotected release voids the guarantee for the underlying data.
 
 >>> def entry(unit, epsilon):
-...     cost = {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": None}
+...     cost = {"unit": unit, "delta": 1e-5, "epsilon_spent": epsilon}
 ...     return {"kind": "probabilities", "row_range": [0, 9], "mechanism": "pate", **cost}
 >>> compose_guarantee([entry("client", 2.0), entry("record", 5.625)])
-Guarantee(unit='record', delta=1e-05, epsilon_rdp=5.625, epsilon_pld=None)
+Guarantee(unit='record', delta=1e-05, epsilon=5.625)
 >>> compose_guarantee([entry(None, None), entry("record", 5.625)]).unit is None
 True
 """
@@ -35,20 +35,13 @@ class Guarantee:
 
     Attributes:
         unit: Privacy unit ("client", "record" or "document"), or None if there is no guarantee.
-        delta: The δ at which both epsilons hold.
-        epsilon_rdp: Epsilon from Rényi DP accounting, or 0 if nothing was released.
-        epsilon_pld: Epsilon from privacy loss distributions, or None if too expensive to compute.
+        delta: The δ at which epsilon holds.
+        epsilon: Total epsilon, or 0 if nothing was released.
     """
 
     unit: str | None = None
     delta: float | None = None
-    epsilon_rdp: float | None = None
-    epsilon_pld: float | None = None
-
-    @property
-    def epsilon(self) -> float | None:
-        """Total epsilon from PLD accounting, or else from Rényi DP; None without a DP guarantee."""
-        return self.epsilon_rdp if self.epsilon_pld is None else self.epsilon_pld
+    epsilon: float | None = None
 
 
 def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
@@ -68,11 +61,10 @@ def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
     # Each epsilon is a running total, but vocabulary releases are totaled separately.
     words = [entry for entry in releases if entry["mechanism"] == laplace_threshold.NAME]
     others = [entry for entry in releases if entry["mechanism"] != laplace_threshold.NAME]
-    delta, rdp, pld = (
-        _largest(words, name) + _largest(others, name)
-        for name in ("delta", "epsilon_rdp", "epsilon_pld")
+    delta, epsilon = (
+        _largest(words, name) + _largest(others, name) for name in ("delta", "epsilon_spent")
     )
-    return Guarantee(unit, delta, rdp, None if math.isinf(pld) else pld)
+    return Guarantee(unit, delta, epsilon)
 
 
 def guarantees_by_client(entries: Iterable[Mapping[str, Any]]) -> dict[str, Guarantee]:
@@ -89,14 +81,14 @@ def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
     unit = weakest_unit(value["unit"] or UNPROTECTED for value in values)
     if unit is None:
         return Guarantee()
-    delta, rdp, pld = (_largest(values, name) for name in ("delta", "epsilon_rdp", "epsilon_pld"))
-    return Guarantee(unit, delta, rdp, None if math.isinf(pld) else pld)
+    delta, epsilon = (_largest(values, name) for name in ("delta", "epsilon"))
+    return Guarantee(unit, delta, epsilon)
 
 
 def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
     """Return the unit of data that DP protects in a reply, or None if it has no private data."""
     if entry["row_range"] is not None:
-        bounded = entry["epsilon_rdp"] is not None and entry["unit"] in PRIVACY_UNITS
+        bounded = entry["epsilon_spent"] is not None and entry["unit"] in PRIVACY_UNITS
         return str(entry["unit"]) if bounded else UNPROTECTED
     metrics = set(entry["metric_names"])
     leaks = entry["kind"] == "evaluate" or (

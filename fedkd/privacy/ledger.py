@@ -57,7 +57,7 @@ class Totals(TypedDict):
 class LedgerEntry(TypedDict):
     """The record of one client reply, stored as one line of a ledger file.
 
-    The fields from ``mechanism`` to ``epsilon_pld`` mirror
+    The fields from ``mechanism`` to ``epsilon_spent`` mirror
     :class:`~fedkd.protocol.release.PrivacyCost`.
 
     Attributes:
@@ -70,7 +70,6 @@ class LedgerEntry(TypedDict):
         wire_bytes: Size of the serialized reply.
         sha256: Hash of the content sent.
         processing: Description of the transformations applied to the values.
-        epsilon_spent: Cumulative epsilon reported in the release.
         run: Configuration and seed. Set by deployed clients, whose runs share one ledger.
         origin: Identifier of the noise in the release or in the teacher that produced it.
         opening_totals: Usage carried over. Present only in an entry that starts a new budget.
@@ -89,14 +88,12 @@ class LedgerEntry(TypedDict):
     wire_bytes: int
     sha256: str
     processing: str
-    epsilon_spent: float | None
     mechanism: str
     parameters: dict[str, Any]
     unit: str | None
     delta: float | None
     event: EventValues | None
-    epsilon_rdp: float | None
-    epsilon_pld: float | None
+    epsilon_spent: float | None
     description: str
     run: NotRequired[str]
     origin: NotRequired[str]
@@ -131,7 +128,6 @@ def release_entry(client: str, request: str, release: Release, size: int) -> Led
             "wire_bytes": size,
             "sha256": hash_release(release),
             "processing": release.mechanism,
-            "epsilon_spent": release.epsilon_spent,
             **release.privacy_cost.to_dict(),
         }
     )
@@ -154,7 +150,6 @@ def metrics_entry(
             "wire_bytes": len(content),
             "sha256": hashlib.sha256(content).hexdigest(),
             "processing": "exact",
-            "epsilon_spent": None,
             **PrivacyCost().to_dict(),
         }
     )

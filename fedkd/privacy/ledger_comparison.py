@@ -222,7 +222,7 @@ def _differences(
 def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) -> ClientTotals:
     chunks = {(e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"]}
     releases = [entry for entry in entries if entry["row_range"] is not None]
-    covered = [entry for entry in releases if entry["epsilon_rdp"] is not None]
+    covered = [entry for entry in releases if entry["epsilon_spent"] is not None]
     shared = [entry for entry in entries if "num_honest" in entry["parameters"]]
     return ClientTotals(
         client=client,

@@ -32,7 +32,6 @@ REFUSED_KEY, REFUSED_CODE = "refused_key", "refused_code"
 DESCRIPTION = "description"
 ARRAYS = "release.arrays"
 METADATA = "release.metadata"
-_NO_EPSILON = "none"
 _COST_ADAPTER = TypeAdapter(PrivacyCost)
 _FIELD = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,63}")
 # Only this numeric .npy header is accepted, so a peer can never have an expression evaluated.
@@ -153,7 +152,6 @@ def _check_array(name: str, array: Array) -> None:
 
 def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
     """Return the metadata sent with a release, including the ID of the matching request."""
-    epsilon = _NO_EPSILON if release.epsilon_spent is None else repr(release.epsilon_spent)
     return {
         "kind": release.kind,
         "transfer_id": release.transfer_id,
@@ -161,7 +159,6 @@ def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
         "start": release.row_range[0],
         "stop": release.row_range[1],
         "mechanism": release.mechanism,
-        "epsilon_spent": epsilon,
         "privacy_cost": _serialize_cost(release.privacy_cost),
         "schema": release.schema,
         "request_id": request_id,
@@ -182,7 +179,6 @@ def parse_release(content: RecordDict, request_id: str) -> Release:
         raise ReleaseError("Expected arrays and metadata, got $value.", key="records", value=names)
     try:
         metadata = content.config_records[METADATA]
-        epsilon = str(metadata["epsilon_spent"])
         reply_id = str(metadata["request_id"])
         kind: ReleaseKind = str(metadata["kind"])  # type: ignore[assignment]  # see check_header
         release = Release(
@@ -192,15 +188,11 @@ def parse_release(content: RecordDict, request_id: str) -> Release:
             label_id=str(metadata["label_id"]),
             row_range=(int(str(metadata["start"])), int(str(metadata["stop"]))),
             mechanism=str(metadata["mechanism"]),
-            epsilon_spent=None if epsilon == _NO_EPSILON else float(epsilon),
             schema=int(str(metadata["schema"])),
             privacy_cost=_parse_cost(str(metadata["privacy_cost"])),
         )
     except (KeyError, ValueError, TypeError) as error:
         raise malformed("release", error) from error
-    if (spent := release.epsilon_spent) is not None and not 0 <= spent < math.inf:
-        message = "$key must be finite and non-negative, got $value."
-        raise ReleaseError(message, key="epsilon_spent", value=spent)
     check_field("request_id", reply_id, request_id)
     return release
 

@@ -65,10 +65,9 @@ class PrivacyCost:
         mechanism: Name of the privacy mechanism, or "none".
         parameters: Parameters of the mechanism.
         unit: Privacy unit: "record", "client" or "document".
-        delta: The δ at which both epsilons are computed.
+        delta: The δ at which epsilon is computed.
         event: Serialized privacy event of this reply, or None if it spends no budget.
-        epsilon_rdp: Cumulative ε by Rényi DP accounting, or None if there is no guarantee.
-        epsilon_pld: Cumulative ε by privacy loss distributions. Also None if too slow to compute.
+        epsilon_spent: Cumulative ε, or None if there is no guarantee.
     """
 
     mechanism: Annotated[str, Field(max_length=100)] = "none"
@@ -77,8 +76,7 @@ class PrivacyCost:
     unit: Annotated[str, Field(pattern="^(record|client|document)$")] | None = None
     delta: NonNegativeFloat | None = None
     event: Mapping[str, Any] | None = None
-    epsilon_rdp: NonNegativeFloat | None = None
-    epsilon_pld: NonNegativeFloat | None = None
+    epsilon_spent: NonNegativeFloat | None = None
     # Pydantic validates peer input against the annotations above.
     __pydantic_config__: ClassVar = ConfigDict(extra="forbid")
 
@@ -103,7 +101,6 @@ class Release:
         label_id: Fingerprint of the class names, or of the vocabulary for topic models.
         row_range: Half-open range (start, stop) of the sample indices.
         mechanism: Description of the noise and encoding applied to the values.
-        epsilon_spent: Cumulative epsilon of all releases so far, or None without a guarantee.
         schema: Version of the release format.
         privacy_cost: Detailed privacy accounting.
         origin: ID of the noise draw or DP-trained teacher behind the values. Releases with the
@@ -116,7 +113,6 @@ class Release:
     label_id: str
     row_range: RowRange
     mechanism: str = "none"
-    epsilon_spent: float | None = None
     schema: int = SCHEMA_VERSION
     privacy_cost: PrivacyCost = PrivacyCost()
     origin: str = ""

@@ -22,7 +22,7 @@ from fedkd.sweep.points import Trial
 from fedkd.task import check_resumable, get_task
 
 COST_METRICS = {
-    "epsilon": Metric("Epsilon (RDP)", False, "epsilon", "epsilon", 2),
+    "epsilon": Metric("Epsilon", False, "epsilon", "epsilon", 2),
     "bytes": Metric("Bytes sent by all clients", False, "bytes sent", "bytes sent by clients", 0),
     "size": Metric("Student size (bytes)", False, "student bytes", "student size", 0),
     "seconds": Metric("Seconds", False, "seconds", "seconds", 1),
@@ -111,7 +111,7 @@ def _costs(folder: RunDirectory, names: Collection[str]) -> dict[str, float]:
         saved = sum(stamp["seconds"] for stamp in reused)
         costs["seconds"] = float(sum(read_result(folder).seconds.values()) + saved)
     if "epsilon" in names:
-        epsilon = seed_guarantee(folder).epsilon_rdp
+        epsilon = seed_guarantee(folder).epsilon
         if epsilon is not None:
             costs["epsilon"] = epsilon
     return costs

@@ -21,8 +21,7 @@ from fedkd.sweep.results import SweepResults
 METRIC_TITLES = {
     "accuracy": "Accuracy",
     "semantic_distance": "SemD",
-    "epsilon_rdp": "Epsilon (RDP)",
-    "epsilon_pld": "Epsilon (PLD)",
+    "epsilon": "Epsilon",
     "label_tv": "Label inference TV",
     "member_auc": "Membership AUC",
 }
@@ -44,11 +43,8 @@ class PrivacyUtility:
     def cells(self) -> list[str]:
         """Format the trial's unit of privacy, epsilon and other metrics as table cells."""
         cells = {name: format_interval(interval) for name, interval in self.metrics.items()}
-        for name in ("epsilon_rdp", "epsilon_pld"):
-            if self.unit is None:
-                cells[name] = "none"
-            elif epsilon := self.metrics[name]:
-                cells[name] = f"{epsilon.mean:.3g}"
+        epsilon = self.metrics["epsilon"]
+        cells["epsilon"] = f"{epsilon.mean:.3g}" if epsilon else "none"
         return [self.unit or "none", *cells.values()]
 
 
@@ -84,7 +80,7 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
     panels = [
         _draw_panel(points, cost, score)
         for score in ("accuracy", "semantic_distance")
-        for cost in (("epsilon_rdp", "member_auc") if audited else ("epsilon_rdp",))
+        for cost in (("epsilon", "member_auc") if audited else ("epsilon",))
     ]
     caption = "Filled circles: record-level DP. Squares: client-level DP. Hollow: no guarantee."
     return {
@@ -96,7 +92,7 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
 
 
 def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> str:
-    overflow = "no guarantee" if cost == "epsilon_rdp" else ""
+    overflow = "no guarantee" if cost == "epsilon" else ""
     marks = [
         Point(
             name,

@@ -180,8 +180,8 @@ def _epsilon_by_round(folder: RunDirectory, num_rounds: int) -> list[float | Non
     spent: list[float | None] = [None] * num_rounds
     for entry in folder.records("ledger"):
         for index in range(parse_round_index(entry["request"]), num_rounds):
-            if entry["epsilon_rdp"] is not None:
-                spent[index] = max(spent[index] or 0.0, entry["epsilon_rdp"])
+            if entry["epsilon_spent"] is not None:
+                spent[index] = max(spent[index] or 0.0, entry["epsilon_spent"])
     return spent
 
 

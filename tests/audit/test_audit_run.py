@@ -129,7 +129,7 @@ def test_audit_fails_if_attack_exceeds_claimed_epsilon(audited, tmp_path, capsys
     folder = tmp_path / "runs" / "x" / "0"
     shutil.copytree(finished.seeds[0].root, folder, symlinks=True)
     ledger = folder / "ledger.jsonl"
-    privacy_cost = {"unit": "record", "delta": 1e-5, "epsilon_rdp": 1e-4, "epsilon_pld": 1e-4}
+    privacy_cost = {"unit": "record", "delta": 1e-5, "epsilon_spent": 1e-4}
     lines = [entry | privacy_cost for entry in read_jsonl(ledger) if entry["row_range"] is not None]
     ledger.write_text("".join(json.dumps(line) + "\n" for line in lines))
     ((_, result),) = audit_run(folder)

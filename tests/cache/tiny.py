@@ -74,9 +74,9 @@ def outcome(folder: RunDirectory) -> dict[str, Any]:
     """Return a run's results and its verified ledger, without times."""
     check_ledgers_match(compare_ledgers(folder.root))
     result = {k: v for k, v in read_json(folder.result).items() if "seconds" not in k}
-    fields = ("client", "request", "sha256", "mechanism", "epsilon_rdp")
+    fields = ("client", "request", "sha256", "mechanism", "epsilon_spent")
     if (folder.transfer_predictions / "sum").exists():  # masks are random
-        fields = ("client", "mechanism", "epsilon_rdp")
+        fields = ("client", "mechanism", "epsilon_spent")
     result["ledger"] = [[entry.get(name) for name in fields] for entry in folder.records("ledger")]
     return result | {"history": list(folder.records("metrics"))}
 

@@ -35,7 +35,7 @@ def test_each_client_spends_its_budget_on_one_release(tmp_path):
     assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.7
     releases = [entry for entry in run.records("ledger") if entry["kind"] != "describe"]
     assert [entry["kind"] for entry in releases] == ["class_sums"] * 3
-    assert all(7.9 < entry["epsilon_rdp"] <= 8 for entry in releases)
+    assert all(7.9 < entry["epsilon_spent"] <= 8 for entry in releases)
     assert not (run.client(0) / "teacher").exists()
 
 

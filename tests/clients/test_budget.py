@@ -10,7 +10,7 @@ from clients.client import load_client
 from fedkd._flower.serde import encode_content
 from fedkd._utils.files import read_rows, write_rows
 from fedkd.errors import BudgetError, LedgerError, PolicyError
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.budget import describe_budget, start_new_budget
 from fedkd.privacy.ledger import open_ledger, read_ledger
 from fedkd.privacy.policy import write_policy
@@ -24,7 +24,7 @@ NOISE = 40.0
 
 def cost(num_samples: int) -> float:
     """Return the epsilon spent on ``num_samples`` predictions at noise scale ``NOISE``."""
-    return epsilon_rdp([PrivacyEvent("gaussian", NOISE / 2**0.5, num_samples)], 1e-5)
+    return compute_epsilon([PrivacyEvent("gaussian", NOISE / 2**0.5, num_samples)], 1e-5)
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def client(deployed, noisy_label):
 
 def test_all_runs_share_one_privacy_budget(client):
     spent = [
-        parse_release(client.request(run, "query.predict", run), run).epsilon_spent
+        parse_release(client.request(run, "query.predict", run), run).privacy_cost.epsilon_spent
         for run in (RUN_A, RUN_B)
     ]
     assert spent == pytest.approx([cost(50), cost(100)])
@@ -109,7 +109,7 @@ def test_new_privacy_budget_resets_usage_only_for_disjoint_data(client):
         rows | {"text": [f"new {t}" for t in rows["text"]]},
     )
     release = parse_release(client.request(RUN_B, "query.predict", "b"), "b")
-    assert release.epsilon_spent == pytest.approx(cost(50))
+    assert release.privacy_cost.epsilon_spent == pytest.approx(cost(50))
     reply = client.request(RUN_A, "query.predict", "c", start=50, stop=60)
     assert_refused(reply, BudgetError, code="samples_in_earlier_budget")
     assert not start_new_budget(client.state, "food", "the old ones again", rows["text"])
@@ -157,5 +157,5 @@ def test_new_budget_after_ledger_loss_carries_over_recorded_usage(client):
     release = parse_release(
         client.request(RUN_A, "query.predict", "b", start=50, stop=60, **seen), "b"
     )
-    assert release.epsilon_spent == pytest.approx(cost(60))
+    assert release.privacy_cost.epsilon_spent == pytest.approx(cost(60))
     assert [e["number"] for e in read_ledger(client.state / "ledger.jsonl")] == [8, 9]

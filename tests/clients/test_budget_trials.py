@@ -19,7 +19,7 @@ import pytest
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd.privacy import budget, ledger
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.ledger import read_ledger
 from fedkd.protocol.messages import parse_release, read_refusal
 from fedkd.protocol.release import fingerprint
@@ -30,7 +30,7 @@ RUN_A, RUN_B = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/1"
 NUM_TRIALS, NUM_SOAK_TRIALS = 5, 100
 MECHANISM = {"name": "pate", "num_teachers": 2, "noise_scale": 40.0}
 # Covers exactly 100 predictions.
-EPSILON = epsilon_rdp([PrivacyEvent("gaussian", 40.0 / 2**0.5, 100)], 1e-5) + 1e-6
+EPSILON = compute_epsilon([PrivacyEvent("gaussian", 40.0 / 2**0.5, 100)], 1e-5) + 1e-6
 EXHAUSTED = ["BudgetError", "epsilon", None]
 
 Refusal = list[str | None] | None  # Error type, key and code, or None on success.

@@ -10,9 +10,8 @@ from flwr.app import RecordDict
 
 from clients.client import load_client
 from fedkd._flower.serde import encode_content
-from fedkd._utils.files import read_json
 from fedkd.errors import BudgetError, LedgerError, PolicyError
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.guarantee import UNPROTECTED, get_privacy_unit
 from fedkd.privacy.ledger import Ledger, open_ledger, read_ledger, release_entry
 from fedkd.privacy.policy import write_policy
@@ -38,7 +37,7 @@ def expect_release(content: RecordDict, request: str) -> Release:
 
 def test_predictions_without_a_policy_are_recorded_as_unprotected(run_dir, send_request):
     release = expect_release(send_request("query.predict"), "query.predict")
-    assert release.mechanism == "none" and release.epsilon_spent is None
+    assert release.mechanism == "none" and release.privacy_cost.epsilon_spent is None
     (entry,) = entries(run_dir)
     assert entry["event"] is None and get_privacy_unit(entry) == UNPROTECTED
     assert entry["wire_bytes"] == len(encode_content(send_request("query.predict")))
@@ -118,14 +117,18 @@ def test_retry_returns_identical_bytes_at_no_privacy_cost(name, run_dir, send_re
     probs = np.asarray(release.arrays["probs"], np.float64)
     np.testing.assert_allclose(probs.sum(axis=1), 1, atol=4e-3)
     later = send_request("query.predict", "two", start=50, stop=100)
-    assert expect_release(later, "two").epsilon_spent > release.epsilon_spent > 0
+    assert (
+        expect_release(later, "two").privacy_cost.epsilon_spent
+        > release.privacy_cost.epsilon_spent
+        > 0
+    )
     assert encode_content(send_request("query.predict", "one")) == encode_content(first)
     assert len(entries(run_dir)) == 2
     again = expect_release(send_request("query.predict", "three"), "three")
     np.testing.assert_array_equal(again.arrays["probs"], release.arrays["probs"])
     last = entries(run_dir)[-1]
     assert last["event"] is None
-    assert last["epsilon_rdp"] == entries(run_dir)[1]["epsilon_rdp"]
+    assert last["epsilon_spent"] == entries(run_dir)[1]["epsilon_spent"]
 
 
 @pytest.mark.usefixtures("noisy_label")
@@ -158,7 +161,7 @@ def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir,
         run_dir, epsilon=3, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": noise}
     )
     costs = [
-        epsilon_rdp([PrivacyEvent("gaussian", noise / 2**0.5, 30 * (n + 1))], 1e-5)
+        compute_epsilon([PrivacyEvent("gaussian", noise / 2**0.5, 30 * (n + 1))], 1e-5)
         for n in range(5)
     ]
     allowed = sum(cost <= 3 for cost in costs)
@@ -170,8 +173,8 @@ def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir,
             assert read_refusal(reply) is None
         else:
             assert_refused(reply, BudgetError, key="epsilon")
-    assert entries(run_dir)[-1]["epsilon_rdp"] == pytest.approx(costs[allowed - 1])
-    assert entries(run_dir)[-1]["epsilon_rdp"] <= 3
+    assert entries(run_dir)[-1]["epsilon_spent"] == pytest.approx(costs[allowed - 1])
+    assert entries(run_dir)[-1]["epsilon_spent"] <= 3
     set_policy(
         run_dir, epsilon=0.5, mechanism={"name": "pate", "num_teachers": 2, "noise_scale": noise}
     )
@@ -185,7 +188,7 @@ def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir,
 @pytest.mark.usefixtures("noisy_label")
 def test_record_level_and_client_level_dp_compose_to_record_level(run_dir, send_request):
     training = PrivacyEvent("sampled-gaussian", 2.0, 100, 0.2)
-    cost = PrivacyCost("dp-sgd", {}, "record", 1e-5, training.to_dict(), 5.5552, 5.0)
+    cost = PrivacyCost("dp-sgd", {}, "record", 1e-5, training.to_dict(), 5.5552)
     probs = np.full((50, 7), 1 / 7, np.float32)
     earlier = Release("probabilities", {"probs": probs}, "other", "l", (0, 50), privacy_cost=cost)
     ledger = Ledger(run_dir.client(0) / "ledger.jsonl")
@@ -194,7 +197,7 @@ def test_record_level_and_client_level_dp_compose_to_record_level(run_dir, send_
     result = expect_release(send_request("query.predict"), "query.predict").privacy_cost
     noise = PrivacyEvent("gaussian", 40 / 2**0.5, 50)
     assert (result.unit, result.event) == ("record", noise.to_dict())
-    assert result.epsilon_rdp == pytest.approx(epsilon_rdp([training, noise], 1e-5))
+    assert result.epsilon_spent == pytest.approx(compute_epsilon([training, noise], 1e-5))
     assert entries(run_dir)[-1]["unit"] == "record"
 
 
@@ -204,7 +207,7 @@ def test_non_dp_release_voids_the_guarantee_of_later_releases(run_dir, send_requ
     set_policy(run_dir, mechanism={"name": "noisy-label", "noise_scale": 40.0})
     rows = {"start": 50, "stop": 60}
     result = expect_release(send_request("query.predict", "later", **rows), "later")
-    assert result.privacy_cost.unit is None and result.epsilon_spent is None
+    assert result.privacy_cost.unit is None and result.privacy_cost.epsilon_spent is None
     assert result.privacy_cost.event == PrivacyEvent("gaussian", 40 / 2**0.5, 10).to_dict()
     assert get_privacy_unit(entries(run_dir)[-1]) == UNPROTECTED
     set_policy(run_dir, epsilon=100, mechanism={"name": "noisy-label", "noise_scale": 40.0})
@@ -227,7 +230,7 @@ def test_dp_sgd_is_accounted_once_for_all_predictions(run_dir, send_request):
     expect_release(send_request("query.bias", "bias"), "bias")
     events = [entry["event"] for entry in entries(run_dir)]
     assert [event is not None for event in events] == [False, True, False, False, False]
-    totals = {entry["epsilon_rdp"] for entry in entries(run_dir)[1:]}
+    totals = {entry["epsilon_spent"] for entry in entries(run_dir)[1:]}
     assert len(totals) == 1 and 2.9 < totals.pop() <= 3
     assert_refused(send_request("evaluate.teacher"), PolicyError, key="request")
     assert (run_dir.client(0) / "teacher" / "privacy.json").is_file()
@@ -246,12 +249,3 @@ def test_dp_policy_refuses_requests_that_its_noise_does_not_cover(run_dir, send_
         assert_refused(send_request(kind), PolicyError, key="request")
     assert_refused(send_request("query.predict", set="test"), PolicyError, key="request")
     assert set(send_request("train.teacher").metric_records["metrics"]) == {"num_samples"}
-
-
-def test_pate_data_dependent_epsilon_is_saved_locally_but_not_in_the_ledger(run_dir, send_request):
-    set_policy(run_dir, mechanism=MECHANISMS["pate"])
-    expect_release(send_request("query.predict"), "query.predict")
-    note = read_json(run_dir.client(0) / "not-publishable.json")
-    assert note["warning"] and note["data_dependent_epsilon"] > 0
-    assert "data_dependent" not in str(entries(run_dir))
-    assert len(list((run_dir.client(0) / "teacher").glob("[0-9]*"))) == 4

@@ -14,7 +14,7 @@ from clients.client import Client, load_client
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import read_rows, write_rows
 from fedkd.errors import PolicyError
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.ledger import read_ledger
 from fedkd.protocol.messages import parse_release
@@ -51,7 +51,7 @@ def test_teacher_retrained_on_the_same_data_spends_privacy_budget_again(deployed
     assert not np.array_equal(other.arrays["probs"], parse_probs(first, "a"))
     event = PrivacyEvent("gaussian", 20 / 2**0.5, 50)
     assert events(deployed) == [event.to_dict()] * 2
-    assert other.epsilon_spent == pytest.approx(epsilon_rdp([event] * 2, 1e-5))
+    assert other.privacy_cost.epsilon_spent == pytest.approx(compute_epsilon([event] * 2, 1e-5))
 
 
 @pytest.mark.usefixtures("noisy_label")

@@ -10,7 +10,7 @@ import pytest
 from fedkd._utils.files import hash_directory, read_json, read_jsonl
 from fedkd.deploy.approval.decisions import check_client, pending_jobs, receive_job, review_job
 from fedkd.errors import BudgetError, DataError, DeployError, ModelError, ScenarioError
-from fedkd.privacy.accountant import epsilon_rdp
+from fedkd.privacy.accountant import compute_epsilon
 from fedkd.privacy.budget import open_budget
 from fedkd.privacy.ledger import read_ledger
 from fedkd.report.page import write_report
@@ -37,7 +37,7 @@ def root(tmp_path: Path) -> Path:
 
 
 def spent(client: Path) -> float:
-    return epsilon_rdp(open_budget(client / "state", "").ledger.events, 1e-5)
+    return compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
 
 
 def details(lines, code: str, name: str) -> set:

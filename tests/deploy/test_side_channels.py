@@ -132,7 +132,8 @@ def observe(reply: RecordDict, seen: list[bytes]) -> list[Any]:
     """
     observed = [reply.pop("receipt", {}).get("number")]
     for name, array in reply.pop(ARRAYS, {}).items():
-        assert name in ("probs", "bias", "masked") and float(reply[METADATA]["epsilon_spent"]) > 0
+        assert name in ("probs", "bias", "masked")
+        assert json.loads(reply[METADATA]["privacy_cost"])["epsilon_spent"] > 0
         seen.append(array.data)
         # Two noisy bias vectors can be clipped to the same corner by chance.
         observed.append((name, array.shape, name != "bias" and seen.index(array.data)))
@@ -238,12 +239,14 @@ def test_neighboring_datasets_give_the_same_transcript_in_rounds_and_secure_aggr
 
 
 def test_dp_sgd_step_size_does_not_depend_on_the_exact_sample_count(tmp_path, monkeypatch):
-    """With equal noise and no record sampled, nothing may distinguish two datasets."""
+    """With equal noise and zero gradients, nothing may distinguish two datasets."""
     monkeypatch.setattr("clients.client.secrets.token_bytes", lambda size: b"\1" * size)
-    policy = FIXED_NOISE.replace("steps = 2", "steps = 2, sample_rate = 1e-5, learning_rate = 1e-5")
+    monkeypatch.setattr(
+        "fedkd.privacy.dp_sgd_training._clipped_sum", lambda net, *_: [0 for _ in net.parameters()]
+    )
     replies = []
     for size in (40, 41):
-        client = deploy_reviews(tmp_path / f"d{size}", policy)
+        client = deploy_reviews(tmp_path / f"d{size}", FIXED_NOISE)
         write_csv(client / "private.csv", reviews(size, "a"))
         run, public_id = offer(client, PUBLIC)
         replies.append(ask(client, run, "query.predict", transfer_id=public_id)[ARRAYS]["probs"])

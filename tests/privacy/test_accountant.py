@@ -1,4 +1,4 @@
-"""Tests for Rényi DP (RDP) and privacy loss distribution (PLD) accounting."""
+"""Tests for privacy accounting and noise calibration."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from fedkd.errors import FedkdError
 from fedkd.privacy.accountant import (
     PrivacyEvent,
     calibrate_noise,
-    epsilon_pld,
-    epsilon_rdp,
+    compute_epsilon,
 )
 from tests.errors import raises
 
@@ -34,30 +33,22 @@ def repeat(event: PrivacyEvent, count: int) -> PrivacyEvent:
 
 
 @pytest.mark.parametrize("name", EVENTS)
-def test_rdp_epsilon_bounds_pld_epsilon_and_both_grow_with_composition(name):
-    event, last_rdp, last_pld = EVENTS[name], 0.0, 0.0
-    single = epsilon_pld([event], DELTA)
-    assert single is not None
-    for count in (1, 2, 5, 20, 80):
-        rdp, tight = (
-            epsilon_rdp([repeat(event, count)], DELTA),
-            epsilon_pld([repeat(event, count)], DELTA),
-        )
-        assert tight is not None
-        assert rdp >= tight >= single - 1e-9
-        assert rdp >= last_rdp and tight >= last_pld
-        last_rdp, last_pld = rdp, tight
-    assert last_pld > single
+def test_epsilon_grows_with_composition(name):
+    spent = [compute_epsilon([repeat(EVENTS[name], count)], DELTA) for count in (1, 2, 5, 20, 80)]
+    assert spent == sorted(set(spent))
+
+
+def test_subsampled_training_in_old_ledgers_keeps_its_cost():
+    old = PrivacyEvent("sampled-gaussian", 2.0, 100, 0.2)
+    assert compute_epsilon([old], DELTA) == pytest.approx(5.5552, abs=1e-4)
+    assert compute_epsilon([old, PrivacyEvent("gaussian", 0.5)], DELTA) > exact_gaussian(0.5, DELTA)
 
 
 @pytest.mark.parametrize("name", EVENTS)
 def test_epsilon_is_invariant_to_splitting_a_repeated_event(name):
-    whole = epsilon_rdp([repeat(EVENTS[name], 12)], DELTA)
+    whole = compute_epsilon([repeat(EVENTS[name], 12)], DELTA)
     parts = [repeat(EVENTS[name], 5), repeat(EVENTS[name], 7)]
-    assert epsilon_rdp(parts, DELTA) == pytest.approx(whole, rel=1e-12)
-    assert epsilon_pld(parts, DELTA) == pytest.approx(
-        epsilon_pld([repeat(EVENTS[name], 12)], DELTA), rel=1e-6
-    )
+    assert compute_epsilon(parts, DELTA) == pytest.approx(whole, rel=1e-12)
 
 
 def exact_gaussian(noise: float, delta: float) -> float:
@@ -76,15 +67,15 @@ def exact_gaussian(noise: float, delta: float) -> float:
 def test_gaussian_epsilon_matches_closed_form(scale, count):
     event = PrivacyEvent("gaussian", scale * math.sqrt(count), count)
     exact = exact_gaussian(scale, DELTA)
-    assert epsilon_pld([event], DELTA) == pytest.approx(exact, rel=2e-3, abs=2e-3)
-    assert epsilon_rdp([event], DELTA) >= exact - 1e-9
+    assert compute_epsilon([event], DELTA) == pytest.approx(exact, rel=1e-6)
+    assert compute_epsilon([event], DELTA) >= exact - 1e-9
 
 
 @pytest.mark.parametrize("epsilon", [0.0005, 0.004, 0.1, 3.0])
 def test_privacy_accounting_stays_tight_for_small_epsilon(epsilon):
     """Compare with the analytic Gaussian mechanism."""
     noise = calibrate_noise(lambda noise: PrivacyEvent("gaussian", noise), epsilon, DELTA)
-    assert epsilon >= exact_gaussian(noise, DELTA) > 0.75 * epsilon
+    assert epsilon >= exact_gaussian(noise, DELTA) > 0.999 * epsilon
 
 
 @pytest.mark.parametrize(("epsilon", "count"), [(0.01, 1500), (0.3, 20), (2.0, 1)])
@@ -98,13 +89,8 @@ def test_budget_spent_by_removed_mechanisms_still_counts(epsilon, count):
         {"name": "laplace", "noise": 1 / epsilon},
         {"name": "randomized-response", "noise": epsilon, "labels": 2},
     ):
-        spent = epsilon_pld([PrivacyEvent.from_dict(stored | {"count": count})], DELTA)
+        spent = compute_epsilon([PrivacyEvent.from_dict(stored | {"count": count})], DELTA)
         assert exact <= spent and (count == 1 or spent < 2 * exact)
-
-
-def test_subsampled_gaussian_reaches_small_epsilon_with_enough_noise():
-    event = PrivacyEvent("sampled-gaussian", 4300.0, count=100, rate=0.2)
-    assert epsilon_rdp([event], DELTA) < 0.001
 
 
 @pytest.mark.parametrize("epsilon", [0.5, 3.0, 10.0])
@@ -114,7 +100,7 @@ def test_calibrate_noise_spends_just_under_target_epsilon(name, epsilon):
         return PrivacyEvent(name, noise, 100, rate=0.1 if name == "sampled-gaussian" else 0.0)
 
     noise = calibrate_noise(make, epsilon, DELTA)
-    assert 0.98 * epsilon <= epsilon_rdp([make(noise)], DELTA) <= epsilon
+    assert 0.98 * epsilon <= compute_epsilon([make(noise)], DELTA) <= epsilon
 
 
 @pytest.mark.parametrize(
@@ -130,6 +116,6 @@ def test_composing_different_mechanisms_costs_more_than_either():
         PrivacyEvent("gaussian", 4.0),
         PrivacyEvent("randomized-response", 0.5, labels=3),
     )
-    both = epsilon_rdp([gaussian, response], DELTA)
-    assert both > max(epsilon_rdp([gaussian], DELTA), epsilon_rdp([response], DELTA))
-    assert epsilon_rdp([], DELTA) == 0.0
+    both = compute_epsilon([gaussian, response], DELTA)
+    assert both > max(compute_epsilon([gaussian], DELTA), compute_epsilon([response], DELTA))
+    assert compute_epsilon([], DELTA) == 0.0

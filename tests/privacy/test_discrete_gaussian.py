@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 from fedkd.errors import PolicyError
-from fedkd.privacy.accountant import epsilon_pld
+from fedkd.privacy.accountant import compute_epsilon
 from fedkd.privacy.discrete_gaussian import NoiseShare
 from fedkd.privacy.keystream import NoiseStream
 from tests.errors import raises
@@ -39,7 +39,9 @@ def test_accounting_bounds_the_exact_privacy_loss():
 
     def delta(num_shares, event):
         total = reduce(np.convolve, [pmf(share.stddev, 900)] * num_shares)
-        return np.maximum(total - np.exp(epsilon_pld([event], 1e-5)) * np.roll(total, 100), 0).sum()
+        return np.maximum(
+            total - np.exp(compute_epsilon([event], 1e-5)) * np.roll(total, 100), 0
+        ).sum()
 
     assert 0.9e-5 < delta(4, share.event) <= 1e-5 < delta(3, share.event)
     assert 0.9e-5 < delta(1, share.event.unmasked) <= 1e-5

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.accountant import compute_epsilon
 from fedkd.privacy.forecast import (
-    compute_epsilon,
     expected_vote_accuracy,
     max_queries_within_budget,
 )
@@ -19,13 +18,8 @@ DELTA = 1e-5
 def test_max_queries_within_budget_is_tight() -> None:
     mechanism = PATE(noise_scale=9)
     limit = max_queries_within_budget(lambda count: mechanism.event(count, 4), 3.0, DELTA)
-    spent = [epsilon_rdp([mechanism.event(count, 4)], DELTA) for count in (limit, limit + 1)]
+    spent = [compute_epsilon([mechanism.event(count, 4)], DELTA) for count in (limit, limit + 1)]
     assert spent[0] <= 3 < spent[1]
-
-
-def test_compute_epsilon_with_repeats_matches_composition() -> None:
-    event = PrivacyEvent("gaussian", 20.0, count=7)
-    assert compute_epsilon(event, DELTA, 3) == epsilon_rdp([event] * 3, DELTA)
 
 
 def test_expected_vote_accuracy_falls_with_noise_and_rises_with_clients() -> None:

@@ -10,31 +10,31 @@ from fedkd.report.results import load_results
 from fedkd.sweep.privacy import privacy_utility
 
 
-def release(unit, epsilon, *, pld=None, mechanism="gaussian", delta=1e-5, client="a"):
-    cost = {"unit": unit, "delta": delta, "epsilon_rdp": epsilon, "epsilon_pld": pld}
+def release(unit, epsilon, *, mechanism="gaussian", delta=1e-5, client="a"):
+    cost = {"unit": unit, "delta": delta, "epsilon_spent": epsilon}
     entry = {"client": client, "kind": "probabilities", "row_range": [0, 9], "metric_names": []}
     return entry | {"mechanism": mechanism} | cost
 
 
 def metrics(kind, *names):
     entry = {"client": "a", "kind": kind, "row_range": None, "metric_names": list(names)}
-    return entry | {"mechanism": "none", "unit": None, "epsilon_rdp": None}
+    return entry | {"mechanism": "none", "unit": None, "epsilon_spent": None}
 
 
-ZERO_COST, NO_GUARANTEE = Guarantee("client", 0.0, 0.0, 0.0), Guarantee()
+ZERO_COST, NO_GUARANTEE = Guarantee("client", 0.0, 0.0), Guarantee()
 CASES = {
     "sample count only": ([metrics("describe", "num_samples")], ZERO_COST),
     "one unit": (
-        [release("client", 1.0, pld=0.9), release("client", 2.0, pld=1.5)],
-        Guarantee("client", 1e-5, 2.0, 1.5),
+        [release("client", 1.0), release("client", 2.0)],
+        Guarantee("client", 1e-5, 2.0),
     ),
     "mixed units": (
         [release("client", 4.73), release("record", 5.625)],
-        Guarantee("record", 1e-5, 5.625, None),
+        Guarantee("record", 1e-5, 5.625),
     ),
     "mixed units reversed": (
         [release("record", 3.0), release("client", 5.625)],
-        Guarantee("record", 1e-5, 5.625, None),
+        Guarantee("record", 1e-5, 5.625),
     ),
     "an earlier run without a mechanism": (
         [release(None, None), release("record", 3.0)],
@@ -61,14 +61,14 @@ CASES = {
             metrics("codistill", "refused"),
             metrics("send_student", "bytes"),
         ],
-        Guarantee("record", 1e-5, 3.0, None),
+        Guarantee("record", 1e-5, 3.0),
     ),
     "separately accounted vocabulary": (
         [
-            release("record", 3.0, pld=2.5),
-            release("document", 0.5, pld=0.5, mechanism="laplace-threshold", delta=1e-6),
+            release("record", 3.0),
+            release("document", 0.5, mechanism="laplace-threshold", delta=1e-6),
         ],
-        Guarantee("document", 1.1e-5, 3.5, 3.0),
+        Guarantee("document", 1.1e-5, 3.5),
     ),
     "unknown unit": ([release("village", 3.0)], NO_GUARANTEE),
 }
@@ -80,7 +80,7 @@ def test_composed_guarantee_has_weakest_privacy_unit_and_total_epsilon(name):
     composed = compose_guarantee(entries)
     assert composed == compose_guarantee(entries[::-1])
     assert composed.unit == guarantee.unit
-    for key in ("delta", "epsilon_rdp", "epsilon_pld"):
+    for key in ("delta", "epsilon"):
         assert getattr(composed, key) == pytest.approx(getattr(guarantee, key)), key
 
 
@@ -89,14 +89,14 @@ def test_guarantee_after_budget_reset_includes_only_carried_over_usage():
         return metrics("budget") | {"opening_totals": {"units": list(units), "events": []}}
 
     before, after = release(None, None), release("record", 3.0)
-    assert compose_guarantee([before, new_budget(), after]) == Guarantee("record", 1e-5, 3.0, None)
+    assert compose_guarantee([before, new_budget(), after]) == Guarantee("record", 1e-5, 3.0)
     assert compose_guarantee([before, new_budget("unprotected"), after]) == NO_GUARANTEE
-    assert compose_guarantee([release("client", 2.0), new_budget("client")]).epsilon_rdp == 2.0
+    assert compose_guarantee([release("client", 2.0), new_budget("client")]).epsilon == 2.0
 
 
 def test_weakest_guarantee_takes_weakest_unit_and_largest_epsilon():
-    client, record = Guarantee("client", 1e-5, 9.0, 8.0), Guarantee("record", 1e-6, 3.0, 2.0)
-    assert weakest_guarantee([client, record]) == Guarantee("record", 1e-5, 9.0, 8.0)
+    client, record = Guarantee("client", 1e-5, 9.0), Guarantee("record", 1e-6, 3.0)
+    assert weakest_guarantee([client, record]) == Guarantee("record", 1e-5, 9.0)
     assert weakest_guarantee([client, record, NO_GUARANTEE]) == NO_GUARANTEE
 
 
@@ -107,9 +107,9 @@ def test_one_client_without_dp_voids_the_privacy_guarantee_of_a_sweep_trial(tmp_
         (run_dir / "DONE").touch()
         append_jsonl(run_dir / "ledger.jsonl", release("record", 3.0))
     point = privacy_utility(load_results(tmp_path))
-    assert point.unit == "record" and point.metrics["epsilon_rdp"].mean == 3.0
-    assert point.cells()[3:5] == ["3", "–"], "the PLD epsilon was not computed"
+    assert point.unit == "record" and point.metrics["epsilon"].mean == 3.0
+    assert point.cells()[3] == "3"
     append_jsonl(run_dir / "ledger.jsonl", release(None, None, client="b"))
     point = privacy_utility(load_results(tmp_path))
-    assert point.unit is None and point.metrics["epsilon_rdp"] is None
-    assert point.cells()[3:5] == ["none", "none"]
+    assert point.unit is None and point.metrics["epsilon"] is None
+    assert point.cells()[3] == "none"

@@ -39,7 +39,6 @@ def entry(
         1e-5,
         event.to_dict() if event else None,
         total,
-        total,
     )
     release = Release("probabilities", {"probs": probs}, "t", "l", rows, privacy_cost=cost)
     return release_entry(client, f"predict/{index}", release, 100 + index)
@@ -56,11 +55,11 @@ def make_ledger(path: Path, count: int = 6) -> Ledger:
 def test_ledger_records_contents_size_and_privacy_cost_of_replies(tmp_path):
     ledger = make_ledger(tmp_path / "ledger.jsonl")
     first, second, *_ = read_ledger(ledger.path)
-    assert first["metric_names"] == ["num_samples"] and first["epsilon_rdp"] is None
+    assert first["metric_names"] == ["num_samples"] and first["epsilon_spent"] is None
     assert second["arrays"] == {"probs": {"shape": [4, 2], "dtype": "float32"}}
     assert second["row_range"] == [0, 4] and second["wire_bytes"] == 100
     assert second["event"] == {"name": "gaussian", "noise": 5.0, "count": 4}
-    assert second["epsilon_rdp"] == 1 and "1e-05" in second["description"]
+    assert second["epsilon_spent"] == 1 and "1e-05" in second["description"]
     assert second["previous"] == first["hash"]
     assert ledger.events == (PrivacyEvent("gaussian", 5.0, 24),)
     assert ledger.samples_released == 24
@@ -93,7 +92,7 @@ def test_read_ledger_identifies_the_tampered_entry(change, tmp_path):
     if change == "value":
         lines[3] = json.dumps(third | {"row_range": [0, 1]})
     elif change == "event":
-        lines[3] = json.dumps(third | {"event": None, "epsilon_rdp": 0.1})
+        lines[3] = json.dumps(third | {"event": None, "epsilon_spent": 0.1})
     elif change == "drop":
         del lines[3]
     elif change == "swap":
@@ -153,7 +152,7 @@ def test_matching_ledgers_report_client_totals(tmp_path, capsys):
     check_ledgers_match(comparison)
     (total,) = comparison.totals
     assert (total.num_samples, total.num_releases) == (12, 3)
-    assert total.guarantee == Guarantee("client", 1e-5, 3.0, 3.0)
+    assert total.guarantee == Guarantee("client", 1e-5, 3.0)
     print_ledger(comparison, entries=True)
     out = capsys.readouterr().out
     assert "1e-05" in out and "predict/2" in out

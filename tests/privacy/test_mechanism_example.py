@@ -36,7 +36,7 @@ def test_documented_custom_mechanism_is_applied_and_accounted(
     comparison = compare_ledgers(run_dir.root)
     check_ledgers_match(comparison)
     assert {total.mechanism for total in comparison.totals} == {"noisy-label"}
-    assert all(7.9 < float(total.guarantee.epsilon_rdp or 0) <= 8 for total in comparison.totals)
+    assert all(7.9 < float(total.guarantee.epsilon or 0) <= 8 for total in comparison.totals)
     releases = [
         e for e in read_ledger(run_dir.root / "ledger.jsonl") if e["kind"] == "probabilities"
     ]

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
 import numpy as np
 import pytest
 import torch
 from scipy.stats import kstest, laplace, norm
-from torch.nn import functional as F
 
 from fedkd.errors import ModelError, PolicyError
 from fedkd.inputs import to_inputs
 from fedkd.models.base import TrainableModel
 from fedkd.models.bow.config import BagOfWords
 from fedkd.models.tabular.mlp import MLP
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret
 from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism, pate
@@ -76,7 +74,7 @@ def test_calibrated_policy_spends_just_under_target_epsilon(name):
     policy = calibrate_policy(PrivacyPolicy(epsilon=3, mechanism={"name": name}), 200, 4)
     event = get_mechanism(policy).event(200, 4)
     assert event is not None
-    assert 2.95 < epsilon_rdp([event], policy.delta) <= 3
+    assert 2.95 < compute_epsilon([event], policy.delta) <= 3
     assert calibrate_policy(policy, 999, 4) == policy
     with raises(PolicyError, key="epsilon"):
         calibrate_policy(PrivacyPolicy(mechanism={"name": name}), 200, 4)
@@ -134,33 +132,28 @@ def texts_for(model: TrainableModel) -> list[str]:
 
 
 @pytest.mark.parametrize("model", MODELS, ids=["linear", "hidden", "vectors"])
-def test_dp_sgd_step_equals_mean_of_clipped_per_sample_gradients(model):
-    texts, clip, targets = texts_for(model), 0.2, torch.from_numpy(LABEL)
-    teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
-    inputs, network = teacher.featurize(texts), teacher.as_dense()
-    before = [parameter.detach().clone() for parameter in network.layers.parameters()]
-    expected = [torch.zeros_like(parameter) for parameter in before]
-    for row in range(len(texts)):
-        logits = network.layers(network.features(inputs, np.array([row])))
-        loss = F.cross_entropy(logits, targets[[row]])
-        gradients = torch.autograd.grad(loss, list(network.layers.parameters()))
-        length = math.sqrt(sum(float((gradient**2).sum()) for gradient in gradients))
-        for total, gradient in zip(expected, gradients, strict=True):
-            total.add_(gradient, alpha=min(1.0, clip / length))
-    full_batch = PrivacyEvent("sampled-gaussian", 1e-9, count=1, rate=1.0)
-    fit_dp_sgd(
-        teacher, inputs, LABEL, event=full_batch, max_grad_norm=clip, learning_rate=1, key=KEY
-    )
-    for old, new, total in zip(
-        before, teacher.as_dense().layers.parameters(), expected, strict=True
-    ):
-        torch.testing.assert_close((old - new) * len(texts), total, atol=1e-4, rtol=1e-3)
+def test_dp_sgd_gradient_has_the_accounted_sensitivity_and_noise(model, monkeypatch):
+    texts, clip, seen = texts_for(model), 1e-3, []
+
+    def record(optimizer):
+        seen.append(torch.cat([p.grad.ravel() for p in optimizer.param_groups[0]["params"]]))
+
+    monkeypatch.setattr(torch.optim.SGD, "step", record)
+    monkeypatch.setattr("fedkd.privacy.dp_sgd_training.MICROBATCH_SIZE", 50)
+    options = {"max_grad_norm": clip, "key": KEY, "declared_samples": 120}
+    for size in (120, 119):
+        teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
+        data = teacher.featurize(texts[:size]), LABEL[:size], teacher.featurize(texts)
+        fit_dp_sgd(teacher.as_dense(), *data, event=PrivacyEvent("gaussian", 3.0, 20), **options)
+    full, neighbor = torch.stack(seen).chunk(2)
+    np.testing.assert_allclose((full - neighbor).norm(dim=1), clip, rtol=1e-3)
+    assert float(full.var(dim=0).mean().sqrt()) == pytest.approx(3 * clip, rel=0.1)
 
 
 def test_dp_sgd_ignores_sample_whose_gradient_norm_overflows():
     model, full_batch = (
         MLP(hidden_sizes=(5,)),
-        PrivacyEvent("sampled-gaussian", 1e-9, count=2, rate=1.0),
+        PrivacyEvent("gaussian", 1e-9, count=2),
     )
     texts = texts_for(model)
 
@@ -168,9 +161,8 @@ def test_dp_sgd_ignores_sample_whose_gradient_norm_overflows():
         teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
         inputs = teacher.featurize(texts)
         inputs.values[0] = first
-        fit_dp_sgd(
-            teacher, inputs, LABEL, event=full_batch, max_grad_norm=1, learning_rate=1, key=KEY
-        )
+        data = inputs, LABEL, teacher.featurize(texts)
+        fit_dp_sgd(teacher.as_dense(), *data, event=full_batch, max_grad_norm=1, key=KEY)
         return list(teacher.as_dense().layers.parameters())
 
     # If this sample is classified correctly, its gradient norm is inf * 0.
@@ -186,16 +178,8 @@ def test_dp_sgd_learns_reproducibly_and_depends_on_noise_key_and_scale(model):
 
     def train(noise: float, key: NoiseKey) -> tuple[float, np.ndarray]:
         teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
-        event = PrivacyEvent("sampled-gaussian", noise, 30, 0.5)
-        fit_dp_sgd(
-            teacher,
-            teacher.featurize(texts),
-            LABEL,
-            event=event,
-            max_grad_norm=1.0,
-            learning_rate=1,
-            key=key,
-        )
+        event, inputs = PrivacyEvent("gaussian", 10 * noise, 30), teacher.featurize(texts)
+        fit_dp_sgd(teacher.as_dense(), inputs, LABEL, inputs, event=event, max_grad_norm=1, key=key)
         probs = trainer.predict_proba(teacher, texts)
         return float((probs.argmax(axis=1) == LABEL).mean()), probs
 
@@ -210,10 +194,10 @@ def test_dp_sgd_calibrates_noise_and_rejects_unsupported_models(tmp_path):
     model = ModelSpec(model="transformer", num_layers=1, hidden_size=8, num_heads=1, vocab_size=64)
     setup = TeacherSetup(tmp_path, model, ("bad", "good"), 1, KEY, epsilon=3.0, delta=1e-5)
     event = DPSGD().training_event(setup)
-    assert (event.count, event.rate) == (100, 0.2)
-    assert 2.9 < epsilon_rdp([event], 1e-5) <= 3
+    assert event.count == 30
+    assert 2.9 < compute_epsilon([event], 1e-5) <= 3
     assert DPSGD(noise_multiplier=7, steps=9).training_event(setup) == PrivacyEvent(
-        "sampled-gaussian", 7, 9, 0.2
+        "gaussian", 7, 9
     )
     with raises(PolicyError, key="epsilon"):
         DPSGD().training_event(replace(setup, epsilon=None))
@@ -226,31 +210,6 @@ def test_adding_a_sample_changes_only_one_pate_shard():
     after = pate.assign_shards([*TEXTS[:40], "something new", *TEXTS[40:]], 10, 3)
     np.testing.assert_array_equal(np.delete(after, 40), before)
     assert len(np.unique(before)) > 5
-
-
-ORDERS = np.array([1.5, 2.0, 4.0, 8.0, 16.0])
-
-
-@pytest.mark.parametrize("noise", [2.0, 4.0, 10.0])
-@pytest.mark.parametrize("lead", [0, 5, 20, 40])
-def test_pate_data_dependent_rdp_is_between_true_divergence_and_worst_case(noise, lead):
-    """With two classes, the noisy argmax has a closed-form distribution on both neighbors."""
-    votes = np.array([25.0 + lead / 2, 25.0 - lead / 2])
-    log_q = pate.compute_log_q(votes, noise)
-    curve = pate.data_dependent_rdp(log_q, noise, ORDERS)
-    assert (curve <= ORDERS / noise**2 + 1e-12).all()
-    log_probs = norm.logcdf([-lead / (math.sqrt(2) * noise), lead / (math.sqrt(2) * noise)])
-    assert log_q >= log_probs[0] - 1e-9 or log_q == pytest.approx(math.log(0.5))
-    moved = lead - 2
-    other = norm.logcdf([-moved / (math.sqrt(2) * noise), moved / (math.sqrt(2) * noise)])
-    for order, bound in zip(ORDERS, curve, strict=True):
-        true = np.logaddexp(*(order * log_probs + (1 - order) * other)) / (order - 1)
-        assert true <= bound + 1e-9
-
-
-def test_pate_with_a_single_class_has_negligible_epsilon():
-    assert pate.compute_log_q(np.array([50.0]), 4.0) == -math.inf
-    assert pate.data_dependent_epsilon(np.full((9, 1), 50.0), 4.0, 1e-5) < 0.01
 
 
 def test_validation_indices_match_each_mechanisms_training_split(tmp_path):
@@ -268,13 +227,6 @@ def test_validation_indices_match_each_mechanisms_training_split(tmp_path):
         for n in np.bincount(shards)
     ]
     assert np.bincount(shards[indices]).tolist() == sizes
-
-
-def test_pate_data_dependent_epsilon_is_lower_when_teachers_agree():
-    agreed, split = np.tile([[48.0, 1, 1]], (100, 1)), np.tile([[18.0, 16, 16]], (100, 1))
-    worst_case = epsilon_rdp([PATE(noise_scale=4).event(100, 3)], 1e-5)
-    assert pate.data_dependent_epsilon(agreed, 4.0, 1e-5) < 0.5 * worst_case
-    assert pate.data_dependent_epsilon(split, 4.0, 1e-5) > 0.9 * worst_case
 
 
 def test_pate_teachers_with_empty_shards_do_not_vote(tmp_path):

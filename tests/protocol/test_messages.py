@@ -31,8 +31,7 @@ RELEASE = Release(
     "l",
     (5, 10),
     mechanism="gaussian",
-    epsilon_spent=0.1 + 0.2,
-    privacy_cost=PrivacyCost("gaussian", {"noise": 2.0}, "client", 1e-5, EVENT, 0.3, 0.2),
+    privacy_cost=PrivacyCost("gaussian", {"noise": 2.0}, "client", 1e-5, EVENT, 0.1 + 0.2),
 )
 
 
@@ -40,7 +39,7 @@ def test_client_prediction_reply_serialization_round_trip():
     data = encode_content(release_content(RELEASE, "r"))
     received = parse_release(decode_content(data), "r")
     assert received.arrays["probs"].tobytes() == RELEASE.arrays["probs"].tobytes()
-    for name in ("kind", "row_range", "mechanism", "epsilon_spent", "privacy_cost", "label_id"):
+    for name in ("kind", "row_range", "mechanism", "privacy_cost", "label_id"):
         assert getattr(received, name) == getattr(RELEASE, name)
     assert content_bytes(decode_content(data)) == len(data)
 
@@ -54,8 +53,6 @@ def test_client_reply_for_another_request_is_rejected():
     ("field", "value", "key"),
     [
         ("start", "many", "release"),
-        ("epsilon_spent", "little", "release"),
-        ("epsilon_spent", "nan", "epsilon_spent"),
         ("privacy_cost", "[]", "privacy_cost"),
         ("privacy_cost", '{"cost": 1}', "privacy_cost"),
         ("privacy_cost", '{"parameters": {"noise": 1e999}}', "privacy_cost"),

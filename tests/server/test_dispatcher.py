@@ -153,8 +153,8 @@ def release_reply(fields, **changes) -> RecordDict:
     "cost",
     [
         PrivacyCost(event={"name": "gaussian", "noise": 1, "often": 3}),
-        PrivacyCost(epsilon_rdp="much"),  # type: ignore[arg-type]
-        PrivacyCost(epsilon_rdp=1.0, delta=0.1, unit="village"),
+        PrivacyCost(epsilon_spent="much"),  # type: ignore[arg-type]
+        PrivacyCost(epsilon_spent=1.0, delta=0.1, unit="village"),
     ],
 )
 def test_malformed_privacy_cost_excludes_only_its_sender(cost, tmp_path):

@@ -70,7 +70,7 @@ def write_fake_privacy_page(folder: Path, clients: Sequence[str]) -> Path:
             "metric_names": [],
             "mechanism": name,
         }
-        entry |= {"unit": unit, "delta": 1e-5, "epsilon_rdp": epsilon, "epsilon_pld": epsilon}
+        entry |= {"unit": unit, "delta": 1e-5, "epsilon_spent": epsilon}
         for seed in trial.folders:
             write_fake_audit(seed.root, clients, 0.8 - 0.1 * index)
             for client in clients:

@@ -156,8 +156,8 @@ PREDICTIONS: Mapping[str, Corruption] = {
     "wrong transfer set hash": set_fields(METADATA, transfer_id="0" * 64),
     "wrong release kind": set_fields(METADATA, kind="topics"),
     "deeply nested privacy cost": set_privacy_cost("[" * 9_000),
-    "NaN epsilon": set_privacy_cost('{"epsilon_rdp": NaN}'),
-    "negative epsilon": set_privacy_cost('{"epsilon_rdp": -5, "delta": 1e-5, "unit": "client"}'),
+    "NaN epsilon": set_privacy_cost('{"epsilon_spent": NaN}'),
+    "negative epsilon": set_privacy_cost('{"epsilon_spent": -5, "delta": 1e-5, "unit": "client"}'),
     "unknown privacy event": set_privacy_cost('{"event": {"name": "magic", "noise": 1}}'),
     "huge privacy event count": set_privacy_cost(
         json.dumps({"event": {"name": "gaussian", "noise": 1, "count": 10**40}})

@@ -48,7 +48,7 @@ def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(
 @pytest.fixture(scope="module")
 def restricted_run(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
     """A run in which one client opts out of evaluation and another uses DP-SGD."""
-    private = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 2, "sample_rate": 0.1}
+    private = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 2}
     override: list[dict[str, Any]] = [
         {"clients": ["work"], "allow_student_evaluation": False},
         {"clients": ["travel"], "mechanism": private},

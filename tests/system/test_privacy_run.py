@@ -60,7 +60,7 @@ def client_name(folder: RunDirectory, index: int) -> str:
 
 def epsilon_spent(folder: RunDirectory, index: int = 0) -> float:
     entries = read_ledger(folder.client(index) / "ledger.jsonl")
-    return max(entry["epsilon_rdp"] or 0.0 for entry in entries)
+    return max(entry["epsilon_spent"] or 0.0 for entry in entries)
 
 
 @pytest.fixture(scope="module")
@@ -225,9 +225,8 @@ def test_privacy_sweep_reports_utility_epsilon_and_leakage(tmp_path):
     plan = plan_sweep(write_scenario(tmp_path / "small.toml", scenario), grid=[grid])
     page = run_sweep(plan).folder / "report.html"
     plain, private = (privacy_utility(load_results(p.scenario.folder())) for p in plan.trials)
-    assert plain.unit is None and plain.metrics["epsilon_rdp"] is None
-    assert 2.9 < private.metrics["epsilon_rdp"].mean <= 3
-    assert private.metrics["epsilon_pld"].mean <= private.metrics["epsilon_rdp"].mean
+    assert plain.unit is None and plain.metrics["epsilon"] is None
+    assert 2.9 < private.metrics["epsilon"].mean <= 3
     panels = page.read_text().count("<svg")
     seeds = [seed for trial in plan.trials for seed in trial.folders]
     before = [seed.result.stat().st_mtime_ns for seed in seeds]

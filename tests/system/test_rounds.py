@@ -14,7 +14,7 @@ from fedkd._utils.files import read_json
 from fedkd.errors import DataError, ScenarioError
 from fedkd.inputs.storage import load_dataset
 from fedkd.models import classifier
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.guarantee import guarantees_by_client
 from fedkd.protocol.messages import parse_request
 from fedkd.report.page import write_report
@@ -190,13 +190,13 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path):
             torch.testing.assert_close(actual[name], tensor, rtol=0, atol=1e-5)
 
 
-DP_SGD = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 5, "sample_rate": 0.1}
+DP_SGD = {"name": "dp-sgd", "noise_multiplier": 1.0, "steps": 5}
 SMALL = {"model": "bow", "num_features": 512}  # DP-SGD updates are dense.
 
 
 def epsilon_spent(folder: RunDirectory) -> dict[str, float]:
     guarantees = guarantees_by_client(folder.records("ledger"))
-    return {client: guarantee.epsilon_rdp for client, guarantee in guarantees.items()}
+    return {client: guarantee.epsilon for client, guarantee in guarantees.items()}
 
 
 @pytest.mark.slow
@@ -212,8 +212,8 @@ def test_dp_sgd_epsilon_composes_over_rounds_with_private_training(tmp_path):
             run(rounds_scenario(tmp_path / name, rounds, privacy=privacy, teacher=SMALL))
         )
     assert costs["first-round"] == costs["one"]
-    event = PrivacyEvent("sampled-gaussian", DP_SGD["noise_multiplier"], 3 * DP_SGD["steps"], 0.1)
-    assert set(costs["every-round"].values()) == {epsilon_rdp([event], 1e-5)}
+    event = PrivacyEvent("gaussian", DP_SGD["noise_multiplier"], 3 * DP_SGD["steps"])
+    assert set(costs["every-round"].values()) == {compute_epsilon([event], 1e-5)}
 
 
 @pytest.mark.usefixtures("noisy_label")
@@ -223,7 +223,7 @@ def test_prediction_noise_epsilon_composes_over_rounds(tmp_path):
     scenario = rounds_scenario(tmp_path, {"count": 2}, privacy=privacy | {"override": override})
     folder = run(scenario)
     both, once = (
-        epsilon_rdp([PrivacyEvent("gaussian", 2.0 / 2**0.5, rows)], 1e-5) for rows in (300, 150)
+        compute_epsilon([PrivacyEvent("gaussian", 2.0 / 2**0.5, rows)], 1e-5) for rows in (300, 150)
     )
     costs = epsilon_spent(folder)
     assert costs.pop("work") == pytest.approx(once), "an unchanged teacher repeats its release"

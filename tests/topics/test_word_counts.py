@@ -16,7 +16,7 @@ from fedkd._utils.files import read_arrays, read_json, read_rows
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.experiment.prepare import prepare_run
 from fedkd.experiment.runner import run_scenario
-from fedkd.privacy.accountant import PrivacyEvent, epsilon_pld, epsilon_rdp
+from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.guarantee import guarantees_by_client
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.laplace_threshold import WordNoise
@@ -157,7 +157,7 @@ def test_ledgers_record_dp_guarantee_for_word_counts_only(private_run, capsys):
         assert len(words) == 3
         for entry in words:
             assert (entry["mechanism"], entry["unit"]) == ("laplace-threshold", "document")
-            assert (entry["epsilon_rdp"], entry["delta"]) == (40.0, 1e-6)
+            assert (entry["epsilon_spent"], entry["delta"]) == (40.0, 1e-6)
             assert entry["epsilon_spent"] == 40.0 and entry["parameters"]["max_words_per_doc"] == 20
             assert entry["event"] == {
                 "name": "laplace-threshold",
@@ -166,12 +166,12 @@ def test_ledgers_record_dp_guarantee_for_word_counts_only(private_run, capsys):
                 "delta": 1e-6,
             }
         rest = [e for e in entries if e["arrays"] and "frequencies" not in e["arrays"]]
-        assert rest and all(e["epsilon_rdp"] is None and e["event"] is None for e in rest)
+        assert rest and all(e["epsilon_spent"] is None and e["event"] is None for e in rest)
         assert all(e["unit"] is None for e in rest)
     assert {guarantee.unit for guarantee in guarantees_by_client(server).values()} == {None}
     comparison = compare_ledgers(private_run.root)
     check_ledgers_match(comparison)
-    assert [(t.guarantee.unit, t.partial_guarantee.epsilon_rdp) for t in comparison.totals] == [
+    assert [(t.guarantee.unit, t.partial_guarantee.epsilon) for t in comparison.totals] == [
         (None, 40.0)
     ] * 3
     print_ledger(comparison)
@@ -238,16 +238,18 @@ def test_privacy_costs_of_word_counts_add_up_and_resending_is_free():
     cost = PrivacyCost("laplace-threshold", {"epsilon": 0.1}, "document", event=event.to_dict())
     policy = PrivacyPolicy(vocabulary_epsilon=0.3, delta=3e-6)
     twice = word_release_cost(cost, [event], policy, repeated=False)
-    assert twice.epsilon_rdp == pytest.approx(0.2) and twice.delta == pytest.approx(2e-6)
+    assert twice.epsilon_spent == pytest.approx(0.2) and twice.delta == pytest.approx(2e-6)
     third = word_release_cost(cost, [replace(event, count=2)], policy, repeated=False)
-    assert third.epsilon_rdp == pytest.approx(0.3)
+    assert third.epsilon_spent == pytest.approx(0.3)
     for before in ([replace(event, count=3)], [event, event, event]):
         with raises(BudgetError, key="vocabulary_epsilon", value=0.3):
             word_release_cost(cost, before, policy, repeated=False)
         again = word_release_cost(cost, before, policy, repeated=True)
-        assert again.event is None and again.epsilon_rdp == pytest.approx(0.3)
+        assert again.event is None and again.epsilon_spent == pytest.approx(0.3)
     others = [PrivacyEvent("gaussian", 1.0, 5)]
-    assert word_release_cost(cost, others, policy, repeated=False).epsilon_rdp == pytest.approx(0.1)
+    assert word_release_cost(cost, others, policy, repeated=False).epsilon_spent == pytest.approx(
+        0.1
+    )
 
 
 def test_epsilon_of_noisy_word_counts_adds_to_that_of_gaussian_mechanism():
@@ -255,16 +257,14 @@ def test_epsilon_of_noisy_word_counts_adds_to_that_of_gaussian_mechanism():
         PrivacyEvent("laplace-threshold", 2.0, 2, delta=1e-6),
         PrivacyEvent("gaussian", 5.0, 3),
     )
-    for accountant in (epsilon_rdp, epsilon_pld):
-        assert accountant([word_releases], 2e-6) == pytest.approx(1.0)
-        both = accountant([word_releases, gaussian], 1e-5)
-        assert both == pytest.approx(1.0 + accountant([gaussian], 8e-6))
+    assert compute_epsilon([word_releases], 2e-6) == pytest.approx(1.0)
+    both = compute_epsilon([word_releases, gaussian], 1e-5)
+    assert both == pytest.approx(1.0 + compute_epsilon([gaussian], 8e-6))
     assert (
-        epsilon_rdp([word_releases, gaussian], 2e-6)
-        == epsilon_rdp([word_releases], 1e-6)
+        compute_epsilon([word_releases, gaussian], 2e-6)
+        == compute_epsilon([word_releases], 1e-6)
         == float("inf")
     )
-    assert epsilon_pld([word_releases, gaussian], 2e-6) is None
 
 
 def test_merged_policy_uses_smaller_vocabulary_epsilon():

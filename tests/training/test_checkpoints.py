@@ -58,9 +58,10 @@ def topic_model():
 
 
 def dp_sgd(noise=1.0):
-    built, event = make(BagOfWords(), TEXTS), PrivacyEvent("sampled-gaussian", noise, 4, 0.5)
+    built, event = make(BagOfWords(), TEXTS), PrivacyEvent("gaussian", noise, 4)
     options = {"max_grad_norm": 1, "learning_rate": 1, "key": NoiseKey(0, "client")}
-    fit_dp_sgd(built, built.featurize(TEXTS), LABEL, event=event, **options)
+    inputs = built.featurize(TEXTS)
+    fit_dp_sgd(built.as_dense(), inputs, LABEL, inputs, event=event, **options)
     return built.module.state_dict()
 
 

@@ -32,7 +32,7 @@ from fedkd.task import get_task
 logger = logging.getLogger(__name__)
 
 DECISIONS_FILE = "approvals.jsonl"
-MAX_ROUTINE_EPOCHS, MAX_ROUTINE_STEPS = 1000, 10_000  # Per job, over all seeds and rounds.
+MAX_ROUTINE_EPOCHS, MAX_ROUTINE_STEPS = 1000, 2000  # Per job, over all seeds and rounds.
 
 
 def receive_job(folder: Path, data: bytes) -> bool:

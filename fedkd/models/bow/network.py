@@ -16,7 +16,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.text import IGNORED, TOKEN
 from fedkd.models.base import LOWERCASE_KEY, DenseNetwork, ExportSpec
 from fedkd.models.bow.ngrams import FEATURES_VERSION, compare_pair, ngram_graph
-from fedkd.models.bow.sparse_layer import BIAS_FEATURE, SparseEmbeddingBag
+from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import ModelInputs, as_indices, to_tensor
@@ -118,33 +118,19 @@ class BowClassifier:
         return replace(self, features=TfIdf(old.num_features, buckets[order], idf), module=module)
 
     def as_dense(self) -> DenseNetwork:
-        """Return an equivalent network on dense features, for DP-SGD.
-
-        A small constant feature replaces the bias. TF-IDF values are so small that a constant of 1
-        would dominate the clipped gradient, and the model would only learn the class prior.
-        """
-        module = self.module
-        columns, width = module.weight.shape
-        first = nn.Linear(columns + 1, width, bias=False)
-        with torch.no_grad():
-            first.weight.copy_(torch.cat([module.weight, module.bias[None] / BIAS_FEATURE]).T)
+        """Return ordinary linear layers that share this classifier's weights, for DP-SGD."""
+        module, (columns, width) = self.module, self.module.weight.shape
+        first = nn.Linear(columns, width, device="meta")
+        first.weight, first.bias = nn.Parameter(module.weight.T), nn.Parameter(module.bias)
 
         def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
-            batch = inputs.batch(indices)
+            batch, shape = inputs.batch(indices), (len(indices), columns)
             sizes = torch.diff(batch["offsets"], append=torch.tensor([len(batch["columns"])]))
-            bags = torch.zeros(len(indices), columns + 1)
-            bags[:, -1] = BIAS_FEATURE
-            bags[torch.repeat_interleave(sizes), batch["columns"]] = batch["values"]
-            return bags
+            positions = torch.stack([torch.repeat_interleave(sizes), batch["columns"]])
+            return torch.sparse_coo_tensor(positions, batch["values"], shape, check_invariants=True)
 
-        def copy_back() -> None:
-            with torch.no_grad():
-                module.weight.copy_(first.weight.T[:-1])
-                module.bias.copy_(BIAS_FEATURE * first.weight.T[-1])
-
-        if module.out is None:
-            return DenseNetwork(nn.Sequential(first), features, 20.0, copy_back)
-        return DenseNetwork(nn.Sequential(first, nn.ReLU(), module.out), features, 1.0, copy_back)
+        rest = [] if module.out is None else [nn.ReLU(), module.out]
+        return DenseNetwork(nn.Sequential(first, *rest), features)
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, including the graph that featurizes texts."""

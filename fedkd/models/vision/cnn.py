@@ -93,7 +93,7 @@ class CNNClassifier(ImageClassifier):
         layers = list(self.module.cpu())
         embed = torch.no_grad()(nn.Sequential(*layers[:-3]).forward)
         head = nn.Sequential(*layers[-3:])
-        return DenseNetwork(head, lambda inputs, rows: embed(inputs.batch(rows)["images"]), 0.3)
+        return DenseNetwork(head, lambda inputs, rows: embed(inputs.batch(rows)["images"]))
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, class names and a model card."""

@@ -68,8 +68,8 @@ class TeacherSetup:
         epsilon: The client's privacy budget at ``delta``, or None if it is unlimited.
         num_trainings: Number of training runs that share the budget.
         init_from: Directory of a classifier to warm-start from, or None to train from scratch.
-        lr_scale: Multiplier for the model's default learning rate.
         cache_dir: Directory for cached features, or None to disable caching.
+        public_cache_dir: The same for public samples.
         declared_samples: Public size of the training set, or None if the exact size is public.
     """
 
@@ -82,8 +82,8 @@ class TeacherSetup:
     delta: float
     num_trainings: int = 1
     init_from: Path | None = None
-    lr_scale: float = 1.0
     cache_dir: Path | None = None
+    public_cache_dir: Path | None = None
     declared_samples: int | None = None
 
     def build(
@@ -111,7 +111,6 @@ class Mechanism(BaseConfig):
             :data:`fedkd.requests.REQUESTS` lists the requests that each type does not cover.
         description: Ledger phrase that follows "class probabilities for public samples".
         rationale: One-line explanation of the guarantee, shown by ``fedkd check``.
-        disclaimer: Sentence that states any additional limitation.
         stricter_if_larger: Settings for which a larger value is more private.
         stricter_if_smaller: Settings for which a smaller value is more private.
         needs_linear_layers: Whether the teacher must be a ``DenseClassifier``.
@@ -121,7 +120,6 @@ class Mechanism(BaseConfig):
     protection: ClassVar[Protection | None] = None
     description: ClassVar[str] = ""
     rationale: ClassVar[str] = ""
-    disclaimer: ClassVar[str] = ""
     stricter_if_larger: ClassVar[tuple[str, ...]] = ()
     stricter_if_smaller: ClassVar[tuple[str, ...]] = ()
     needs_linear_layers: ClassVar[bool] = False

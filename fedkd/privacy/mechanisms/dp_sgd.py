@@ -1,14 +1,17 @@
 """Differentially private teacher training with DP-SGD (Abadi et al., CCS 2016).
 
-Proof. Each step sums the gradients of a Poisson sample with rate q, each clipped to L2 norm C, so
+Proof. Each step sums the gradients of all private samples, each clipped to L2 norm C, so
 adding or removing one record (the privacy unit) changes the sum by at most C. Noise with standard
-deviation σC makes the step a subsampled Gaussian mechanism, and the steps compose. All later
-predictions are post-processing. The sum is divided by a public, declared dataset size.
+deviation σC makes the step a Gaussian mechanism, and the steps compose exactly. All later
+predictions are post-processing. The learning rate and the trained subspace depend only on public
+samples and a public, declared dataset size.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
 from typing import Literal, Self
 
 import numpy as np
@@ -16,12 +19,13 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, write_json
-from fedkd.errors import PolicyError
+from fedkd.errors import ModelError, PolicyError
 from fedkd.models import classifier
+from fedkd.models.base import Classifier, DenseClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.privacy.mechanisms.base import Mechanism, TeacherSetup, require_epsilon
-from fedkd.scenario.base import Fraction, PositiveFloat, PositiveInt
+from fedkd.scenario.base import PositiveFloat, PositiveInt
 
 PRIVACY_COST_FILE = "privacy.json"
 
@@ -33,11 +37,10 @@ class DPSGD(Mechanism):
     noise_multiplier: PositiveFloat | None = Field(
         None, description="DP-SGD noise multiplier. If unset, it is calibrated to epsilon."
     )
-    max_grad_norm: PositiveFloat = Field(1.0, description="Maximum per-sample gradient L2 norm.")
-    sample_rate: Fraction = Field(0.2, description="Poisson sampling rate of each DP-SGD batch.")
-    steps: PositiveInt = Field(100, description="Number of DP-SGD optimization steps.")
+    max_grad_norm: PositiveFloat = Field(0.5, description="Maximum per-sample gradient L2 norm.")
+    steps: PositiveInt = Field(30, description="Number of full-batch DP-SGD steps.")
     learning_rate: PositiveFloat | None = Field(
-        None, description="DP-SGD learning rate. The default depends on the teacher model."
+        None, description="DP-SGD learning rate. The default shrinks as the noise grows."
     )
 
     unit = "record"
@@ -45,7 +48,7 @@ class DPSGD(Mechanism):
     description = "from a teacher trained with DP-SGD"
     rationale = "trains on clipped, noisy gradients; all predictions are post-processing"
     stricter_if_larger = ("noise_multiplier",)
-    stricter_if_smaller = ("sample_rate", "steps")
+    stricter_if_smaller = ("steps",)
     needs_linear_layers = True
 
     def with_noise(self, noise: float) -> Self:
@@ -83,20 +86,27 @@ class DPSGD(Mechanism):
         from fedkd.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # imports Opacus
 
         event = self.training_event(setup)
+
+        def load(cache_dir: Path | None) -> Classifier:
+            if setup.init_from is None:
+                return replace(setup, cache_dir=cache_dir).build(public, fit_inputs=public)
+            return classifier.load_classifier(setup.init_from, cache_dir)
+
         with single_thread():
-            teacher = (
-                setup.build(public, fit_inputs=public)
-                if setup.init_from is None
-                else classifier.load_classifier(setup.init_from, setup.cache_dir)
-            )
+            # Hits in the private cache would let the training time reveal members.
+            public_inputs = load(setup.public_cache_dir).featurize(public)
+            teacher = load(setup.cache_dir)
+            if not isinstance(teacher, DenseClassifier):
+                message, hint = "DP-SGD cannot train $key = $value.", "Use a frozen encoder."
+                raise ModelError(message, key="teacher.model", value=setup.model.model, hint=hint)
             fit_dp_sgd(
-                teacher,
+                teacher.as_dense(),
                 teacher.featurize(texts),
                 label,
+                public_inputs,
                 event=event,
                 max_grad_norm=self.max_grad_norm,
                 learning_rate=self.learning_rate,
-                lr_scale=setup.lr_scale,
                 key=setup.noise_key,
                 declared_samples=setup.declared_samples,
             )
@@ -110,4 +120,4 @@ class DPSGD(Mechanism):
 
     def steps_event(self, noise: float, num_trainings: int = 1) -> PrivacyEvent:
         """Return the privacy event of ``num_trainings`` trainings with this noise multiplier."""
-        return PrivacyEvent("sampled-gaussian", noise, self.steps * num_trainings, self.sample_rate)
+        return PrivacyEvent("gaussian", noise, self.steps * num_trainings)

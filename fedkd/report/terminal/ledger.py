@@ -49,7 +49,7 @@ def _row(total: ClientTotals) -> list[str]:
 def _print_caveats(totals: Sequence[ClientTotals]) -> None:
     notes = [f"metrics sent without noise: {', '.join(t.metric_names) or 'none'}" for t in totals]
     for total in totals:
-        if total.guarantee.unit is None and total.partial_guarantee.epsilon_rdp:
+        if total.guarantee.unit is None and total.partial_guarantee.epsilon:
             notes.append(_describe_guarantee(total))
     print_notes(*dict.fromkeys(notes))
 
@@ -70,10 +70,8 @@ def _cells(total: ClientTotals) -> list[str]:
 def _describe_guarantee(total: ClientTotals) -> str:
     guarantee, partial = total.guarantee, total.partial_guarantee
     if guarantee.unit is not None:
-        pld = "" if guarantee.epsilon_pld is None else f", {guarantee.epsilon_pld:.4g} (PLD)"
-        bound = f"epsilon {guarantee.epsilon_rdp:.4g} (RDP){pld}"
-        return f"{bound} at delta {guarantee.delta:g} per {guarantee.unit}"
-    if not partial.epsilon_rdp:
+        return f"epsilon {guarantee.epsilon:.4g} at delta {guarantee.delta:g} per {guarantee.unit}"
+    if not partial.epsilon:
         return "no guarantee"
-    bound = f"epsilon {partial.epsilon_rdp:.4g} at delta {partial.delta:g} per {partial.unit}"
+    bound = f"epsilon {partial.epsilon:.4g} at delta {partial.delta:g} per {partial.unit}"
     return f"no guarantee: {bound} covers only some releases"
