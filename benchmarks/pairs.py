@@ -29,7 +29,7 @@ def main(models: list[str]) -> None:
             "student": {"model": model, **MODELS[model]},
             "method": [{"name": "knot"}],
         }
-        scores = fedkd.run(scenario).metrics.loc["knot", ["accuracy", "macro_f1"]]
+        scores = fedkd.run(scenario).metrics.loc["knot/mixture/size", ["accuracy", "macro_f1"]]
         results[key] = {name: round(float(value), 4) for name, value in scores.items()}
         write_json(RESULTS, results)
 

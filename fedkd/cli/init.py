@@ -34,7 +34,10 @@ def init(
         ),
     ] = None,
     *,
-    text: Annotated[str | None, typer.Option(help="Text column, or 'none' for a table.")] = None,
+    text: Annotated[
+        str | None,
+        typer.Option(help="Text column, 'first,second' for pairs, or 'none' for a table."),
+    ] = None,
     label: Annotated[str | None, typer.Option(help="Name of the label column.")] = None,
     domain: Annotated[
         str | None, typer.Option(help="Column that assigns samples to clients, or 'none'.")
@@ -167,7 +170,10 @@ def _ask_roles(columns: Columns, inferred: ColumnRoles) -> ColumnRoles:
 
     typer.echo(f"The columns are {join_words(columns)}.")
     default = _NO_COLUMN if inferred.text == "" else inferred.text
-    text = _ask_column(f"Text column, or {_NO_COLUMN} for a table", [*columns, _NO_COLUMN], default)
+    choices = [*columns, _NO_COLUMN]
+    if inferred.input_type == "pair":
+        choices.append(default := ",".join(inferred.features))
+    text = _ask_column(f"Text column, or {_NO_COLUMN} for a table", choices, default)
     label = _ask_column("Label column", columns, inferred.label)
     question = f"Column that assigns samples to clients, or {_NO_COLUMN}"
     domain = _ask_column(question, [*columns, _NO_COLUMN], inferred.domain or _NO_COLUMN)
@@ -201,8 +207,9 @@ def _print_summary(data: Path, profile: DataProfile, plan: Plan, *, by_file: boo
     names = [shorten(sanitize(client.name), MAX_NAME_LENGTH) for client in plan.clients]
     shown = f"{', '.join(names[:8])}{' …' if len(names) > 8 else ''}"
     print_text(f"data      {data}, {profile.num_samples:,} samples")
-    print_text(f"texts     {profile.text}" if profile.text else f"inputs    {profile.inputs}")
-    if profile.features and profile.unused:
+    texts = ", ".join(profile.features) if profile.inputs.name == "pair" else profile.text
+    print_text(f"texts     {texts}" if texts else f"inputs    {profile.inputs}")
+    if profile.inputs.name == "table" and profile.unused:
         print_text(f"ignored   {', '.join(profile.unused)} (IDs, free text or copies of the label)")
     print_text(f"labels    {profile.label}: {describe_labels(profile)}")
     by = profile.domain or ("file" if by_file else "random split")

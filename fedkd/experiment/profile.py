@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from decimal import Decimal
-from itertools import filterfalse
+from itertools import filterfalse, permutations
 from pathlib import Path
 from typing import Any
 
@@ -123,6 +123,10 @@ def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
     ``known.domain == ""`` means that there is no domain column, and likewise for the text.
     """
     counts = _count_values(columns)
+    if pair := _find_pair(counts, known):
+        others = {name: cells for name, cells in columns.items() if name != pair[1]}
+        roles = infer_column_roles(others, replace(known, text=pair[0]))
+        return replace(roles, text="", features=pair, input_type="pair")
     if not known.text:
         table = _infer_table_roles(counts, columns, known)
         images = tuple(name for name, cells in columns.items() if any(map(_is_image, cells[:20])))
@@ -137,6 +141,15 @@ def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
     candidates.pop(str(label), None)
     domain = _find_domain(candidates) if known.domain is None else known.domain or None
     return ColumnRoles(text, label, domain)
+
+
+def _find_pair(counts: Mapping[str, Counter[str]], known: ColumnRoles) -> tuple[str, ...]:
+    """Return the columns of a text pair, if given as "first,second" or typically named."""
+    if known.text is not None:
+        is_pair = known.text not in counts and known.text.count(",") == 1
+        return tuple(known.text.split(",")) if is_pair else ()
+    texts = [name for name, count in counts.items() if _count_words(count) > 1]
+    return next((p for p in permutations(texts, 2) if _matches(" ".join(p), *_NAMES["pair"])), ())
 
 
 def _infer_table_roles(

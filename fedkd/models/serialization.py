@@ -65,13 +65,16 @@ def write_metadata(folder: Path, metadata: ModelMetadata) -> None:
     (folder / METADATA_FILE).write_text(
         json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
     )
-    write_classifier_readme(folder, metadata.kind, metadata.class_names)
+    write_classifier_readme(folder, metadata, metadata.class_names)
 
 
-def write_classifier_readme(folder: Path, kind: str, class_names: Sequence[str]) -> None:
+def write_classifier_readme(
+    folder: Path, metadata: ModelMetadata, class_names: Sequence[str]
+) -> None:
     """Write a classifier's model card, with its class names and a usage example."""
     about = f"Classes, in output order: {', '.join(class_names)}."
-    modality, example = _CARD["inputs"].get(kind, ("text", '["a text"]'))
+    texts = '[("a text", "its pair")]' if metadata.values.get("pairs") else '["a text"]'
+    modality, example = _CARD["inputs"].get(kind := metadata.kind, ("text", texts))
     title, code = f"{modality.title()} classifier ({kind})", _CARD["classifier_usage"]
     write_readme(folder, title, about, code.format(example), task=f"{modality}-classification")
 

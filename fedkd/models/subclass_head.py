@@ -111,7 +111,7 @@ class MarginalizedClassifier:
         (folder / LAYOUT_FILE).write_text(
             json.dumps(metadata, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
         )
-        write_classifier_readme(folder, read_metadata(folder).kind, class_names)
+        write_classifier_readme(folder, read_metadata(folder), class_names)
         update_readme(folder, {"Subclasses": describe_layout(self.layout)}, {})
 
 

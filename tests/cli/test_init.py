@@ -286,3 +286,14 @@ def test_init_requires_a_client_count_if_there_are_too_many_domains(tmp_path, ca
     assert init_scenario(data, domain="who", clients=4).clients.count == 4
     (shown,) = (line for line in capsys.readouterr().out.splitlines() if line[:7] == "clients")
     assert len(shown) < 160
+
+
+@pytest.mark.parametrize(
+    ("columns", "text"),
+    [(("premise", "hypothesis"), None), (("Sentence1", "Sentence2"), None), (("x", "z"), "x,z")],
+)
+def test_text_pairs_are_detected_in_order(tmp_path, columns, text):
+    rows = [(review(index + 1)[0], *review(index)) for index in range(120)]
+    file = write_csv(tmp_path / "pairs.csv", [*reversed(columns), "label"], rows)
+    data = init_scenario(file, text=text).data
+    assert (data.input_type, data.input_columns, data.label_column) == ("pair", columns, "label")
