@@ -23,7 +23,7 @@ _ENCODER_TOLERANCE = 0.05  # relative; allows for other hardware and half precis
 
 
 def exact_sums(client: Client, fields: Fields) -> Release:
-    """Return the flattened class sums as one row. The gate or a secure sum must add the noise."""
+    """Return the flattened class sums as one row. The gate or a masked sum must add the noise."""
     mechanism, config = get_mechanism(client.policy), client.config
     if not isinstance(mechanism, Prototypes):
         raise PolicyError("$key $value cannot protect sums.", key="mechanism", value=mechanism.name)

@@ -32,7 +32,7 @@ from .prototypes import exact_sums
 
 
 def release_masked(client: Client, fields: Fields) -> Release:
-    """Release the client's masked contribution to a chunk of a secure sum."""
+    """Release the client's masked contribution to a chunk of a masked sum."""
     session = SecureAggregationClient.from_request(client, fields)
     if session.terms.session != f"{fields['set']}-{str(fields['transfer_id'])[:12]}":
         raise ReleaseError("This secure aggregation is for another dataset.", key="session")

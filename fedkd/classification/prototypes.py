@@ -78,7 +78,7 @@ def expected_snr(scenario: Scenario, sizes: Collection[int], num_classes: int) -
 def secure_noise_share(
     policy: PrivacyPolicy, noise_multiplier: float, tolerance: Tolerance, sizes: Collection[int]
 ) -> NoiseShare:
-    """Return each client's noise in a secure sum, or raise ``PolicyError`` if it could overflow."""
+    """Return each client's noise in a masked sum, or raise ``PolicyError`` if it could overflow."""
     share = NoiseShare(noise_multiplier, SENSITIVITY, tolerance.num_honest)
     num_units = len(sizes) if policy.mechanism.resolve().unit == "client" else sum(sizes)
     share.check_range(num_units * SENSITIVITY, len(sizes))

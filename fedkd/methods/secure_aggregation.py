@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import ScenarioError
@@ -13,6 +14,8 @@ from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.privacy.secure_aggregation.terms import MIN_CLIENTS, plan_tolerance
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.privacy import PrivacyConfig
+
+_Value = TypeVar("_Value", bound=str | float)
 
 
 @dataclass(frozen=True)
@@ -70,38 +73,27 @@ def plan_secure_aggregation(
                 value=method.weights,
                 hint=f"Set `weights = {scheme!r}` for every method.",
             )
-    if scheme == "bias" and get_mechanism(privacy).spends_per_release:
+    tables = [config.for_method(method.aggregation) for method in methods]
+    source = _common_value("instance_weights", {table.instance_weights for table in tables})
+    strength = 0.0
+    if source != "open-set" or not (privacy.override or privacy.permits_instance_weights):
+        strength = _common_value("prior_strength", set(map(_client_strength, tables)))
+    if (strength or scheme == "bias") and get_mechanism(privacy).spends_per_release:
         raise ScenarioError(
             "$key cannot be $value with secure aggregation of noisy predictions, because the "
-            "privacy mechanism does not protect a teacher's mean prediction on random inputs.",
-            key="method.0.weights",
-            value="bias",
-            hint="Set `weights = 'norm'`.",
+            "privacy mechanism does not protect a teacher's mean prediction.",
+            key="aggregation.prior_strength" if strength else "method.0.weights",
+            value=strength or scheme,
+            hint="Set it to 'tuned'." if strength else "Set it to 'norm'.",
         )
-    sources = {config.for_method(m.aggregation).instance_weights for m in methods}
-    if len(sources) > 1:
-        message = "$key must be the same for all methods with secure aggregation."
-        raise ScenarioError(message, key="aggregation.instance_weights", value=sorted(sources))
-    if sources == {"open-set"} and (privacy.override or privacy.permits_instance_weights):
-        return SecureAggregationPlan(privacy, scheme)
-    strengths = {_client_strength(config.for_method(m.aggregation)) for m in methods}
-    if len(strengths) > 1:
-        raise ScenarioError(
-            "$key differs between methods ($value), but with secure aggregation clients apply the "
-            "prior correction only once.",
-            key="aggregation.prior_strength",
-            value=sorted(strengths),
-            hint="Remove the per-method overrides, or set `prior_strength = 'tuned'`.",
-        )
-    plan = SecureAggregationPlan(privacy, scheme, strengths.pop())
-    if plan.prior_strength and get_mechanism(privacy).spends_per_release:
-        raise ScenarioError(
-            "$key must be 'tuned', not $value, with secure aggregation of noisy predictions, "
-            "because the privacy mechanism does not protect a client's mean prediction.",
-            key="aggregation.prior_strength",
-            value=plan.prior_strength,
-        )
-    return plan
+    return SecureAggregationPlan(privacy, scheme, strength)
+
+
+def _common_value(key: str, values: set[_Value]) -> _Value:
+    if len(values) > 1:
+        message = "$key must be the same for all methods with secure aggregation, but it is $value."
+        raise ScenarioError(message, key=f"aggregation.{key}", value=sorted(values))
+    return values.pop()
 
 
 def _check_num_clients(privacy: PrivacyConfig, num_clients: int) -> None:

@@ -62,7 +62,7 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     }
     shape = num_classes, 1 + projection.matrix.shape[1]
     secure = scenario.privacy and scenario.privacy.secure_aggregation
-    collect = _collect_secure_sum if secure else _collect_sums
+    collect = _collect_masked_sums if secure else _collect_sums
     total, stddev, members = collect(context, sizes, fields, shape)
     weight, bias = fit_head(total, stddev, public, projection)
     transfer, test = settings.stores(dispatcher.folder)
@@ -74,7 +74,7 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
 
 
-def _collect_secure_sum(
+def _collect_masked_sums(
     context: RunContext, sizes: Mapping[str, int], fields: Fields, shape: tuple[int, int]
 ) -> tuple[Float64Array, float, list[str]]:
     """Like :func:`_collect_sums`, but the clients share the noise that the strictest one needs."""

@@ -17,7 +17,7 @@ from fedkd.privacy.policy import write_policy
 from fedkd.privacy.secure_aggregation import masking, terms
 from fedkd.privacy.secure_aggregation.terms import Tolerance
 from fedkd.scenario.privacy import PrivacyPolicy
-from tests.clients.secure_sum import inbox, make_terms
+from tests.clients.secagg import inbox, make_terms
 from tests.errors import raises
 
 NAMES = "abcdefg"  # By default, two may collude and five must survive.

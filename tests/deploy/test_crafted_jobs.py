@@ -14,7 +14,7 @@ from fedkd.protocol.job import Job
 from fedkd.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.protocol.release import fingerprint
 from fedkd.subclass.query import encode_membership, query_name
-from tests.clients.secure_sum import make_terms
+from tests.clients.secagg import make_terms
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_side_channels import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, offer

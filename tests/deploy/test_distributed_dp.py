@@ -15,8 +15,8 @@ from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.ledger import read_ledger
 from fedkd.privacy.prototypes import SENSITIVITY
 from fedkd.run_directory import RunDirectory
-from tests.cache.tiny import complete, outcome, tiny
-from tests.clients.secure_sum import make_terms
+from tests.cache.tiny import complete, outcome, tiny, write_data
+from tests.clients.secagg import make_terms
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_side_channels import ask
@@ -126,7 +126,9 @@ def test_overflow_is_refused_from_public_sizes(tmp_path):
 @pytest.mark.slow
 @pytest.mark.soak
 def test_loopback_deployment(tmp_path):
-    file = write_scenario(tmp_path / "private.toml", tiny(tmp_path, {"privacy": PRIVACY}))
+    changes = {"privacy": PRIVACY, "data.source": write_data(tmp_path / "large.csv", size=900)}
+    scenario = tiny(tmp_path, changes, {"data.transfer.max_samples": 150})
+    file = write_scenario(tmp_path / "private.toml", scenario)
     run = RunDirectory(run_demo(tmp_path / "demo", file, print).parent / "0")
     assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.6
     (event,) = events(run, event="secure aggregation", masked=True, left_out=[])

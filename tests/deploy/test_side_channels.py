@@ -30,7 +30,7 @@ from fedkd.protocol.messages import (
 from fedkd.protocol.release import fingerprint
 from fedkd.requests import REQUESTS
 from fedkd.subclass.query import encode_membership
-from tests.clients.secure_sum import inbox, make_terms
+from tests.clients.secagg import inbox, make_terms
 from tests.deploy.jobs import approve, deployed_client_app, submit
 from tests.deploy.reviews import DP_SGD, deploy_reviews, reviews, write_csv
 from tests.errors import raises
