@@ -27,6 +27,7 @@ def write_result(result: SeedResult, context: RunContext) -> None:
     replace(
         result,
         scenario=context.scenario.name,
+        mechanism_selection=context.scenario.privacy.selection if context.scenario.privacy else "",
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
         clients={

@@ -19,6 +19,7 @@ from fedkd.classification.policies import (
     build_policies,
     check_client_sizes,
     describe_privacy_cost,
+    forecast_signal,
 )
 from fedkd.classification.prepare import build_federation
 from fedkd.classification.prototypes import class_sum_bytes
@@ -70,6 +71,7 @@ def plan(scenario: Scenario) -> Plan:
             check_client_sizes(scenario, other)
     spaces = build_label_spaces(scenario.labels, methods, federation)
     resolved = build_policies(scenario, federation)
+    signal = forecast_signal(scenario, federation, resolved)
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
     num_transfer = len(federation.transfer)
     num_original = num_transfer - federation.num_augmented
@@ -131,6 +133,7 @@ def plan(scenario: Scenario) -> Plan:
             ("weights", _describe_instance_weights(len(weighted), len(clients))),
             *_describe_uploads(scenario, byte_counts),
             *_describe_privacy(scenario, federation, resolved),
+            *(("", note) for note in signal if note.code != "low_signal"),
             *(("not claimed", sentence) for sentence in disclaimers(scenario.privacy)),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
@@ -140,6 +143,7 @@ def plan(scenario: Scenario) -> Plan:
         ),
         warnings=(
             *federation.warnings,
+            *(note for note in signal if note.code == "low_signal"),
             *dict.fromkeys(space_warnings),
             *(
                 Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
@@ -231,6 +235,8 @@ def _describe_privacy(
     """Describe the guarantee and the privacy cost of each distinct client policy."""
     if scenario.privacy is None:
         yield "privacy", f"every client: {describe_guarantee(PrivacyPolicy())}"
+    elif scenario.privacy.selection:
+        yield "mechanism", scenario.privacy.selection
     groups: dict[PrivacyPolicy, list[str]] = {}
     for client, policy in resolved.policies.items():
         groups.setdefault(policy, []).append(client)

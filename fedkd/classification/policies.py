@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from statistics import median
 
 from fedkd.classification.communication import instance_weight_bytes, prediction_bytes
 from fedkd.classification.prototypes import class_sum_bytes
@@ -16,8 +17,8 @@ from fedkd.errors import Notice, PolicyError
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.forecast import (
+    describe_signal,
     expected_vote_accuracy,
-    max_queries_within_budget,
 )
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.mechanisms import get_mechanism
@@ -158,21 +159,8 @@ def describe_privacy_cost(
     if uses_prototypes(policy):
         yield f"{noise}; the class sums cost {spent}"
     elif mechanism.spends_per_release:
-        single = mechanism.event(1, num_classes)
-        assert single is not None
-        yield Notice(
-            f"{noise}; one prediction costs epsilon "
-            f"{compute_epsilon([single], delta):.2g}; all {event.count:,} of a seed cost {spent}",
-            code="seed_cost",
-            count=event.count,
-            epsilon=per_seed,
-        )
-        if policy.epsilon is not None:
-            max_queries = max_queries_within_budget(
-                lambda count: mechanism.event(count, num_classes) or single, policy.epsilon, delta
-            )
-            text = f"at this noise level, the budget covers {max_queries:,} predictions"
-            yield Notice(text, code="max_queries", count=max_queries)
+        text = f"{noise}; the {event.count:,} predictions of a seed cost {spent}"
+        yield Notice(text, code="seed_cost", count=event.count, epsilon=per_seed)
         accuracy = expected_vote_accuracy(
             mechanism, len(federation.clients), num_samples, num_classes
         )
@@ -203,6 +191,21 @@ def describe_privacy_cost(
     elif seeds > 1:
         text = f"the {seeds} seeds share the budget and cost epsilon {total:.3g} in total"
         yield Notice(text, code="shared_budget", epsilon=total)
+
+
+def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolicies) -> list[Notice]:
+    """Forecast the signal-to-noise ratio if all clients use DP-SGD or class prototypes."""
+    noises = [
+        event.noise / math.sqrt(event.count)
+        for name, event in resolved.events.items()
+        if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
+    ]
+    privacy, sizes = scenario.privacy, [len(client.train) for client in data.clients]
+    if privacy is None or len(noises) < len(sizes) or not any(sizes):
+        return []
+    shared = privacy.secure_aggregation and uses_prototypes(privacy)
+    noise = max(noises) if shared else median(noises)
+    return [describe_signal(privacy, noise, sizes, len(data.class_names), shared=shared)]
 
 
 def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:

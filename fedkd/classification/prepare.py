@@ -13,7 +13,7 @@ from fedkd.cache.keys import digest, source_files
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.classification.label_spaces import build_label_spaces
-from fedkd.classification.policies import build_policies
+from fedkd.classification.policies import build_policies, forecast_signal
 from fedkd.classification.prototypes import count_features
 from fedkd.classification.rounds import check_samples_per_round
 from fedkd.classification.server_model import check_server_model
@@ -60,15 +60,16 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     build_label_spaces(
         scenario.labels, parse_methods(scenario.method), federation, folder.cache.root
     )
-    policies = build_policies(scenario, federation).policies
+    resolved = build_policies(scenario, federation)
     for index, client in enumerate(federation.clients):
-        if client.name in policies:
-            write_policy(folder.client(index), policies[client.name])
+        if client.name in resolved.policies:
+            write_policy(folder.client(index), resolved.policies[client.name])
     if federation.server is not None:
         federation.server.write(folder.server)
         if scenario.server and scenario.server.pretrain_teachers:
             federation.server.train.write(folder.public / LABELED_FILE)
-    return federation
+    notes = [n for n in forecast_signal(scenario, federation, resolved) if n.code == "low_signal"]
+    return replace(federation, warnings=(*federation.warnings, *notes))
 
 
 def input_hashes(scenario: Scenario) -> dict[str, str]:

@@ -12,7 +12,6 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.classification.communication import release_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.methods import needs_bias, parse_methods
 from fedkd.models import parse_teacher
 from fedkd.models.base import DenseClassifier, TrainableModel
 from fedkd.models.determinism import single_thread
@@ -30,25 +29,6 @@ NUM_LATENT_FEATURES = 256  # of a bag of words
 NUM_REFERENCES = 4  # Leading transfer samples, on which two encoders must agree.
 
 
-def prototype_conflicts(scenario: Scenario) -> list[str]:
-    """Return the scenario's keys that need trained teachers or individual predictions."""
-    methods, aggregation = parse_methods(scenario.method), scenario.aggregation
-    tables = [aggregation.for_method(method.aggregation) for method in methods]
-    rounds = scenario.rounds
-    conflicts = {
-        "teacher.override": scenario.teacher.override,
-        "labels.override": scenario.labels.override,
-        "rounds": rounds and (rounds.count > 1 or rounds.samples_per_round),
-        "adversary": scenario.adversary,
-        "server.pretrain_teachers": scenario.server and scenario.server.pretrain_teachers,
-        "aggregation.robust": any(table.robust != "none" for table in tables),
-        "aggregation.max_client_weight": any(table.max_client_weight < 1 for table in tables),
-    }
-    for index, m in enumerate(methods):
-        conflicts[f"method.{index}"] = m.requirements.follow_ups or needs_bias([m], aggregation)
-    return [key for key, is_set in conflicts.items() if is_set]
-
-
 def check_prototypes(scenario: Scenario) -> None:
     """Raise :class:`ScenarioError` for settings that cannot be combined with class prototypes."""
     privacy = scenario.privacy
@@ -56,9 +36,9 @@ def check_prototypes(scenario: Scenario) -> None:
         if spec and uses_prototypes(PrivacyPolicy(mechanism=spec)) != uses_prototypes(privacy):
             message = "$key selects $value, but either all clients send prototypes or none."
             raise ScenarioError(message, key="privacy.override", value=spec.name)
-    if uses_prototypes(privacy) and (keys := prototype_conflicts(scenario)):
+    if uses_prototypes(privacy) and (keys := scenario.prototype_conflicts):
         message = "$key needs the clients' own teachers, but class prototypes replace them."
-        raise ScenarioError(message, key=keys[0], hint="Remove it, or use the 'dp-sgd' mechanism.")
+        raise ScenarioError(message, key=keys[0], hint="Remove it, or use record-level 'dp-sgd'.")
 
 
 def expected_snr(scenario: Scenario, sizes: Collection[int], num_classes: int) -> float:

@@ -123,9 +123,12 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
             key="privacy.unit",
             value=scenario_policy.unit,
         )
-    mechanism = _merge_mechanisms(client_policy, scenario_policy.mechanism)
+    unit, requested = client_policy.unit or scenario_policy.unit, scenario_policy.mechanism
+    if client_policy.needs_selection and requested.name == "none" and unit != "client":
+        requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
+    mechanism = _merge_mechanisms(client_policy, requested)
     values: dict[str, Any] = {
-        "unit": client_policy.unit or scenario_policy.unit,
+        "unit": unit,
         "mechanism": mechanism,
         "allowed_mechanisms": client_policy.allowed_mechanisms,
         "allowed_requests": _merge_requests(client_policy, scenario_policy, mechanism),
@@ -159,7 +162,7 @@ def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:
             "`epsilon` is set, but $key is $value, which is not differentially private.",
             key="mechanism",
             value=mechanism.name,
-            hint="Use 'dp-sgd', or `vocabulary_epsilon` to protect only a topic model's words.",
+            hint="Set `epsilon` and `unit` in the scenario, or `vocabulary_epsilon` for topics.",
         )
     if mechanism.unit is not None and policy.delta * (num_samples or 1) >= 1:
         raise PolicyError(

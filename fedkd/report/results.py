@@ -38,6 +38,7 @@ class SeedResult:
         client_evaluation: The student that clients evaluated, and those that reported nothing.
         vocab_size: Vocabulary size of a topic model.
         devices: The devices that computed the teachers, their predictions and the students.
+        mechanism_selection: Why fedkd selected the privacy mechanism, if it did.
         num_held_out: Number of transfer samples used for evaluation, if there is no test set.
     """
 
@@ -59,6 +60,7 @@ class SeedResult:
     per_class: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
     client_evaluation: Mapping[str, Any] = field(default_factory=dict)
     vocab_size: int | None = None
+    mechanism_selection: str = ""
     num_held_out: int | None = None
 
     def write(self) -> None:

@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 
 from fedkd._utils.uploads import local_output_dir
 from fedkd.errors import ScenarioError
-from fedkd.registry import plugin_hash
+from fedkd.registry import get_registry, plugin_hash
 from fedkd.scenario.adversaries import AdversaryConfig
 from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.scenario.base import (
@@ -284,6 +284,33 @@ class Scenario(BaseConfig):
             message = "$key is $value, so too few clients can ever reply to reach `clients.quorum`."
             raise ScenarioError(message, key="faults.rate", value=faults.rate, hint="Try 0.2.")
         return self
+
+    @model_validator(mode="after")
+    def _select_mechanism(self) -> Self:
+        if self.privacy and self.privacy.needs_selection and not self.topics:
+            privacy = self.privacy.select_mechanism(self.teacher.settings, self.prototype_conflicts)
+            object.__setattr__(self, "privacy", privacy)
+        return self
+
+    @property
+    def prototype_conflicts(self) -> list[str]:
+        """The keys that need trained teachers or individual predictions, unlike DP prototypes."""
+        parse, rounds = get_registry("fedkd.methods").parse, self.rounds
+        methods = [parse(m.model_dump(), f"method.{i}") for i, m in enumerate(self.method)]
+        tables = [self.aggregation.for_method(method.aggregation) for method in methods]
+        conflicts = {
+            "teacher.override": self.teacher.override,
+            "labels.override": self.labels.override,
+            "rounds": rounds and (rounds.count > 1 or rounds.samples_per_round),
+            "adversary": self.adversary,
+            "server.pretrain_teachers": self.server and self.server.pretrain_teachers,
+            "aggregation.robust": any(table.robust != "none" for table in tables),
+            "aggregation.max_client_weight": any(table.max_client_weight < 1 for table in tables),
+        }
+        for index, (method, table) in enumerate(zip(methods, tables, strict=True)):
+            needs_bias = "bias" in (method.weights, table.prior_correction)
+            conflicts[f"method.{index}"] = method.requirements.follow_ups or needs_bias
+        return [key for key, is_set in conflicts.items() if is_set]
 
     def check_clients(self, names: Sequence[str]) -> None:
         """Raise :class:`ScenarioError` if an override or fault names a client not in ``names``.

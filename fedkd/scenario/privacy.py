@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
@@ -61,10 +62,12 @@ class PrivacyPolicy(BaseConfig):
     unit: PrivacyUnit | None = Field(
         None,
         description="Unit of privacy: one training record or a client's whole dataset. Defaults to "
-        "the unit that the mechanism protects.",
+        "the mechanism's unit, or else to 'record'.",
     )
     epsilon: PositiveFloat | None = Field(
-        None, description="Total differential privacy budget ε of a client, across all releases."
+        None,
+        description="Total differential privacy budget ε of a client, across all releases. "
+        "Without a `mechanism`, fedkd selects one.",
     )
     delta: Fraction = Field(
         1e-5,
@@ -182,6 +185,11 @@ class PrivacyPolicy(BaseConfig):
         return self
 
     @property
+    def needs_selection(self) -> bool:
+        """Whether the policy has a budget but leaves the mechanism to fedkd."""
+        return self.epsilon is not None and "mechanism" not in self.model_fields_set
+
+    @property
     def permits_instance_weights(self) -> bool:
         """Whether open-set odds and class frequencies may be sent. No mechanism protects them."""
         return self.allow_instance_weights and self.mechanism.name == "none"
@@ -250,6 +258,7 @@ class PrivacyConfig(PrivacyPolicy):
         False, description="Reveal only the weighted sum of the clients' predictions to the server."
     )
     override: tuple[PrivacyOverride, ...] = ()
+    _reason: str = ""
 
     @model_validator(mode="after")
     def _check_overridden_units(self) -> Self:
@@ -259,6 +268,39 @@ class PrivacyConfig(PrivacyPolicy):
                 message = f"$key is $value, but a per-client mechanism gives {unit}-level privacy."
                 raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
         return self
+
+    @property
+    def selection(self) -> str:
+        """A sentence on why fedkd selected the mechanism, or "" if it did not."""
+        return self._reason and f"Selected {self.mechanism.name!r} because {self._reason}."
+
+    def select_mechanism(self, teacher: Mapping[str, Any], conflicts: Sequence[str]) -> Self:
+        """Return a copy with a mechanism, selected from public settings and never from data.
+
+        Args:
+            teacher: The settings in ``[teacher]``.
+            conflicts: Scenario keys that rule out class prototypes.
+        """
+        own = {
+            "privacy.override": any(override.mechanism for override in self.override),
+            "privacy.allowed_requests": "train" in (self.allowed_requests or ()),
+            "privacy.allowed_mechanisms": "prototypes" not in self.allowed_mechanisms,
+        }
+        is_head = teacher["model"] in ("bow", "encoder", "backbone")
+        if self.unit == "client":
+            name, reason = "client-prototypes", "no other mechanism gives client-level DP"
+        elif keys := [*conflicts, *filter(own.get, own)]:
+            name, reason = "dp-sgd", f"`{keys[0]}` rules out class prototypes"
+        elif self.secure_aggregation and (is_head or teacher["model"] == "mlp"):
+            name, reason = "prototypes", "secure aggregation lets the clients share its noise"
+        elif is_head and not teacher.get("hidden_size"):
+            name, reason = "prototypes", "noisy class sums suit a linear model on frozen features"
+        else:
+            name, reason = "dp-sgd", "the teacher is not a linear model on frozen features"
+        selected = self.model_copy(update={"mechanism": MechanismSpec(name=name)})
+        selected.model_fields_set.remove("mechanism")  # A saved, then edited copy selects anew.
+        selected._reason = reason
+        return selected
 
     def for_client(self, index: int, name: str) -> PrivacyPolicy:
         """Return one client's privacy policy, with its overrides applied.
@@ -271,6 +313,13 @@ class PrivacyConfig(PrivacyPolicy):
         mechanisms = [
             override.mechanism for override in overrides if override.mechanism is not None
         ]
+        if not mechanisms and "mechanism" not in values:
+            if self.selection:
+                mechanisms = [self.mechanism]
+            elif self.unit != "client" and any(override.epsilon for override in overrides):
+                mechanisms = [MechanismSpec(name="dp-sgd")]  # Prototypes need every client.
+            if mechanisms:
+                values["mechanism"] = mechanisms[0].model_dump()
         if mechanisms and mechanisms[-1].resolve().unit is None:
             values.pop("epsilon", None)
         if mechanisms and self.allowed_requests is not None:

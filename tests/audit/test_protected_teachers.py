@@ -50,3 +50,11 @@ def test_privacy_mechanism_is_applied_to_predictions_queried_by_the_audit(run: R
     with np.load(folder.root / "audit" / "probes.npz") as arrays:
         predictions = [arrays[name] for name in arrays.files if name.startswith("probs/")]
     assert set(np.unique(np.concatenate(predictions))) == {0.0, 1.0}
+
+
+@pytest.mark.slow
+def test_attack_is_at_chance_for_a_negligible_epsilon(run: Run) -> None:
+    """A control: the AUC above 0.5 at epsilon 3 is permitted leakage, not a bias of the audit."""
+    privacy = {"epsilon": 0.01, "mechanism": {"name": "dp-sgd"}}
+    attack = audit_seed(run(**SKEWED, privacy=privacy), 100).pooled["confidence"]
+    assert attack.low < 0.5 < attack.high

@@ -26,6 +26,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         privacy = f"{guarantee.unit}-level differential privacy ({budget})"
     return (
         f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
+        *filter(None, [results[0].mechanism_selection]),
         *describe_audit(results),
     )
 

@@ -1,0 +1,81 @@
+"""Tests for selecting a mechanism from a budget and forecasting its signal-to-noise ratio."""
+
+import tomllib
+
+import pytest
+
+from fedkd.errors import PolicyError
+from fedkd.privacy.forecast import describe_signal
+from fedkd.privacy.policy import check_policy, merge_policies
+from fedkd.report.results import load_results, seed_guarantee
+from fedkd.report.sections.leakage import describe_leakage
+from fedkd.scenario.load import dump_scenario, parse_scenario
+from fedkd.scenario.privacy import PrivacyConfig, PrivacyPolicy
+from fedkd.task import make_plan
+from tests.cache.tiny import complete, tiny
+from tests.deploy.jobs import run_job, submit
+from tests.deploy.reviews import deploy_reviews
+from tests.errors import codes, raises
+
+BUDGET = {"privacy": {"epsilon": 3}, "teacher.hidden_size": 0}
+
+
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [
+        ({}, "prototypes"),
+        ({"privacy.unit": "client"}, "client-prototypes"),
+        ({"teacher.hidden_size": 4}, "dp-sgd"),
+        ({"teacher.hidden_size": 4, "privacy.secure_aggregation": True}, "prototypes"),
+        ({"rounds": {"count": 2}}, "dp-sgd"),
+        ({"aggregation.robust": "median"}, "dp-sgd"),
+        ({"privacy.allowed_mechanisms": ["dp-sgd"]}, "dp-sgd"),
+        ({"privacy.override": [{"clients": [1], "mechanism": {"name": "none"}}]}, "dp-sgd"),
+        ({"privacy.mechanism": {"name": "pate", "num_teachers": 2}}, "pate"),
+    ],
+)
+def test_selected_mechanism_passes_the_check_and_survives_saving(tmp_path, changes, name):
+    scenario = tiny(tmp_path, BUDGET, changes)
+    assert scenario.privacy.for_client(0, "a").mechanism.name == name
+    assert ("mechanism" in dict(make_plan(scenario).releases)) == (name != "pate")
+    saved = parse_scenario(tomllib.loads(dump_scenario(scenario)), "saved")
+    assert saved.privacy == scenario.privacy
+
+
+def test_budget_of_one_client_selects_dp_sgd_for_it():
+    privacy = PrivacyConfig(override=[{"clients": [0], "epsilon": 1}])
+    assert [privacy.for_client(i, "a").mechanism.name for i in (0, 1)] == ["dp-sgd", "none"]
+
+
+def test_client_level_budget_never_falls_back_to_record_level():
+    with raises(PolicyError, key="mechanism"):
+        check_policy(merge_policies(PrivacyPolicy(epsilon=1, unit="client"), PrivacyPolicy()), 9)
+
+
+def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
+    scenario = tiny(tmp_path, BUDGET, {"privacy.epsilon": 0.1, "run.baselines": False})
+    run = complete(scenario)
+    assert scenario.privacy.selection in describe_leakage(load_results(run.root))
+    assert "low_signal" in {*codes(run.warnings())} & {*codes(make_plan(scenario).warnings)}
+
+
+@pytest.mark.parametrize(("job", "name"), [((), "dp-sgd"), (("privacy.epsilon=8",), "prototypes")])
+def test_deployed_policy_needs_only_a_budget(tmp_path, job, name):
+    deploy_reviews(root := tmp_path / "d", "epsilon = 2\n")
+    run = run_job(root, submit(root, *job))
+    assert {entry["mechanism"] for entry in run.records("ledger") if entry["event"]} == {name}
+    assert 1.99 < seed_guarantee(run).epsilon <= 2
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize("name", ["prototypes", "client-prototypes"])
+def test_recommended_sizes_are_just_enough(name, shared):
+    def forecast(count, size):
+        policy = PrivacyPolicy(mechanism={"name": name})
+        return describe_signal(policy, 3.73, [size] * count, 77, shared=shared)
+
+    needed = forecast(10, 50).details
+    for missing, code in enumerate(("signal", "low_signal")):
+        assert forecast(needed["num_clients"] - missing, 50).code == code
+        if name == "prototypes":
+            assert forecast(10, needed["num_samples"] - missing).code == code
