@@ -233,7 +233,7 @@ class TopicClient:
             **history[-1],
         }
 
-    def _predict(self, fields: Fields, public: list[str]) -> tuple[NamedArrays, NamedArrays]:
+    def _predict(self, fields: Fields, public: Sequence[str]) -> tuple[NamedArrays, NamedArrays]:
         """Return the topic model's corpus-level statistics and per-document outputs (cached)."""
         folder, query = self._round_folder(fields), _read_query(fields)
         if self.client.config.deployed:

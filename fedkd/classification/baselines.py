@@ -122,6 +122,9 @@ def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     parts = [load_dataset(folder.client(index) / "private.jsonl") for index in range(num_clients)]
     owners = tuple(str(index) for index, part in enumerate(parts) for _ in part["label"])
     pooled = replace(concat_datasets(Samples.of(**part) for part in parts), domain=owners)
+    # Sorted, so that the student does not depend on the order of the clients.
+    keys = list(zip(pooled.inputs.content_keys(), pooled.label.tolist(), owners, strict=True))
+    pooled = pooled.select(sorted(range(len(keys)), key=keys.__getitem__))
     return exclude_samples(pooled, set(folder.public_inputs("test").duplicate_keys()))
 
 

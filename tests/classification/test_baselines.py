@@ -6,6 +6,8 @@ from pathlib import Path
 
 from fedkd._utils.files import write_rows
 from fedkd.classification.baselines import pool_private_data
+from fedkd.data.samples import Samples
+from fedkd.inputs.text import Texts
 from fedkd.run_directory import RunDirectory
 
 
@@ -17,3 +19,13 @@ def test_centralized_training_data_excludes_test_texts(tmp_path: Path) -> None:
     pooled = pool_private_data(run_dir, 2)
     assert list(pooled.text) == ["a", "b", "b"]
     assert pooled.label.tolist() == [2, 0, 1]
+
+
+def test_pooled_data_does_not_depend_on_the_order_of_clients(tmp_path):
+    folder, pooled = RunDirectory(tmp_path), []
+    Samples.of(Texts()).write(folder.public / "test.jsonl")
+    for texts in ("ab", "ba"):
+        for index, text in enumerate(texts):
+            Samples.of(Texts([text]), [0]).write(folder.client(index) / "private.jsonl")
+        pooled.append(pool_private_data(folder, 2).inputs)
+    assert pooled[0] == pooled[1]

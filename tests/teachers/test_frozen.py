@@ -102,7 +102,8 @@ def test_onnx_out_of_memory_names_the_setting(tmp_path: Path) -> None:
     pytest.importorskip("onnxruntime")
     model = pytest.importorskip("onnx.parser").parse_model(
         """<ir_version: 8, opset_import: ["" : 17]>
-        huge (float[N, 1] vectors) => (float[N, M] out) <int64[2] shape = {1, 1000000000000000}> {
+        huge (string[N, 1] text) => (float[N, M] out) <int64[2] shape = {1, 1000000000000000}> {
+            vectors = Cast <to = 1> (text)
             out = Expand(vectors, shape)
         }"""
     )
