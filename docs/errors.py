@@ -131,7 +131,7 @@ def _release_unnormalized_probs() -> None:
 
 def _violate_guarantee() -> None:
     bounds = {"food": EpsilonBounds(lower=4.1, upper=3.0)}
-    check_no_violations([AuditResult(0, False, {}, {}, {}, {}, {}, bounds, ())])
+    check_no_violations([AuditResult(0, False, {}, {}, {}, {}, bounds, ())])
 
 
 EXAMPLES = (

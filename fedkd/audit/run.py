@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import reduce
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,6 @@ from fedkd._utils.files import read_json, read_jsonl, write_json
 from fedkd._utils.progress import LogFunction
 from fedkd.audit.attacks.canary import CANARY_NOTE, audit_class_sums
 from fedkd.audit.attacks.embeddings import compare_embeddings
-from fedkd.audit.attacks.identification import reidentify_clients
 from fedkd.audit.attacks.label_distribution import infer_label_distributions
 from fedkd.audit.attacks.scoring import AttackResult
 from fedkd.audit.claimed_epsilon import EpsilonBounds, compare_epsilons, used_mechanisms
@@ -58,7 +56,6 @@ class AuditResult:
     Attributes:
         secure_aggregation: Whether the server saw only the aggregate of all clients.
         label_inference: Errors of the inferred class distributions, by client.
-        identification: Client re-identification rates.
         embeddings: Results of the nearest-neighbor attack on embeddings, by client.
         membership: Membership inference results, by client and attack.
         pooled: Membership inference results pooled over clients, by attack.
@@ -69,7 +66,6 @@ class AuditResult:
     seed: int
     secure_aggregation: bool
     label_inference: Mapping[str, Mapping[str, float]]
-    identification: Mapping[str, float | str]
     embeddings: Mapping[str, Mapping[str, float | str]]
     membership: ClientResults
     pooled: Mapping[str, AttackResult]
@@ -101,7 +97,6 @@ class AuditResult:
             "delta": DELTA,
             "seen": "sum" if self.secure_aggregation else "clients",
             "label_inference": self.label_inference,
-            "identification": self.identification,
             "embeddings": self.embeddings,
             "membership": membership,
             "membership_pooled": {name: result.to_dict() for name, result in self.pooled.items()},
@@ -165,7 +160,7 @@ def audit_seed(
     if (privacy := scenario.privacy) and uses_prototypes(privacy):
         results = audit_class_sums(entries, seed, num_seeds)
         bounds, secure = compare_epsilons(results, guarantees), privacy.secure_aggregation
-        return AuditResult(seed, secure, {}, {}, {}, results, {}, bounds, (CANARY_NOTE,))
+        return AuditResult(seed, secure, {}, {}, results, {}, bounds, (CANARY_NOTE,))
     if not scenario.data.has_test_set:
         message = "An audit needs private data and a labeled test set, but $value has no test set."
         hint = "`fedkd ledger` shows what the clients sent."
@@ -220,7 +215,6 @@ def audit_seed(
         seed=seed,
         secure_aggregation=aggregated,
         label_inference=infer_label_distributions(probs, counts, used_mechanisms(entries)),
-        identification=_identify(predictions, counts, seed, aggregated),
         embeddings=embeddings,
         membership=membership,
         pooled=pooled,
@@ -292,20 +286,3 @@ def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
         return np.empty((0, 1))
     vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs, split)
     return vectors
-
-
-def _identify(
-    predictions: Mapping[str, ReceivedPredictions],
-    counts: Mapping[str, Float64Array],
-    seed: int,
-    secure_aggregation: bool,
-) -> dict[str, float | str]:
-    if secure_aggregation or not predictions:
-        return {"clients": 0, "reason": _AGGREGATE_NOTE if secure_aggregation else "none"}
-    common = reduce(np.intersect1d, (received.indices for received in predictions.values()))
-    aligned = {
-        client: received.probs[np.searchsorted(received.indices, common)]
-        for client, received in predictions.items()
-    }
-    truth = counts if set(predictions) <= set(counts) else {}
-    return reidentify_clients(aligned, truth, seed)

@@ -25,7 +25,8 @@ def latent_basis(features: Tensor, dim: int) -> Tensor:
     """Return a wide matrix's top right singular vectors, shape (num_features, ≤ dim)."""
     if features.is_sparse:
         coo = features.double().coalesce()
-        matrix = sparse.csr_array((coo.values().numpy(), coo.indices().numpy()), tuple(coo.shape))
+        shape = len(coo), coo.shape[1]
+        matrix = sparse.csr_array((coo.values().numpy(), coo.indices().numpy()), shape)
         gram = (matrix @ matrix.T).toarray()
     else:
         gram = (features.double() @ features.double().T).numpy()

@@ -7,7 +7,6 @@ import pytest
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.audit.attacks.embeddings import compare_embeddings, nearest_neighbors
-from fedkd.audit.attacks.identification import reidentify_clients
 from fedkd.audit.attacks.label_distribution import (
     infer_label_distributions,
     median_distribution,
@@ -110,35 +109,6 @@ def test_lira_detects_memorization_better_than_confidence_attack():
 def test_confidence_scores_are_finite_for_saturated_float16():
     saturated = np.array([[1.0, 0.0, 0.0], [0.0, 1.0, 0.0]]).astype(np.float16)
     assert np.isfinite(confidence_scores(saturated, np.array([0, 0]))).all()
-
-
-def test_reidentification_links_clients_with_distinct_predictions():
-    base_probs = simplex(2, 400, 5, concentration=0.5)
-    tilted = {}
-    for client in range(4):
-        tilt = np.ones(5)
-        tilt[client] = 3
-        tilted[f"p{client}"] = base_probs * tilt / (base_probs * tilt).sum(axis=1, keepdims=True)
-    actual = reidentify_clients(tilted, {name: p.sum(axis=0) for name, p in tilted.items()}, 0)
-    assert actual["linked"] == actual["by_label_counts"] == 1
-    assert actual["chance"] == 0.25
-    same = {f"p{k}": simplex(10 + k, 400, 5) for k in range(6)}
-    assert reidentify_clients(same, {}, 0)["linked"] < 0.6
-    assert "reason" in reidentify_clients({"p0": base_probs}, {}, 0)
-
-
-def test_reidentification_is_at_chance_for_identical_predictions():
-    """All assignments cost the same, so tie-breaking must not favor the correct one."""
-    counts = {f"p{k}": np.array([5.0, 5]) for k in range(5)}
-    uniform = {name: np.full((8, 2), 0.5) for name in counts}
-    actual = reidentify_clients(uniform, counts, 0)
-    assert actual["linked"] == pytest.approx(0.2, abs=0.05)
-    assert actual["by_label_counts"] == pytest.approx(0.2, abs=0.15)
-    # With two pairs of identical clients, only the pair can be identified.
-    twins = {f"p{k}": np.tile([[0.9, 0.1], [0.1, 0.9]][k // 2], (8, 1)) for k in range(4)}
-    actual = reidentify_clients(twins, {name: probs[0] for name, probs in twins.items()}, 0)
-    assert actual["linked"] == pytest.approx(0.5, abs=0.1)
-    assert actual["by_label_counts"] == pytest.approx(0.5, abs=0.25)
 
 
 def test_embedding_attack_detects_private_samples():

@@ -54,9 +54,10 @@ def test_client_level_budget_never_falls_back_to_record_level():
 
 def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
     scenario = tiny(tmp_path, BUDGET, {"privacy.epsilon": 0.1, "run.baselines": False})
-    run = complete(scenario)
-    assert scenario.privacy.selection in describe_leakage(load_results(run.root))
-    assert "low_signal" in {*codes(run.warnings())} & {*codes(make_plan(scenario).warnings)}
+    (result,) = load_results(complete(scenario).root)
+    assert scenario.privacy.selection in describe_leakage([result])
+    warnings = make_plan(scenario).warnings
+    assert warnings[codes(warnings).index("low_signal")] in result.warnings
 
 
 @pytest.mark.parametrize(("job", "name"), [((), "dp-sgd"), (("privacy.epsilon=8",), "prototypes")])

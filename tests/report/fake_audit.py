@@ -31,7 +31,6 @@ def write_fake_audit(seed: Path, clients: Sequence[str], auc: float) -> None:
         "label_inference": dict.fromkeys(clients, label_inference),
         "membership": dict.fromkeys(clients, attacks),
         "membership_pooled": attacks,
-        "identification": {"chance": 0.25, "linked": 0.5},
         "embeddings": {},
         "violations": [],
         "notes": ["Only the sum over clients reached the server."],

@@ -264,8 +264,6 @@ def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
     assert mean(masked, "tv") >= mean(masked, "constant_tv") - 0.01
     assert mean(unmasked, "kl") < mean(unmasked, "constant_kl")
     assert mean(unmasked, "tv") < mean(masked, "tv")
-    assert "reason" in masked.identification
-    assert "linked" in unmasked.identification
     assert all("cooperative-lira" not in attacks for attacks in masked.membership.values())
 
 

@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from fedkd.metrics.intervals import confidence_interval
 from fedkd.report.charts.html import LegendEntry, Mark, StripChart, StripRow
 from fedkd.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
-from fedkd.report.formatting import DASH, format_interval, format_number
+from fedkd.report.formatting import DASH, format_number
 from fedkd.report.layout import SvgFigure
 from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
@@ -109,17 +109,8 @@ def membership_rows(audit: Audit) -> list[tuple[str, ...]]:
 
 
 def describe_attacks(audits: Sequence[Audit]) -> list[str]:
-    """Summarize the client re-identification and embedding attacks in sentences."""
+    """Summarize the embedding attacks in sentences."""
     lines = []
-    for key, text in (
-        ("linked", "Client re-identification by linking to earlier releases"),
-        ("by_label_counts", "Client re-identification from known class counts"),
-    ):
-        rates = [a["identification"][key] for a in audits if key in a.get("identification", {})]
-        if rates:
-            chance = audits[0]["identification"]["chance"]
-            accuracy = format_interval(confidence_interval(rates))
-            lines.append(f"{text}: accuracy {accuracy} (chance {chance:.3f}).")
     for client, metrics in audits[0].get("embeddings", {}).items():
         if metrics.get("n"):
             rate = _format_estimate(metrics["nearest_is_private"], metrics["low"], metrics["high"])
