@@ -226,9 +226,8 @@ class Client:
 
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
-        shares_noise = self.config.secure_aggregation and uses_prototypes(self.policy)
         return {
-            **(get_mechanism(self.policy).parameters if shares_noise else {}),
+            **(get_mechanism(self.policy).parameters if uses_prototypes(self.policy) else {}),
             "client": self.config.name,
             "num_samples": self.num_teacher_samples or 0,
             "label_id": self.label_id,

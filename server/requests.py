@@ -107,7 +107,7 @@ class RequestDispatcher:
         timeout: Time limit of each attempt in seconds.
         backoff: Delay before the first retry in seconds; it doubles with each retry.
         nodes: Flower node IDs by client name.
-        noise_multipliers: The distributed DP noise that each client requires of a masked sum.
+        noise_multipliers: The DP noise that each client requires of a masked sum.
         registry: Public keys for verifying replies in a deployment, or None in a simulation.
         out_of_budget: Clients that have exhausted their privacy budget.
     """

@@ -41,17 +41,24 @@ def check_prototypes(scenario: Scenario) -> None:
         raise ScenarioError(message, key=keys[0], hint="Remove it, or use record-level 'dp-sgd'.")
 
 
-def expected_snr(scenario: Scenario, sizes: Collection[int], num_classes: int) -> float:
-    """Forecast the signal-to-noise ratio of the total from the clients' public dataset sizes."""
+def expected_snr(
+    scenario: Scenario, sizes: Collection[int], num_classes: int, noise_multiplier: float = 0
+) -> float:
+    """Forecast the signal-to-noise ratio of the total from the clients' public dataset sizes.
+
+    Without the ``noise_multiplier`` that the clients report, the scenario's budget is assumed.
+    """
     assert scenario.privacy is not None
     num_releases = len(scenario.seeds) if scenario.run.backend == "remote" else 1
-    mechanism = calibrate_policy(scenario.privacy, num_releases, num_classes).mechanism.resolve()
-    noise = mechanism.noise_multiplier * len(sizes) ** 0.5
+    if noise_multiplier <= 0:
+        policy = calibrate_policy(scenario.privacy, num_releases, num_classes)
+        noise_multiplier = policy.mechanism.resolve().noise_multiplier
+    noise = noise_multiplier * len(sizes) ** 0.5
     if scenario.privacy.secure_aggregation:
         tolerance = plan_tolerance(scenario.privacy, len(sizes))
-        share = secure_noise_share(scenario.privacy, mechanism.noise_multiplier, tolerance, sizes)
+        share = secure_noise_share(scenario.privacy, noise_multiplier, tolerance, sizes)
         noise /= share.num_honest**0.5
-    num_clients = len(sizes) if mechanism.unit == "client" else None
+    num_clients = len(sizes) if scenario.privacy.mechanism.resolve().unit == "client" else None
     return signal_to_noise(sum(sizes), num_classes, noise, num_clients)
 
 

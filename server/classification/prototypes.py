@@ -52,7 +52,8 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     teacher = scenario.teacher.for_client(-1, "")
     embed = partial(frozen_features, teacher, inputs, cache_dir=context.folder.cache.root)
     public, num_classes = embed(inputs), len(settings.class_names)
-    dim = projection_dim(expected_snr(scenario, sizes.values(), num_classes))
+    noise = float(np.median(list(dispatcher.noise_multipliers.values())))
+    dim = projection_dim(expected_snr(scenario, sizes.values(), num_classes, noise))
     projection = fit_projection(public, dim)
     rows = np.vstack([public[:NUM_REFERENCES], projection.mean, projection.matrix.T], dtype="<f4")
     fields: Fields = {

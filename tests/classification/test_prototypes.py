@@ -6,6 +6,7 @@ import base64
 
 import numpy as np
 import pytest
+from sklearn.datasets import load_wine
 
 from fedkd.audit.run import audit_seed
 from fedkd.classification.plan import plan
@@ -129,3 +130,19 @@ def test_second_student_spends_no_budget(tmp_path):
     runs = [run_job(root, submit(root, *JOB, f"student.epochs={n}")) for n in (1, 2)]
     assert len({(run.transfer_predictions / "sum/head.npy").read_bytes() for run in runs}) == 1
     assert server.num_charges == 1
+
+
+def test_job_may_leave_the_budget_to_the_clients(tmp_path):
+    configure(deploy_reviews(root := tmp_path / "d", "epsilon = 2"), teacher={"num_features": 64})
+    run = run_job(root, submit(root, JOB[0], "privacy.mechanism.name='prototypes'"))
+    assert 1.99 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 2
+
+
+def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
+    table = load_wine(as_frame=True).frame.rename(columns={"target": "label"})
+    table.to_csv(tmp_path / "data.csv", index=False)
+    model = {"model": "mlp", "hidden_sizes": [], "epochs": 1}
+    changes = {"data.input_type": "table", "teacher": model, "student": model}
+    result = outcome(complete(tiny(tmp_path, PRIVATE, changes)))
+    head, student = result["baselines"]["teachers-mean"], result["methods"]["cross-entropy"]
+    assert student["nll"] == pytest.approx(head["nll"], abs=0.01) and student["accuracy"] > 0.8

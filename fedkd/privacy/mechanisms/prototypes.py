@@ -6,7 +6,7 @@ and every value gets discrete Gaussian noise, also for absent classes. This is o
 
 from __future__ import annotations
 
-from typing import Literal, Self
+from typing import ClassVar, Literal, Self
 
 from pydantic import Field
 
@@ -18,7 +18,7 @@ from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.mechanisms.base import Mechanism
 from fedkd.privacy.prototypes import SENSITIVITY
 from fedkd.scenario.base import PositiveFloat
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.scenario.privacy import PrivacyPolicy, PrivacyUnit
 
 
 class Prototypes(Mechanism):
@@ -29,7 +29,7 @@ class Prototypes(Mechanism):
         None, description="Noise on the class sums. If unset, it is calibrated to epsilon."
     )
 
-    unit = "record"
+    unit: ClassVar[PrivacyUnit | None] = "record"
     protection = "noisy-sums"
     description = "with discrete Gaussian noise"
     rationale = "releases noisy class sums of frozen features once; no teacher is trained"
