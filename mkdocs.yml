@@ -54,6 +54,7 @@ nav:
       - Language model teachers: language-models.md
       - Multi-round co-distillation: rounds.md
       - Differential privacy: privacy.md
+      - Class prototypes: prototypes.md
       - Secure aggregation: secure-aggregation.md
       - Auditing: audit.md
       - Using students without fedkd: serving.md

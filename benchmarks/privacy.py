@@ -33,6 +33,8 @@ SETTINGS = {
 def scenarios() -> Iterator[tuple[str, dict[str, Any]]]:
     for seed, dataset, setting, partition in product(range(3), DATASETS, SETTINGS, PARTITIONS):
         mechanism, secure, count, epsilons = SETTINGS[setting]
+        if mechanism == "dp-sgd" and seed:
+            continue
         for epsilon in epsilons:
             if mechanism == "prototypes" and partition != "iid" and epsilon > (3 if secure else 1):
                 continue  # A sum over records does not depend on the partition.

@@ -283,7 +283,7 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
     if masked:
         yield (
             "",
-            "With secure aggregation, the server only learns the weighted sum of the predictions, "
+            "With secure aggregation, the server only learns the sum of the releases, "
             "not those of a single client, unless most clients collude with it.",
         )
     rounds = scenario.rounds or RoundsConfig(count=1)
