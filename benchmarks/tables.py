@@ -20,14 +20,13 @@ SEEDS = range(5)
 
 
 def measure(name: str, teacher: str) -> dict[str, list[float]]:
-    """Return the accuracy of each student and of centralized training, by seed."""
+    """Return the accuracy of each student, by seed."""
     data, scenario = Path(f"{name}.csv"), Path(f"{name}.toml")
     if not scenario.exists():
         getattr(datasets, f"load_{name}")(as_frame=True).frame.to_csv(data, index=False)
         init(data, label="target" if sys.stdin.isatty() else None)  # an option disables prompts
     run = fedkd.run(scenario, overrides={"seeds": SEEDS, "teacher.model": teacher})
-    results = [json.loads(seed.result.read_text()) for seed in run.seeds]
-    scores = [r["methods"] | {"centralized": r["baselines"]["centralized"]} for r in results]
+    scores = [json.loads(seed.result.read_text())["methods"] for seed in run.seeds]
     return {key: [round(s[key]["accuracy"], 4) for s in scores] for key in scores[0]}
 
 
