@@ -183,7 +183,7 @@ def _is_identifier(name: str, cells: Sequence[Any]) -> bool:
     values = parse_column(list(map(to_label, cells)))
     is_named = _matches(name, _TABLE["identifier"]) and len(set(values)) > min(100, len(values) / 2)
     if values.dtype == object:
-        return is_named or len(set(values)) > np.count_nonzero(values) / 2
+        return is_named or len(set(values)) > int(np.count_nonzero(values)) / 2
     is_counter = len(values) > _MAX_LEVELS and (np.diff(np.sort(values)) == 1).all()
     return bool(is_counter or (is_named and np.array_equal(values, values.round())))
 

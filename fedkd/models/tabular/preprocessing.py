@@ -16,8 +16,10 @@ from fedkd.inputs.table import TableRows
 MAX_CATEGORIES = 100  # per column
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 
+# These names must differ from those of PyTorch operators, such as "mean", in the merged graph.
 _NUMERIC_GRAPH = """
-    centered = Sub(numbers, mean)  scaled = Mul(centered, scale)  clipped = Clip(scaled, low, high)
+    centered = Sub(numbers, center)  scaled = Mul(centered, scale)
+    clipped = Clip(scaled, low, high)
     z = Cast<to = 1>(clipped)  squashed = Asinh(z)  is_missing = IsNaN(numbers)
     imputed = Where(is_missing, zero, squashed)  flags = Cast<to = 1>(is_missing)
     indicators = Gather<axis = 1>(flags, incomplete)
@@ -101,7 +103,7 @@ class TableEncoder(BaseModel, frozen=True):
         inputs, body, constants = {}, "", dict[str, Any]()
         if self.mean:
             inputs["numbers"], body = f"double[rows, {len(self.mean)}]", _NUMERIC_GRAPH
-            constants |= {"mean": self.mean, "scale": self.scale, "zero": np.float32(0)}
+            constants |= {"center": self.mean, "scale": self.scale, "zero": np.float32(0)}
             constants |= {"low": -MAX_Z_SCORE, "high": MAX_Z_SCORE}
             constants["incomplete"] = np.array(self.incomplete, np.int64)
         if known:
