@@ -29,7 +29,7 @@ class RemoteFile(BaseConfig):
 
 
 class Recipe(BaseConfig):
-    """How to download and convert a dataset. The header of recipes.toml describes the fields."""
+    """Download and conversion settings of a dataset, documented in recipes.toml."""
 
     folder: str
     description: str
