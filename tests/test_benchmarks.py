@@ -14,7 +14,7 @@ from benchmarks import __main__ as command
 from benchmarks import problems
 from benchmarks.suite import comparison, plots, tables
 from benchmarks.suite.papers import paper_runs
-from benchmarks.suite.runs import load_records
+from benchmarks.suite.runs import RESULTS, load_records
 from fedkd.methods import parse_methods
 from fedkd.scenario.load import parse_scenario
 from fedkd.topics.method import parse_topic_methods
@@ -51,6 +51,12 @@ def test_page_and_plots_match_the_committed_results():
     assert tables.PAGE.read_text("utf-8") == tables.render(), "Run `python -m benchmarks`."
     for name in ("benchmark.svg", "communication.svg"):
         assert plots.results_hash() in (tables.PAGE.parent / "assets" / name).read_text("utf-8")
+
+
+def test_committed_results_are_exactly_those_of_the_benchmark():
+    planned = {(r.experiment, r.setting, name, r.seed) for r in RUNS for name in r.methods}
+    experiments = [file.stem for file in RESULTS.glob("*.json")]
+    assert {(name, *key) for name in experiments for key in load_records(RESULTS, name)} == planned
 
 
 def test_benchmark_scenarios_are_valid():

@@ -32,7 +32,8 @@ def _load(name: str) -> dict[str, Any]:
 def _runs(experiment: str, setting: str, scenario: dict[str, Any], *rows: str) -> Iterator[Run]:
     """Yield each seed's run, which records the students and any further ``rows``."""
     methods = (*(table["display_name"] for table in scenario["method"]), *rows)
-    return (Run(experiment, setting, seed, methods, scenario) for seed in SEEDS)
+    seeds = SEEDS[:1] if setting == "fine-tuned" else SEEDS  # minutes per seed on a CPU
+    return (Run(experiment, setting, seed, methods, scenario) for seed in seeds)
 
 
 def _small(

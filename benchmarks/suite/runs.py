@@ -24,7 +24,7 @@ class Run:
         experiment: Name of the result file.
         setting: Partition or task within the experiment.
         methods: Rows of the run's metrics to record.
-        learning_rate_seed: Reuse the learning rate that FedAvg selected on this seed, if known.
+        learning_rate_seed: Reuse FedAvg's learning rate from this seed, or tune it if unknown.
     """
 
     experiment: str
