@@ -98,4 +98,5 @@ def _communication(ax: Axes, dataset: str) -> None:
             megabytes = np.linspace(0, fmean(uploads.values()) / 1e6, len(curve) + 1)[1:]
             ax.plot(megabytes, curve, style, color=color, label=TITLES[method])
     ax.set(xscale="log", xlabel="MB uploaded")
+    ax.minorticks_off()
     ax.xaxis.set_major_formatter("{x:g}")
