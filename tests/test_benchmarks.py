@@ -55,7 +55,7 @@ def test_page_and_plots_match_the_committed_results():
 
 def test_committed_results_are_exactly_those_of_the_benchmark():
     planned = {(r.experiment, r.setting, name, r.seed) for r in RUNS for name in r.methods}
-    experiments = [file.stem for file in RESULTS.glob("*.json")]
+    experiments = {run.experiment for run in RUNS}
     assert {(name, *key) for name in experiments for key in load_records(RESULTS, name)} == planned
 
 

@@ -82,10 +82,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         for key, data in (datasets | local).items()
     )
     list(run_tasks(tasks))
-    baselines = {
-        key: read_arrays(folder.baselines / f"{key}.npz")["test"].astype(np.float64)
-        for key in datasets
-    }
+    files = {key: folder.baselines / f"{key}.npz" for key in datasets | local}
+    baselines = {key: read_arrays(files[key])["test"].astype(np.float64) for key in datasets}
     predictions = read_arrays(folder.predictions_file)
     for key, probs in baselines.items():
         predictions[f"probs/{key}"] = probs.astype(np.float16)
@@ -102,7 +100,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     )
     scores, per_class = dict(result.baselines), dict(result.per_class)
     if local:  # the mean of the clients' scores, not the score of their ensemble
-        tests = (read_arrays(folder.baselines / f"{key}.npz")["test"] for key in local)
+        tests = (read_arrays(files[key])["test"].astype(np.float64) for key in local)
         rows = [asdict(compute_scores(probs, y_true, cost, coordinates)) for probs in tests]
         names = [name for name, value in rows[0].items() if value is not None]
         scores[LOCAL_BASELINE] = {name: fmean(row[name] for row in rows) for name in names}
