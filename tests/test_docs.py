@@ -143,7 +143,16 @@ def test_readme_python_example_prints_documented_output(
     monkeypatch.chdir(tmp_path)
     (snippet,) = re.findall(r"^```python\n(.*?)^```", PAGES[0].read_text("utf-8"), re.S | re.M)
     run_python(snippet, capsys)
-    assert list(tmp_path.glob("runs/quickstart/*/report.html"))
+    (summary,) = map(read_json, tmp_path.glob("runs/quickstart/*/summary.json"))
+    scores = summary["methods"] | summary["baselines"]
+    for line in (ROOT / "benchmarks/results/quickstart.txt").read_text("utf-8").splitlines()[1:]:
+        name, accuracy, *_ = line.split()
+        assert scores[name]["accuracy"]["mean"] == pytest.approx(float(accuracy), abs=0.02)
+
+
+def test_documented_quickstart_table_is_the_recorded_result() -> None:
+    table = (ROOT / "benchmarks/results/quickstart.txt").read_text("utf-8")
+    assert table in PAGES[0].read_text("utf-8") and table in page_text("index")
 
 
 def test_page_references_are_valid_links() -> None:

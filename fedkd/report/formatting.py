@@ -42,7 +42,8 @@ def format_interval(
     if interval is None:
         return DASH
     text = format_number(interval.mean, decimals, signed=signed)
-    if (interval.half_width or 0.0) > ROUNDING_TOLERANCE:  # Tied seeds do not imply certainty.
+    # Tied seeds do not imply certainty.
+    if interval.half_width is not None and interval.half_width > ROUNDING_TOLERANCE:
         text += f" ± {format_number(interval.half_width, decimals)}"
     if with_bootstrap and interval.bootstrap_error is not None:
         text += f" (± {format_number(interval.bootstrap_error, decimals)})"

@@ -46,7 +46,7 @@ def _read_regex(recipe: Recipe, files: Files) -> pd.DataFrame:
     for file, path in files.items():
         text = path.read_text(encoding="utf-8", errors="replace")
         for match in re.finditer(file.pattern or recipe.pattern, text, re.MULTILINE):
-            row: dict[str, str | None] = match.groupdict("")
+            row: dict[str, str | None] = {k: v or "" for k, v in match.groupdict().items()}
             row |= {"domain": file.domain, "split": file.split} if "label" in row else {}
             for name, value in row.items():
                 columns[name].append(value)

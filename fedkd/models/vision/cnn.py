@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
@@ -91,7 +91,7 @@ class CNNClassifier(ImageClassifier):
     def as_dense(self) -> DenseNetwork:
         """Return the linear layers for DP training on the CPU. The convolutions stay frozen."""
         layers = list(self.module.cpu())
-        embed = torch.no_grad()(nn.Sequential(*layers[:-3]).forward)
+        embed: Callable[[Tensor], Tensor] = torch.no_grad()(nn.Sequential(*layers[:-3]).forward)
         head = nn.Sequential(*layers[-3:])
         return DenseNetwork(head, lambda inputs, rows: embed(inputs.batch(rows)["images"]))
 

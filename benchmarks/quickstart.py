@@ -1,0 +1,20 @@
+"""Record the quickstart's table, which the README shows: ``python -m benchmarks.quickstart``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import fedkd
+from fedkd.report.results import load_results
+from fedkd.report.summary import summarize
+from fedkd.report.summary_text import OVERVIEW_HEADER, overview_rows
+from fedkd.report.terminal.table import format_table
+
+RESULT = Path(__file__).with_name("results") / "quickstart.txt"
+
+if __name__ == "__main__":
+    with TemporaryDirectory() as folder:
+        results = load_results(fedkd.run("quickstart", {"run.output_dir": folder}).folder)
+        table = format_table(OVERVIEW_HEADER, overview_rows(results, summarize(results)))
+    RESULT.write_text(f"{table}\n", encoding="utf-8")
