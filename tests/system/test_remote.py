@@ -29,7 +29,6 @@ from tests.errors import events, raises
 from tests.system.deployment import Deployment, free_ports, processes_of, running, wait_for
 from tests.system.small import MIXED_TEACHERS, run, small, write_server_csv
 
-pytestmark = pytest.mark.slow
 CLIENTS = {"count": 3, "partition": {"by": "iid"}}
 # A client plugin that keeps the teacher training for as long as the file `hold` exists.
 HOLD_TRAINING = """
@@ -104,6 +103,7 @@ def run_both(deployment, scenario):
     return remote, inline
 
 
+@pytest.mark.slow
 def test_unapproved_job_waits_and_an_interrupt_cancels_it(deployment, tmp_path):
     def interrupt(line):
         wait_for(lambda: all(read_status(folder).notes for folder in deployment.clients))
@@ -147,6 +147,7 @@ def test_mixed_teachers_match_inline_and_private_data_stays_in_place(deployment,
     assert outputs and not [file for file in outputs if file.stat().st_mode & 0o077]
 
 
+@pytest.mark.slow
 def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tmp_path):
     server = {"use_as_teacher": False, "warm_start": False, "pretrain_teachers": True}
     scenario = small(
@@ -164,6 +165,7 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
     assert sum("refused" in entry["metric_names"] for entry in remote.records("ledger")) == 2
 
 
+@pytest.mark.slow
 def test_topic_rounds_match_inline(deployment, tmp_path):
     remote, _ = run_both(deployment, topic_scenario(tmp_path, rounds={"count": 2}))
     assert write_topic_report(remote.root.parent).is_file()
@@ -179,6 +181,7 @@ def kill_and_restart(folder):
 
 
 @pytest.mark.parametrize("seconds", [3, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.slow
 def test_job_survives_kills_and_a_link_cut_without_resubmission(deployment, tmp_path, seconds):
     scenario = small(tmp_path, clients=CLIENTS, run={"output_dir": str(tmp_path), "max_retries": 0})
     deployment.imitate(scenario, inline := run(scenario))
@@ -206,6 +209,7 @@ def test_job_survives_kills_and_a_link_cut_without_resubmission(deployment, tmp_
     assert_matches(deployment, remote, inline)
 
 
+@pytest.mark.slow
 def test_health_and_metrics_need_no_token(deployment, ports):
     jobs, url = deployment.queue.jobs(), f"http://127.0.0.1:{ports['monitor']}"
     wait_for(lambda: read_status(deployment.server).jobs == jobs)

@@ -29,7 +29,7 @@ _MAX_THRESHOLD_FRACTION = 0.8  # The rest of the committee may drop out.
 
 @dataclass(frozen=True)
 class Tolerance:
-    """How many clients may collude with the server, and how many must be in an unmasked sum."""
+    """The maximum number of colluding clients, and the minimum size of an unmasked sum."""
 
     num_colluding: int
     min_survivors: int
