@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -17,7 +18,6 @@ from fedkd.audit.shadow_models import shadow_predictions
 from fedkd.data.samples import Samples
 from fedkd.engines.apps import import_app_module
 from fedkd.inputs import concat_inputs
-from fedkd.inputs.base import Inputs
 from fedkd.inputs.storage import load_dataset
 from fedkd.models import TrainableModel
 from fedkd.protocol.encoding import decode
@@ -70,27 +70,15 @@ def collect_attack_inputs(
     transfer, probe = folder.public_inputs("transfer"), import_app_module(PROBE_MODULE)
     private = {c: Samples.of(**load_dataset(p / "private.jsonl")) for c, p in client_dirs.items()}
     sizes = list(map(len, private.values()))
-    sets = {
-        client: sample_few_shot_challenge(
-            private[client],
-            transfer,
-            examples=few_shot[client],
-            max_samples=max_samples,
-            seed=seed,
-            client=client,
-        )
-        if client in few_shot
-        else sample_challenge_set(
-            private[client],
-            Samples.of(**load_dataset(path / "test.jsonl", missing_ok=True)),
-            transfer,
-            unseen=probe.validation_indices(path),
-            max_samples=max_samples,
-            seed=seed,
-            client=client,
-        )
-        for client, path in client_dirs.items()
-    }
+    sets = {}
+    for client, path in client_dirs.items():
+        if client in few_shot:
+            sample = partial(sample_few_shot_challenge, private[client], examples=few_shot[client])
+        else:
+            test = Samples.of(**load_dataset(path / "test.jsonl", missing_ok=True))
+            unseen = probe.validation_indices(path)
+            sample = partial(sample_challenge_set, private[client], test, unseen=unseen)
+        sets[client] = sample(transfer, max_samples=max_samples, seed=seed, client=client)
     samples = concat_inputs(challenge.inputs for challenge in sets.values())
     ends = np.cumsum([len(challenge.inputs) for challenge in sets.values()], dtype=np.int64)
     spans = [slice(end - len(s.inputs), end) for end, s in zip(ends, sets.values(), strict=True)]
@@ -104,9 +92,16 @@ def collect_attack_inputs(
                 odds[index, rows] = probe.probe_odds(path, samples[rows])
             progress.advance(postfix=client)
     _write_probes(folder.root / "audit", sets, teacher_probs)
-    shadows = _query_shadow_models(
-        sets, predictions, student, transfer, seed=seed, secure_aggregation=secure_aggregation
-    )
+    attacked = [client for client in sets if client in predictions and sets[client].inputs]
+    shadows = {}
+    with Progress("training shadow models", len(attacked), stage=True) as progress:
+        for client in attacked:
+            seen, name = predictions[client], AGGREGATE_NAME if secure_aggregation else client
+            public, candidates = transfer[seen.indices], sets[client].inputs
+            shadows[client] = shadow_predictions(
+                student, public, seen.probs, candidates, seed=seed, client=name
+            )
+            progress.advance(postfix=client)
     inputs, means = {}, [probe.probe_odds(path, transfer).mean() for path in client_dirs.values()]
     for index, (client, challenge) in enumerate(sets.items()):
         queried = [i for i, other in enumerate(client_dirs) if i == index or other not in few_shot]
@@ -126,31 +121,6 @@ def collect_attack_inputs(
             odds=total if secure_aggregation else odds[index, spans[index]],
         )
     return inputs
-
-
-def _query_shadow_models(
-    sets: Mapping[str, ChallengeSet],
-    predictions: Mapping[str, ReceivedPredictions],
-    student: TrainableModel,
-    transfer: Inputs,
-    *,
-    seed: int,
-    secure_aggregation: bool,
-) -> dict[str, Float64Array]:
-    attacked = [client for client in sets if client in predictions and sets[client].inputs]
-    shadows = {}
-    with Progress("training shadow models", len(attacked), stage=True) as progress:
-        for client in attacked:
-            shadows[client] = shadow_predictions(
-                student,
-                transfer[predictions[client].indices],
-                predictions[client].probs,
-                sets[client].inputs,
-                seed=seed,
-                client=AGGREGATE_NAME if secure_aggregation else client,
-            )
-            progress.advance(postfix=client)
-    return shadows
 
 
 def _write_probes(

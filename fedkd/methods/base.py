@@ -166,7 +166,6 @@ class Method(BaseConfig):
             targets: Result of :meth:`build_targets`, on the device of ``logits``.
             indices: Transfer set indices of the batch, int64 on the CPU, shape (batch_size,).
         """
-        check_logits(logits, targets)
         return cross_entropy(logits, targets.probs[indices])
 
     def iter_chunks(
@@ -235,23 +234,6 @@ def checked_targets(method: Method, predictions: TeacherPredictions, space: Labe
 def concat_chunks(chunks: Iterable[FloatArray]) -> Tensor:
     """Concatenate arrays along the first axis into one float32 tensor."""
     return torch.from_numpy(np.concatenate([chunk.astype(np.float32) for chunk in chunks]))
-
-
-def check_logits(logits: Tensor, targets: Targets) -> None:
-    """Raise ``ValueError`` unless ``logits`` has a valid shape and dtype for ``targets``."""
-    num_outputs = targets.layout.num_outputs(targets.probs.shape[1])
-    if logits.dim() != 2 or logits.shape[1] != num_outputs:
-        raise ArgumentError(
-            f"$key must be (batch_size, {num_outputs}), got $value.",
-            key="logits.shape",
-            value=tuple(logits.shape),
-        )
-    if logits.dtype not in (torch.float32, torch.float64):
-        raise ArgumentError(
-            "$key must be float32 or float64, got $value.",
-            key="logits.dtype",
-            value=str(logits.dtype),
-        )
 
 
 def cross_entropy(logits: Tensor, probs: Tensor) -> Tensor:

@@ -13,14 +13,7 @@ from torch import Tensor
 from fedkd.aggregation.chunks import iter_chunks, weighted_sum
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.errors import ScenarioError
-from fedkd.methods.base import (
-    Method,
-    Requirements,
-    Targets,
-    check_logits,
-    concat_chunks,
-    cross_entropy,
-)
+from fedkd.methods.base import Method, Requirements, Targets, concat_chunks, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
 from fedkd.transport.ground_cost import LabelSpace
@@ -95,7 +88,6 @@ class SymmetricKL(Method):
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the batch mean of half the Jeffreys divergence, in nats."""
         assert isinstance(targets, DivergenceTargets)
-        check_logits(logits, targets)
         if not len(logits):
             return logits.sum()
         log_student = torch.log_softmax(logits, dim=1)
@@ -137,7 +129,6 @@ class FedDF(AveragingMethod):
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the batch mean of the cross-entropy at temperature T, times T²."""
-        check_logits(logits, targets)
         return self.temperature**2 * cross_entropy(
             logits / self.temperature, targets.probs[indices]
         )
@@ -154,7 +145,6 @@ class FedMD(AveragingMethod):
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the mean absolute error of the logits, centered since softmax ignores shifts."""
-        check_logits(logits, targets)
         errors = logits - targets.probs[indices].log()
         return (errors - errors.mean(dim=1, keepdim=True)).abs().sum() / max(errors.numel(), 1)
 

@@ -8,7 +8,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from fedkd.methods.base import Targets, check_logits
+from fedkd.methods.base import Targets
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
@@ -45,7 +45,6 @@ class DKD(TemperatureMethod):
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the batch mean of the DKD loss, τ² (α TCKD + β NCKD)."""
         assert isinstance(targets, SoftTargets)
-        check_logits(logits, targets)
         if not len(logits) or logits.shape[1] < 2:
             return 0 * logits.sum()
         teacher = targets.soft_probs[indices].to(logits.dtype)
@@ -80,7 +79,6 @@ class DIST(TemperatureMethod):
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the weighted sum of the inter-class and intra-class correlation losses."""
         assert isinstance(targets, SoftTargets)
-        check_logits(logits, targets)
         if not len(logits):
             return logits.sum()
         teacher = targets.soft_probs[indices].to(logits.dtype)

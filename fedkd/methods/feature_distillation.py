@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import GenericArray
 from fedkd.methods import feature_losses
-from fedkd.methods.base import FollowUpMixin, Requirements, Targets, check_logits
+from fedkd.methods.base import FollowUpMixin, Requirements, Targets
 from fedkd.methods.dkd_dist import LossWeight, TemperatureMethod
 from fedkd.methods.kd import soft_cross_entropy
 from fedkd.models.base import Classifier
@@ -51,7 +51,6 @@ class FeatureMethod(TemperatureMethod, FollowUpMixin):
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the distillation loss on logits. The auxiliary module adds the feature loss."""
-        check_logits(logits, targets)
         return soft_cross_entropy(logits, targets, indices, self.temperature)
 
     def auxiliary_module(

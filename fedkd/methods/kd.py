@@ -13,14 +13,7 @@ from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.losses.kd import soften, tempered_cross_entropy
-from fedkd.methods.base import (
-    WEIGHTS_DESCRIPTION,
-    Method,
-    Requirements,
-    Targets,
-    TunableMixin,
-    check_logits,
-)
+from fedkd.methods.base import WEIGHTS_DESCRIPTION, Method, Requirements, Targets, TunableMixin
 from fedkd.methods.baselines import AveragingMethod
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
@@ -98,7 +91,6 @@ class KD(ConsensusMethod, TunableMixin):
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the batch mean of the cross-entropy at temperature τ, times τ²."""
-        check_logits(logits, targets)
         return soft_cross_entropy(logits, targets, indices, self.temperature or 1.0)
 
 

@@ -18,8 +18,8 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
-from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
-from fedkd.methods.base import Method, Requirements, Targets, check_logits, cross_entropy
+from fedkd.errors import Notice, ScenarioError, rescope_error_key
+from fedkd.methods.base import Method, Requirements, Targets, cross_entropy
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.transport.base import Transport
@@ -141,12 +141,6 @@ class KNOT(Method):
 
     def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
         """Build optimal transport targets: the teachers' predictions or their barycenters."""
-        if self.geometry is not None and space.geometry != self.geometry:
-            raise ArgumentError(
-                f"$key must match the method's geometry {self.geometry!r}, got $value.",
-                key="space.geometry",
-                value=space.geometry,
-            )
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
         build = partial(
@@ -187,7 +181,6 @@ class KNOT(Method):
         The gradient with respect to the student's probabilities is the dual potential (envelope
         theorem, Cuturi and Doucet, 2014), so solver iterations are not unrolled.
         """
-        check_logits(logits, targets)
         if not isinstance(targets, TransportTargets) or not len(logits):
             return cross_entropy(logits, targets.probs[indices])
         # One copy for the compiled CPU solver replaces hundreds of small GPU kernel launches.

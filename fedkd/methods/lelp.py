@@ -18,7 +18,6 @@ from fedkd.methods.base import (
     Requirements,
     Targets,
     TunableMixin,
-    check_logits,
     concat_chunks,
 )
 from fedkd.methods.decoupled import SubclassTargets, subclass_balance
@@ -192,24 +191,22 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         weight = 1.0 if self.subclass_weight == "tuned" else self.subclass_weight
         if self.balanced:
             weight *= subclass_balance(soft.soft_probs, subclasses, self.temperature)
+        # The temperature at which subclass probabilities sum to class probabilities.
+        factorized = self.objective == "joint" and not self._tempers_subclasses
+        sum_temperature = self.temperature if factorized else 1.0
+        separate = self.label_head == "separate"
         return SubclassTargets(
             probs=soft.probs,
             soft_probs=soft.soft_probs,
             subclasses=subclasses,
             weight=float(np.float32(weight)),
-            layout=OutputLayout(
-                masses.shape[1],
-                masses.shape[3],
-                self._sum_temperature,
-                self.label_head == "separate",
-            ),
+            layout=OutputLayout(masses.shape[1], masses.shape[3], sum_temperature, separate),
             notes=notes,
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
         """Return the mean LELP loss, using cross-entropy for KL (they differ by a constant)."""
         assert isinstance(targets, SubclassTargets)
-        check_logits(logits, targets)
         if not len(logits):
             return logits.sum()
         outputs, temperature = targets.layout.subclass_logits(logits), self.temperature
@@ -239,12 +236,6 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     def _tempers_subclasses(self) -> bool:
         """Whether the KD temperature softens classes and LELP pseudo-subclasses jointly."""
         return self.objective == "joint" and self.splitter == "learned"
-
-    @property
-    def _sum_temperature(self) -> float:
-        """Temperature at which LELP pseudo-subclass probabilities sum to class probabilities."""
-        factorized = self.objective == "joint" and not self._tempers_subclasses
-        return self.temperature if factorized else 1.0
 
     @property
     def _split(self) -> SubclassConfig:

@@ -11,12 +11,6 @@ from fedkd.errors import DataError
 _TOLERANCE = SIMPLEX_TOLERANCE["float16"]
 
 
-def check_not_empty(num_samples: int) -> None:
-    """Raise :class:`DataError` if the test set is empty."""
-    if num_samples == 0:
-        raise DataError("The test set is empty. Increase `data.test_size`.", code="empty_test_set")
-
-
 def check_predictions(probs: Float64Array, y_true: Int64Array) -> None:
     """Raise :class:`DataError` unless the predictions and labels are non-empty and valid.
 
@@ -27,7 +21,8 @@ def check_predictions(probs: Float64Array, y_true: Int64Array) -> None:
     if probs.ndim != 2 or y_true.shape != probs.shape[:1]:
         message = f"$key must be 2-D with one row per label, got shapes $value and {y_true.shape}."
         raise DataError(message, key="probs", value=probs.shape, code="shape_mismatch")
-    check_not_empty(len(y_true))
+    if not len(y_true):
+        raise DataError("The test set is empty. Increase `data.test_size`.", code="empty_test_set")
     if count := int((~np.isfinite(probs)).sum()):
         message = "$key has $value non-finite values. Try a lower learning rate."
         raise DataError(message, key="probs", value=count, code="not_finite")

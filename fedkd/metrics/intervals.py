@@ -9,8 +9,6 @@ from dataclasses import dataclass, replace
 import numpy as np
 from scipy import special
 
-from fedkd.errors import DataError
-
 CONFIDENCE_LEVEL = 0.95
 NORMAL_QUANTILE = 1.959963984540054  # at (1 + CONFIDENCE_LEVEL) / 2
 ROUNDING_TOLERANCE = 1e-12  # smaller relative differences are treated as ties
@@ -82,10 +80,6 @@ class PairedDifference:
 def confidence_interval(values: Sequence[float]) -> Interval:
     """Compute the mean and 95% confidence interval of one value per seed."""
     count = len(values)
-    if count == 0:
-        raise DataError(
-            "There are no completed seeds. Run `fedkd run` first.", key="seeds", value=0
-        )
     mean = math.fsum(values) / count
     if count == 1:
         return Interval(mean, None, 1)
@@ -109,9 +103,6 @@ def holm_correction(p_values: Sequence[float]) -> list[float]:
 
 def paired_difference(values: Sequence[float], baseline: Sequence[float]) -> PairedDifference:
     """Compute the paired difference ``values - baseline``, given one value of each per seed."""
-    if len(values) != len(baseline):
-        message = "A paired comparison needs the same number of seeds on both sides, got $value."
-        raise DataError(message, key="seeds", value=(len(values), len(baseline)))
     differences = [
         0.0 if math.isclose(a, b, rel_tol=ROUNDING_TOLERANCE) else a - b
         for a, b in zip(values, baseline, strict=True)

@@ -10,7 +10,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.calibration import expected_calibration_error, negative_log_likelihood
-from fedkd.metrics.checks import check_not_empty, check_predictions
+from fedkd.metrics.checks import check_predictions
 from fedkd.metrics.semantics import semantic_distance, wasserstein_error
 
 
@@ -115,7 +115,6 @@ def distillation_gap(
 
 def accuracy(y_true: Int64Array, y_pred: Int64Array) -> float:
     """Compute the fraction of correctly predicted labels."""
-    check_not_empty(len(y_true))
     return float(np.mean(y_true == y_pred))
 
 
@@ -124,7 +123,6 @@ def macro_f1(y_true: Int64Array, y_pred: Int64Array) -> float:
 
     As in scikit-learn, the mean covers the classes that occur in ``y_true`` or ``y_pred``.
     """
-    check_not_empty(len(y_true))
     num_classes = int(max(y_true.max(), y_pred.max())) + 1
     true_positives = np.bincount(y_true[y_true == y_pred], minlength=num_classes)
     counts = np.bincount(y_true, minlength=num_classes) + np.bincount(y_pred, minlength=num_classes)

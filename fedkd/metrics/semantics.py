@@ -7,8 +7,7 @@ from numpy.typing import ArrayLike
 
 from fedkd._utils.array_checks import as_array, check_distributions
 from fedkd._utils.arrays import Float64Array, Int64Array, check_indices, check_shape
-from fedkd.errors import ArgumentError, DataError
-from fedkd.metrics.checks import check_predictions
+from fedkd.errors import ArgumentError
 
 
 def semantic_distance(probs: ArrayLike, y_true: ArrayLike, coordinates: ArrayLike) -> float:
@@ -65,8 +64,4 @@ def wasserstein_error(probs: Float64Array, y_true: Int64Array, cost: Float64Arra
         y_true: True labels y, shape (num_samples,).
         cost: Ground cost C from predicted to true class, shape (num_classes, num_classes).
     """
-    check_predictions(probs, y_true)
-    shape = (probs.shape[1], probs.shape[1])
-    if cost.shape != shape:
-        raise DataError(f"$key must have shape {shape}, got $value.", key="cost", value=cost.shape)
     return float(np.mean(np.einsum("nc,cn->n", probs, cost[:, y_true])))

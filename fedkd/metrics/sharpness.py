@@ -7,8 +7,6 @@ matches the mean entropy of the student it is compared with.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax
@@ -19,27 +17,11 @@ MAX_ITERATIONS = 60
 TOLERANCE = 1e-6
 
 
-@dataclass(frozen=True)
-class SharpenedPredictions:
-    """Predictions raised to a power, p^γ / Σ p^γ.
-
-    Attributes:
-        probs: Sharpened probabilities, shape (num_samples, num_classes).
-        power: The exponent γ.
-        entropy: Mean entropy of ``probs``, in nats.
-        converged: Whether the target entropy was reached.
-    """
-
-    probs: Float64Array
-    power: float
-    entropy: float
-    converged: bool
-
-
-def match_entropy(probs: Float64Array, entropy: float) -> SharpenedPredictions:
+def match_entropy(probs: Float64Array, entropy: float) -> tuple[Float64Array, bool]:
     """Sharpen or flatten ``probs`` (num_samples, num_classes) to a mean entropy in nats.
 
     Entropy decreases with the exponent, which is found by bisection and clamped to [1e-3, 1e3].
+    Returns the new probabilities and whether they reach the entropy.
     """
     probs = np.asarray(probs, np.float64)
     low, high = np.log(MIN_POWER), np.log(MAX_POWER)
@@ -49,10 +31,8 @@ def match_entropy(probs: Float64Array, entropy: float) -> SharpenedPredictions:
             low = middle
         else:
             high = middle
-    power = float(np.exp((low + high) / 2))
-    sharpened = sharpen(probs, power)
-    matched = mean_entropy(sharpened)
-    return SharpenedPredictions(sharpened, power, matched, abs(matched - entropy) <= TOLERANCE)
+    sharpened = sharpen(probs, float(np.exp((low + high) / 2)))
+    return sharpened, abs(mean_entropy(sharpened) - entropy) <= TOLERANCE
 
 
 def sharpen(probs: Float64Array, power: float) -> Float64Array:

@@ -43,7 +43,7 @@ class ComparedStudent:
     compared_to: str
     metrics: Mapping[str, MetricStats]
     differences: Mapping[str, PairedDifference]
-    p_values: Mapping[str, float]
+    p_values: dict[str, float]
 
     def is_better(self, name: str, metric: Metric) -> bool | None:
         """Return whether a metric improved on the reference run, or None if not significant."""
@@ -82,7 +82,12 @@ def compare_runs(runs: Sequence[ComparedRun]) -> tuple[ComparedStudent, ...]:
             students.append(
                 ComparedStudent(run.name, model.name, other.name, model.metrics, differences, {})
             )
-    return _add_p_values(students)
+    for metric in first.metrics.titles:
+        tested = [student for student in students if metric in student.differences]
+        corrected = holm_correction([student.differences[metric].p_value for student in tested])
+        for student, p_value in zip(tested, corrected, strict=True):
+            student.p_values[metric] = p_value
+    return tuple(students)
 
 
 def merge_metrics(runs: Sequence[ComparedRun]) -> Summary:
@@ -105,19 +110,6 @@ def _align(stats: MetricStats, seeds: Sequence[int], all_seeds: Sequence[int]) -
     """Reindex per-seed values to ``all_seeds``, with None for missing seeds."""
     values = dict(zip(seeds, stats.values, strict=True))
     return MetricStats(tuple(values.get(seed) for seed in all_seeds), stats.interval)
-
-
-def _add_p_values(students: Sequence[ComparedStudent]) -> tuple[ComparedStudent, ...]:
-    """Fill in the p-values, Holm-corrected across students separately for each metric."""
-    p_values: list[dict[str, float]] = [{} for _ in students]
-    for name in dict.fromkeys(name for student in students for name in student.differences):
-        indices = [index for index, s in enumerate(students) if name in s.differences]
-        corrected = holm_correction(
-            [students[index].differences[name].p_value for index in indices]
-        )
-        for index, p_value in zip(indices, corrected, strict=True):
-            p_values[index][name] = p_value
-    return tuple(replace(s, p_values=p) for s, p in zip(students, p_values, strict=True))
 
 
 def _bootstrap_errors(

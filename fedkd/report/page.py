@@ -20,33 +20,17 @@ from fedkd.report.charts.methods import MAX_PANELS, predictions_to_plot
 from fedkd.report.export.model_cards import write_model_cards
 from fedkd.report.formatting import format_bytes, format_number
 from fedkd.report.layout import describe_seeds, render_page, write_page
-from fedkd.report.metrics import (
-    ScoreGroup,
-    ScoreRow,
-    compare_rows,
-    score_cell,
-)
-from fedkd.report.results import (
-    SeedResult,
-    load_labels,
-    load_results,
-    mean_bytes_sent,
-    mean_traffic,
-)
+from fedkd.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_rows, score_cell
+from fedkd.report.results import SeedResult, load_labels, load_results, mean_bytes_sent
 from fedkd.report.sections.audit import audit_section
 from fedkd.report.sections.client_evaluation import client_evaluation_section, federated_headline
 from fedkd.report.sections.communication import draw_communication
-from fedkd.report.sections.confusions import MAX_METHODS, build_confusion_section
+from fedkd.report.sections.confusions import MAX_METHODS, confusion_section
 from fedkd.report.sections.leakage import describe_leakage
 from fedkd.report.sections.rounds import rounds_section
 from fedkd.report.sections.scores import scores_section
 from fedkd.report.sections.subclasses import subclass_section
-from fedkd.report.summary import (
-    METRIC_SPECS,
-    Summary,
-    summarize,
-    write_summary,
-)
+from fedkd.report.summary import METRIC_SPECS, Summary, SummaryRow, summarize, write_summary
 from fedkd.report.summary_text import OVERVIEW_HEADER, describe_outliers, headline, overview_rows
 from fedkd.scenario.server import SERVER_MODEL
 
@@ -99,7 +83,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         controls=compare_with_controls(summary),
         reliability={name: calibration_curve(p.probs, p.y_true) for name, p in predictions.items()},
         max_panels=MAX_PANELS,
-        confusions=build_confusion_section(predictions, labels),
+        confusions=confusion_section(predictions, labels),
         label_header=label_header,
         label_scores=label_scores,
         per_class=per_class,
@@ -128,65 +112,60 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
     ]
 
 
+def _score_row(
+    row: SummaryRow,
+    stats: Mapping[str, MetricStats],
+    names: Sequence[str],
+    control: SummaryRow | None = None,
+) -> ScoreRow:
+    """Format the named metrics, with their differences from ``control`` if it is given."""
+    gains = compare_rows(stats, control.metrics) if control else {}
+    cells = tuple(score_cell(METRIC_SPECS[name], stats[name], gains.get(name)) for name in names)
+    return ScoreRow(row.name, cells, "control" if row.is_control else "")
+
+
 def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
     """Tabulate how far each student scores below the teacher ensemble; None if not evaluated."""
     rows = summary.students
     if all(row.metrics[gap].interval is None for row in rows for gap in GAP_METRICS):
         return None
-    cells = {
-        row.name: tuple(score_cell(METRIC_SPECS[g], row.metrics[g]) for g in GAP_METRICS)
-        for row in rows
-    }
-    return ScoreGroup("", tuple(ScoreRow(name, values) for name, values in cells.items()))
+    return ScoreGroup("", tuple(_score_row(row, row.metrics, GAP_METRICS) for row in rows))
 
 
 def _clients(summary: Summary) -> list[ScoreGroup]:
     """Tabulate all models on each client's local test set, unless there are too many clients."""
-    rows = (*summary.methods_in_order, *summary.select_baselines(0))
-    names = dict.fromkeys(client for row in rows for client in row.clients)
-    if len(names) > MAX_CLIENTS:
-        return []
-    return [
-        ScoreGroup(
-            client,
-            tuple(
-                ScoreRow(
-                    row.name,
-                    tuple(
-                        score_cell(METRIC_SPECS[m], row.clients[client][m]) for m in METRIC_NAMES
-                    ),
-                    "control" if row.is_control else "",
-                )
-                for row in rows
-                if client in row.clients
-            ),
-        )
-        for client in names
-    ]
+    tables: dict[str, list[ScoreRow]] = {}
+    for row in (*summary.methods_in_order, *summary.select_baselines(0)):
+        for client, stats in row.clients.items():
+            tables.setdefault(client, []).append(_score_row(row, stats, METRIC_NAMES))
+        if len(tables) > MAX_CLIENTS:
+            return []
+    return [ScoreGroup(client, tuple(rows)) for client, rows in tables.items()]
 
 
 def compare_with_controls(summary: Summary) -> list[ScoreGroup]:
     """Tabulate each method's difference from cross-entropy at the same prediction entropy."""
-    rows = []
-    for row in summary.students:
-        if control := summary.row(CONTROL_PREFIX + row.name):
-            gains = compare_rows(row.metrics, control.metrics)
-            cells = (
-                score_cell(METRIC_SPECS[m], row.metrics[m], gains.get(m)) for m in _CONTROL_METRICS
-            )
-            rows.append(ScoreRow(row.name, tuple(cells)))
-    return [ScoreGroup("", tuple(rows))] if rows else []
+    rows = tuple(
+        _score_row(row, row.metrics, _CONTROL_METRICS, control)
+        for row in summary.students
+        if (control := summary.row(CONTROL_PREFIX + row.name))
+    )
+    return [ScoreGroup("", rows)] if rows else []
 
 
 def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
-    traffic = mean_traffic(results)
+    def traffic(client: str, direction: str) -> str:
+        counts = [r.bytes[client].get(direction, 0) for r in results if client in r.bytes]
+        return format_bytes(fmean(counts)) if counts else "–"
+
     return [
         (
             name,
             str(client.get("teacher", "–")),
             "unknown" if client.get("pretrained") else f"{client.get('num_samples', 0):,}",
             f"{client.get('num_test', 0):,}",
-            *(map(format_bytes, traffic[name]) if name in traffic else ("–", "–")),
+            traffic(name, "up"),
+            traffic(name, "down"),
             *(_client_mean(results, name, key) for key in ("agreement", "distance", "influence")),
         )
         for name, client in results[0].clients.items()

@@ -18,7 +18,7 @@ from urllib.parse import quote
 from jinja2 import Environment, PackageLoader, StrictUndefined, select_autoescape
 from markupsafe import Markup
 
-from fedkd.report.formatting import MINUS
+from fedkd.report.formatting import MINUS, format_interval, format_number, sanitize, shorten
 from fedkd.report.metrics import Metric, ScoreGroup
 
 _MAX_WORD_LENGTH = 24
@@ -43,7 +43,8 @@ def _environment() -> Environment:
         lstrip_blocks=True,
         keep_trailing_newline=True,
     )
-    environment.filters["breakable"] = add_word_breaks
+    environment.filters.update(breakable=add_word_breaks, number=format_number, shorten=shorten)
+    environment.filters.update(interval=format_interval, sanitize=sanitize)
     environment.globals.update(csv_data_uri=csv_data_uri, score_rows=score_rows)
     return environment
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from functools import cached_property
 from pathlib import Path
@@ -20,6 +21,7 @@ from fedkd.format_version import FORMAT_VERSION
 from fedkd.metrics.checks import check_predictions
 from fedkd.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.run_directory import RunDirectory, completed_seeds
+from fedkd.transport.ground_cost import LabelSpace
 
 
 @dataclass(frozen=True)
@@ -108,16 +110,6 @@ _STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "fold
 
 
 @dataclass(frozen=True)
-class LabelGeometry:
-    """Class names, ground cost (num_classes, num_classes) and coordinates (num_classes, dim)."""
-
-    names: tuple[str, ...]
-    geometry: str
-    cost: Float64Array
-    coordinates: Float64Array | None
-
-
-@dataclass(frozen=True)
 class Predictions:
     """A model's test probabilities (num_samples, num_classes) and labels, pooled over seeds."""
 
@@ -134,9 +126,16 @@ def load_results(run: Path) -> tuple[SeedResult, ...]:
     return tuple(read_result(folder) for folder in completed_seeds(run))
 
 
-def load_labels(results: Iterable[SeedResult]) -> LabelGeometry | None:
+def load_labels(results: Iterable[SeedResult]) -> LabelSpace | None:
     """Load class names, costs and coordinates from the first seed with a valid ``labels.json``."""
-    return next(filter(None, (_read_labels(result.folder) for result in results)), None)
+    for result in results:
+        values = read_json_or_none(result.folder.root / "labels.json")
+        with suppress(KeyError, TypeError, ValueError):
+            names, points = tuple(values["names"]), values["coordinates"]
+            cost = np.array(values["cost"], np.float64).reshape(len(names), len(names))
+            coordinates = np.array(points, np.float64).reshape(len(names), -1) if points else None
+            return LabelSpace(names, values["geometry"], cost, coordinates)
+    return None
 
 
 def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | None:
@@ -158,18 +157,6 @@ def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | N
     if not probs or len({p.shape[1] for p in probs}) > 1:
         return None
     return Predictions(np.concatenate(probs), np.concatenate(y_true))
-
-
-def mean_traffic(results: Iterable[SeedResult]) -> dict[str, tuple[float, float]]:
-    """Return each client's bytes (sent, received), averaged over the seeds that recorded them."""
-    counts: dict[str, list[tuple[int, int]]] = {}
-    for result in results:
-        for client, traffic in result.traffic.items():
-            counts.setdefault(client, []).append(traffic)
-    return {
-        client: (fmean(sent for sent, _ in pairs), fmean(received for _, received in pairs))
-        for client, pairs in counts.items()
-    }
 
 
 def mean_bytes_sent(results: Iterable[SeedResult]) -> float:
@@ -195,19 +182,3 @@ def read_result(folder: RunDirectory) -> SeedResult:
             hint="Run that seed again.",
         )
     return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})
-
-
-def _read_labels(folder: RunDirectory) -> LabelGeometry | None:
-    values = read_json_or_none(folder.root / "labels.json")
-    try:
-        names = tuple(str(name) for name in values["names"])
-        cost = np.asarray(values["cost"], np.float64)
-        points = values.get("coordinates")
-        coordinates = None if points is None else np.asarray(points, np.float64)
-    except (AttributeError, KeyError, TypeError, ValueError):
-        return None
-    if cost.shape != (len(names), len(names)):
-        return None
-    if coordinates is not None and (coordinates.ndim != 2 or len(coordinates) != len(names)):
-        return None
-    return LabelGeometry(names, str(values.get("geometry", "")), cost, coordinates)

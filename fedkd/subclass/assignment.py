@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 import numpy as np
@@ -28,7 +28,7 @@ from fedkd.subclass.basis import (
     randomized_pca_basis,
     rotate,
 )
-from fedkd.subclass.statistics import Moments, class_moments
+from fedkd.subclass.statistics import class_moments
 
 Splitter = Literal["pca", "random-projection", "k-means", "random", "uniform", "learned"]
 KMEANS_N_INIT = 4
@@ -105,8 +105,12 @@ def subclass_conditionals(
         ReleaseError: If the embeddings are not finite.
         ScenarioError: If the embedding dimension is too small.
     """
-    if split.splitter in ("uniform", "random"):
-        return _control_conditionals(membership.shape, split, teacher)
+    count = split.subclasses
+    if split.splitter == "uniform":
+        return np.full((*membership.shape, count), 1 / count)
+    if split.splitter == "random":
+        generator = make_rng(split.seed, teacher, 0, "random subclasses")
+        return np.eye(count)[generator.integers(count, size=membership.shape)]
     return softmax(subclass_scores(embeddings, head, membership, split, teacher), split.beta)
 
 
@@ -132,13 +136,18 @@ def fit_bases(
     features: Float64Array, membership: Float64Array, split: SubclassConfig, teacher: str
 ) -> list[Basis]:
     """Fit axes that split classes into LELP pseudo-subclasses, after null-space projection."""
-    moments: tuple[Moments | None, ...] = (None,) * membership.shape[1]
-    if features.shape[1] <= MAX_EXACT_PCA_DIM:
-        moments = class_moments(features, membership)
-    return [
-        _basis(features, weights, moments[label], replace(split, subclasses=count), generator)
-        for label, (weights, count, generator) in enumerate(_per_class(membership, split, teacher))
-    ]
+    moments = class_moments(features, membership) if features.shape[1] <= MAX_EXACT_PCA_DIM else ()
+    bases, seed = [], derive_seed(split.seed, "", 0, "low rank")
+    for label, (weights, count, generator) in enumerate(_per_class(membership, split, teacher)):
+        if not moments:
+            basis = randomized_pca_basis(features, weights, count, seed)
+        elif split.splitter == "random-projection":
+            bases.append(random_basis(moments[label], count, generator))
+            continue
+        else:
+            basis = pca_basis(moments[label], count)
+        bases.append(rotate(basis, generator) if split.rotation == "random" else basis)
+    return bases
 
 
 def stack_scores(scores: list[Float64Array], num_subclasses: int) -> Float64Array:
@@ -201,31 +210,3 @@ def kmeans_scores(
     distance = clusters.transform(embeddings) ** 2
     scale = float(np.average(distance.min(axis=1), weights=weights)) or 1.0
     return np.asarray(-distance / (2 * scale))
-
-
-def _basis(
-    features: Float64Array,
-    weights: Float64Array,
-    moments: Moments | None,
-    split: SubclassConfig,
-    generator: np.random.Generator,
-) -> Basis:
-    """Fit LELP's PCA or random axes for one class. Without ``moments``, use randomized PCA."""
-    if split.splitter == "random-projection" and moments is not None:
-        return random_basis(moments, split.subclasses, generator)
-    if moments is not None:
-        basis = pca_basis(moments, split.subclasses)
-    else:
-        seed = derive_seed(split.seed, "", 0, "low rank")
-        basis = randomized_pca_basis(features, weights, split.subclasses, seed)
-    return rotate(basis, generator) if split.rotation == "random" else basis
-
-
-def _control_conditionals(
-    shape: tuple[int, ...], split: SubclassConfig, teacher: str
-) -> Float64Array:
-    """Return uniform or random LELP pseudo-subclass probabilities, as an ablation."""
-    if split.splitter == "uniform":
-        return np.full((*shape, split.subclasses), 1 / split.subclasses)
-    generator = make_rng(split.seed, teacher, 0, "random subclasses")
-    return np.eye(split.subclasses)[generator.integers(split.subclasses, size=shape)]

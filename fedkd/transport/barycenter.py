@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import torch
 from torch import Tensor
 
@@ -65,63 +63,23 @@ def barycenter(
     kernel = torch.exp(-cost / epsilon)
     invertible = bool(torch.linalg.cond(kernel) <= MAX_CONDITION_NUMBER)
     inverse = torch.linalg.inv(kernel) if invertible else torch.zeros_like(kernel)
-    start = Scalings(_symmetric_scaling((w * p).sum(dim=1), kernel), torch.ones_like(p))
+    d, r = _symmetric_scaling((w * p).sum(dim=1), kernel), torch.ones_like(p)
     if float(cost.max()) <= RANGE_FLOAT32 * epsilon and tolerance < FLOAT32_TOLERANCE:
         # Get close in float32, which is faster, and then refine in float64.
-        _, coarse, _ = _iterate(
-            p.float(),
-            w.float(),
-            kernel.float(),
-            inverse.float(),
-            start.to(torch.float32),
-            iterations=iterations,
-            tolerance=FLOAT32_TOLERANCE,
-        )
-        start = coarse.to(torch.float64).where_finite(start)
-    q, _, unconverged = _iterate(
-        p, w, kernel, inverse, start, iterations=iterations, tolerance=tolerance
-    )
+        problem = [tensor.float() for tensor in (p, w, kernel, inverse)]
+        _, d32, r32, _ = _iterate(problem, d.float(), r.float(), iterations, FLOAT32_TOLERANCE)
+        finite = (d32.isfinite() & r32.isfinite().all(dim=1)).all(dim=1)
+        d[finite], r[finite] = d32[finite].double(), r32[finite].double()
+    q, _, _, unconverged = _iterate([p, w, kernel, inverse], d, r, iterations, tolerance)
     return q / q.sum(dim=1, keepdim=True), unconverged
 
 
-@dataclass(frozen=True)
-class Scalings:
-    """Sinkhorn scaling vectors of the Wasserstein barycenter iteration.
-
-    Attributes:
-        self_scaling: Scaling d of the plan from q to itself, shape (num_samples, num_classes).
-        ratios: r_k = v_k / d, where v_k is the barycenter-side scaling of teacher k's plan, shape
-            (num_samples, num_teachers, num_classes). They satisfy Π_k r_k^{w_k} = 1.
-    """
-
-    self_scaling: Tensor
-    ratios: Tensor
-
-    def to(self, dtype: torch.dtype) -> Scalings:
-        """Return the Sinkhorn barycenter's scaling vectors cast to ``dtype``."""
-        return Scalings(self.self_scaling.to(dtype), self.ratios.to(dtype))
-
-    def where_finite(self, other: Scalings) -> Scalings:
-        """Replace each sample's Sinkhorn scaling vectors with those of ``other`` if not finite."""
-        finite = (self.self_scaling.isfinite() & self.ratios.isfinite().all(dim=1)).all(dim=1)
-        return Scalings(
-            torch.where(finite[:, None], self.self_scaling, other.self_scaling),
-            torch.where(finite[:, None, None], self.ratios, other.ratios),
-        )
-
-
 def _iterate(
-    p: Tensor,
-    w: Tensor,
-    kernel: Tensor,
-    inverse: Tensor,
-    start: Scalings,
-    *,
-    iterations: int,
-    tolerance: float,
-) -> tuple[Tensor, Scalings, int]:
-    """Return the Sinkhorn barycenters q, their scalings and the number of unconverged samples.
+    problem: list[Tensor], d: Tensor, r: Tensor, iterations: int, tolerance: float
+) -> tuple[Tensor, Tensor, Tensor, int]:
+    """Return the barycenters q, the final scalings d and r, and the number of unconverged samples.
 
+    d scales the plan from q to itself, and v_k = r_k d the barycenter side of teacher k's plan.
     With kernel G, u_k = p_k / G v_k and g = Π_k (G u_k)^{w_k}, the fixed point satisfies G d = g,
     v_k = d g / G u_k and q = d g. Two accelerations are used:
 
@@ -129,11 +87,10 @@ def _iterate(
     - d is updated to √(d · G⁻¹g). If that is not positive or G is ill-conditioned, the slower but
       always positive update d √(g / G d) from algorithm 1 of the paper is used.
     """
-    result = torch.empty_like(p[:, 0])
-    final = Scalings(start.self_scaling.clone(), start.ratios.clone())
+    p, w, kernel, inverse = problem
+    result, final_d, final_r = torch.empty_like(p[:, 0]), d.clone(), r.clone()
     rows = torch.arange(len(p), device=p.device)
-    last_q, last_r = torch.full_like(result, 2.0), start.ratios
-    d, r, u = start.self_scaling, start.ratios, p
+    last_q, last_r, u = torch.full_like(result, 2.0), r, p
     for step in range(1, iterations + 1):
         plain_u = p / ((d[:, None] * r) @ kernel)
         if step <= UNACCELERATED_STEPS:
@@ -156,7 +113,7 @@ def _iterate(
         grows = ((r / last_r).log().abs() > SCALING_TOLERANCE).any(dim=(1, 2))
         grows |= (d > last_d * (1 + SCALING_TOLERANCE / CHECK_EVERY)).any(dim=1)
         active = ((q - last_q).abs().sum(dim=1) > tolerance) | grows
-        result[rows], final.self_scaling[rows], final.ratios[rows], last_q, last_r = q, d, r, q, r
+        result[rows], final_d[rows], final_r[rows], last_q, last_r = q, d, r, q, r
         if step == iterations or not bool(active.any()):
             rows = rows[active]
             break
@@ -164,7 +121,7 @@ def _iterate(
             last_q, last_r = q[active], r[active]
             rows, p, w = rows[active], p[active], w[active]
             d, r, u = d[active], r[active], u[active]
-    return result, final, len(rows)
+    return result, final_d, final_r, len(rows)
 
 
 def _symmetric_scaling(q: Tensor, kernel: Tensor) -> Tensor:

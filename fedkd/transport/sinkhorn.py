@@ -58,16 +58,17 @@ def solve(
     """
     repeat = len(b) // max(1, len(a))
     if len(gibbs.cost) <= 2 or not len(b):
-        return _solve_closed_form(_repeated(a, repeat), b, gibbs)
+        return _solve_closed_form(a.repeat_interleave(repeat, 0), b, gibbs)
     kernel = gibbs.kernel(a.dtype, tolerance)
     if kernel is None:
-        return _solve_stable(_repeated(a, repeat), b, gibbs, iterations, tolerance)
+        return _solve_stable(a.repeat_interleave(repeat, 0), b, gibbs, iterations, tolerance)
     x, y = a.detach().to(kernel.dtype), b.to(kernel.dtype)
     parts = solve_compiled(x, y, gibbs, kernel, iterations=iterations, tolerance=tolerance)
     solution = _in_dtype(parts, a.dtype)
     if not math.isfinite(float(solution.value.sum())):
         failed = ~torch.isfinite(solution.value)
-        retry = _solve_stable(_repeated(a, repeat)[failed], b[failed], gibbs, iterations, tolerance)
+        sources = a.repeat_interleave(repeat, 0)
+        retry = _solve_stable(sources[failed], b[failed], gibbs, iterations, tolerance)
         for name, part in vars(solution).items():
             part[failed] = getattr(retry, name)
     return solution
@@ -98,10 +99,6 @@ def dual_value(a: Tensor, b: Tensor, f: Tensor, g: Tensor) -> Tensor:
     """Return the optimal transport dual objective <a, f> + <b, g> for each pair of marginals."""
     shared = a[:, None] * f.view(len(a), -1, f.shape[1]) if len(a) else f[:, None]
     return shared.sum(dim=2).view(-1) + (b * g).sum(dim=1)
-
-
-def _repeated(rows: Tensor, times: int) -> Tensor:
-    return rows if times == 1 else rows.repeat_interleave(times, dim=0)
 
 
 def _solve_closed_form(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> SinkhornOutput:

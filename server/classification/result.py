@@ -276,11 +276,11 @@ def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
         peers = [m for m in ce_methods if m.aggregation == method.aggregation]
         if method.name == "knot" and peers:
             key = min(peers, key=lambda m: m.weights != method.weights).key
-            matched = match_entropy(students[key], mean_entropy(students[method.key]))
-            if not matched.converged:
+            matched, converged = match_entropy(students[key], mean_entropy(students[method.key]))
+            if not converged:
                 message = f"The entropy of {key} could not be matched to that of {method.key}."
                 outcome.folder.warn(Notice(message, code="entropy_match_failed"))
-            controls[f"{CONTROL_PREFIX}{method.key}"] = matched.probs
+            controls[f"{CONTROL_PREFIX}{method.key}"] = matched
     return controls
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.audit.attacks.embeddings import compare_embeddings, nearest_neighbors
+from fedkd.audit.attacks.embeddings import compare_embeddings
 from fedkd.audit.attacks.label_distribution import (
     infer_label_distributions,
     median_distribution,
@@ -25,7 +25,6 @@ from fedkd.data.samples import Samples
 from fedkd.inputs.text import Texts
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.mechanisms.heuristics import Temperature
-from tests.errors import raises
 
 STREAM = NoiseKey(0, "a").stream("answer", "test")
 
@@ -98,8 +97,6 @@ def test_lira_detects_memorization_better_than_confidence_attack():
     assert auc(lira[:n], lira[n:]) > 0.95
     no_leakage = lira_scores(predict(0.0), np.stack([predict(0.0) for _ in range(9)]), label)
     assert abs(auc(no_leakage[:n], no_leakage[n:]) - 0.5) < 0.06
-    with raises(ValueError, key="reference_probs"):
-        lira_scores(target, references[:0], label)
     samples = AttackInputs(n, label, target, references, references[:0])
     by_client, pooled = run_membership_attacks({"a": samples, "b": samples}, delta=1e-5, seed=0)
     assert list(by_client["a"]) == ["confidence", "cooperative-lira"]
@@ -118,9 +115,6 @@ def test_embedding_attack_detects_private_samples():
     assert planted["nearest_is_private"] == 1 and planted["low"] > 0.9
     fresh = compare_embeddings(generator.normal(size=(400, 8)), private, control, 0)
     assert fresh["low"] < 0.5 < fresh["high"]
-    distances, indices = nearest_neighbors(private[:3], private)
-    assert distances == pytest.approx(np.zeros(3), abs=1e-6)
-    assert indices.tolist() == [0, 1, 2]
     assert compare_embeddings(private, private, control[:0], 0)["n"] == 0
 
 

@@ -23,7 +23,6 @@ from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.ground_cost import LabelSpace
-from tests.errors import raises
 from tests.oracles import linear_program, reference_probs
 
 MakePredictions = Callable[..., TeacherPredictions]
@@ -243,16 +242,12 @@ def test_loss_and_gradient_are_finite_for_one_hot_predictions(
 
 
 @pytest.mark.parametrize("method", ALL_METHODS, ids=lambda method: method.key)
-def test_distillation_loss_rejects_invalid_logits_and_is_zero_for_empty_batch(
+def test_distillation_loss_is_zero_for_empty_batch(
     method: Method, make_predictions: MakePredictions
 ) -> None:
     targets: Targets = method.build_targets(
         make_predictions(teacher_probs(), SIZES), make_space("hybrid")
     )
-    with raises(ValueError, key="logits.dtype"):
-        method.loss(student_logits().half(), targets, torch.arange(NUM_SAMPLES))
-    with raises(ValueError, key="logits.shape"):
-        method.loss(student_logits()[:, :4], targets, torch.arange(NUM_SAMPLES))
     empty = torch.empty(0, NUM_CLASSES, requires_grad=True)
     loss = method.loss(empty, targets, torch.empty(0, dtype=torch.int64))
     loss.backward()
@@ -269,15 +264,6 @@ def test_warns_if_sinkhorn_does_not_converge(make_predictions: MakePredictions) 
         "sinkhorn_not_converged",
         NUM_SAMPLES * NUM_TEACHERS,
     )
-
-
-def test_knot_rejects_label_space_with_different_ground_cost_type(
-    make_predictions: MakePredictions,
-) -> None:
-    method = KNOT(objective="sum", geometry="hybrid")
-    assert method.requirements.geometry == "hybrid"
-    with raises(ValueError, key="space.geometry", value="ordinal"):
-        method.build_targets(make_predictions(teacher_probs()), make_space("ordinal"))
 
 
 @pytest.mark.parametrize("solver", ["auto", "sinkhorn"])

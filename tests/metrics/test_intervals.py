@@ -10,9 +10,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from scipy import stats
 
-from fedkd.errors import DataError
 from fedkd.metrics.intervals import confidence_interval, holm_correction, paired_difference
-from tests.errors import raises
 
 numbers = st.floats(-10, 10).map(lambda x: round(x, 3))
 
@@ -96,8 +94,3 @@ def test_zero_variance_differences_are_not_significant(
     assert not difference.excludes_zero
     assert (difference.num_lower, difference.num_higher) == (0, higher)
     assert not paired_difference(baseline, values).excludes_zero
-
-
-def test_confidence_interval_rejects_empty_input() -> None:
-    with raises(DataError, key="seeds", value=0):
-        confidence_interval([])

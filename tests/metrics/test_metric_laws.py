@@ -196,9 +196,7 @@ def test_compute_scores_rejects_invalid_predictions(
         compute_scores(probs, y_true, 1 - np.eye(probs.shape[1]), None)
 
 
-def test_compute_scores_rejects_misshaped_cost_and_coordinates() -> None:
+def test_compute_scores_rejects_misshaped_coordinates() -> None:
     probs, y_true = np.array([[0.5, 0.5]]), np.array([0])
-    with raises(DataError, key="cost", value=(5, 5)):
-        compute_scores(probs, y_true, LINE_COST, None)
     with raises(ValueError, key="coordinates", value=(5, 1)):
         compute_scores(probs, y_true, 1 - np.eye(2), LINE)

@@ -19,29 +19,27 @@ def random_probs(seed: int = 0) -> np.ndarray:
 def test_entropy_matching_recovers_the_sharpening_exponent(power: float, seed: int) -> None:
     probs = random_probs(seed)
     sharper = probs**power / (probs**power).sum(axis=1, keepdims=True)
-    result = match_entropy(probs, mean_entropy(sharper))
-    assert result.converged
-    assert result.power == pytest.approx(power, rel=1e-4)
-    np.testing.assert_allclose(result.probs, sharper, atol=1e-4)
+    matched, converged = match_entropy(probs, mean_entropy(sharper))
+    assert converged
+    np.testing.assert_allclose(matched, sharper, atol=1e-4)
 
 
 def test_match_entropy_preserves_class_ranking_and_normalization() -> None:
-    result = match_entropy(random_probs(), 0.3)
-    assert result.entropy == pytest.approx(0.3, abs=1e-6)
-    assert mean_entropy(result.probs) == result.entropy
-    np.testing.assert_array_equal(result.probs.argsort(axis=1), random_probs().argsort(axis=1))
-    np.testing.assert_allclose(result.probs.sum(axis=1), 1)
+    matched, _ = match_entropy(random_probs(), 0.3)
+    assert mean_entropy(matched) == pytest.approx(0.3, abs=1e-6)
+    np.testing.assert_array_equal(matched.argsort(axis=1), random_probs().argsort(axis=1))
+    np.testing.assert_allclose(matched.sum(axis=1), 1)
 
 
 @pytest.mark.parametrize("entropy", [-1.0, 0.0, np.log(4) + 0.1])
 def test_entropy_matching_returns_closest_result_if_target_is_unreachable(entropy: float) -> None:
     tied = np.vstack([random_probs(), [[0.5, 0.5, 0.0, 0.0]]])
-    result = match_entropy(tied, entropy)
-    assert not result.converged
-    assert np.isfinite(result.probs).all()
+    matched, converged = match_entropy(tied, entropy)
+    assert not converged
+    assert np.isfinite(matched).all()
     ends = [mean_entropy(sharpen(tied, power)) for power in (1e-3, 1e3)]
     closest = min(ends, key=lambda end: abs(end - entropy))
-    assert result.entropy == pytest.approx(closest, abs=1e-3)
+    assert mean_entropy(matched) == pytest.approx(closest, abs=1e-3)
 
 
 def test_mean_entropy_handles_zero_probabilities() -> None:

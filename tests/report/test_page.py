@@ -14,8 +14,9 @@ from fedkd.report.charts.clients import draw_partition, project_labels
 from fedkd.report.charts.svg import draw_svg
 from fedkd.report.layout import write_page
 from fedkd.report.page import write_report
-from fedkd.report.results import LabelGeometry, load_labels, load_predictions, load_results
+from fedkd.report.results import load_labels, load_predictions, load_results
 from fedkd.report.summary_text import describe_outliers
+from fedkd.transport.ground_cost import LabelSpace
 from tests.report.fake_run import CONTROL, METHODS, write_fake_run
 from tests.report.html_page import HOSTILE, Page
 
@@ -185,12 +186,12 @@ def test_draw_svg_restores_rcparams_after_error() -> None:
 def test_label_projection_preserves_planar_distances() -> None:
     points = np.array([[0.0, 0.0], [3.0, 0.0], [0.0, 4.0], [3.0, 5.0]])
     cost = np.linalg.norm(points[:, None] - points[None], axis=-1)
-    plane = project_labels(LabelGeometry(("a", "b", "c", "d"), "matrix", cost, None))
+    plane = project_labels(LabelSpace(("a", "b", "c", "d"), "matrix", cost, None))
     assert plane is not None
-    actual = np.linalg.norm(plane.points[:, None] - plane.points[None], axis=-1)
+    actual = np.linalg.norm(plane[0][:, None] - plane[0][None], axis=-1)
     assert actual == pytest.approx(cost)
-    assert "100" in plane.origin  # Explained variance in percent.
+    assert "100" in plane[1]  # Explained variance in percent.
 
 
 def test_label_projection_is_none_for_uniform_cost() -> None:
-    assert project_labels(LabelGeometry(("a", "b", "c"), "onehot", 1 - np.eye(3), None)) is None
+    assert project_labels(LabelSpace(("a", "b", "c"), "onehot", 1 - np.eye(3), None)) is None

@@ -25,20 +25,19 @@ def audit_class_sums(
     entries: Iterable[Mapping[str, Any]], seed: int, num_seeds: int = 1
 ) -> dict[str, dict[str, AttackResult]]:
     """Audit each distinct setting in a ledger; return the results by client and attack."""
-    settings = {
-        repr((e["mechanism"], e["parameters"], e["delta"])): e for e in entries if e["unit"]
-    }
+    settings = {}
+    for entry in (entry for entry in entries if entry["unit"]):
+        parameters = entry["parameters"]
+        noise = entry["event"]["noise"] if entry["event"] else parameters["noise_multiplier"]
+        setting = (entry["mechanism"], noise, parameters.get("num_honest", 1), entry["delta"])
+        settings[setting] = entry["client"]
     results, count = {}, num_seeds * len(settings)
-    for entry in settings.values():
-        noise, num_honest = (
-            entry["event"]["noise"] if entry["event"] else entry["parameters"]["noise_multiplier"],
-            entry["parameters"].get("num_honest", 1),
-        )
-        mechanism = MECHANISMS.parse({"name": entry["mechanism"], "noise_multiplier": noise}, "")
+    for (name, noise, num_honest, delta), client in settings.items():
+        mechanism = MECHANISMS.parse({"name": name, "noise_multiplier": noise}, "")
         assert isinstance(mechanism, Prototypes)
         scores = canary_scores(mechanism, num_honest, NoiseKey(seed, "canary"))
-        result = evaluate_attack(*scores, delta=entry["delta"], seed=seed, num_attacks=count)
-        results[entry["client"]] = {"canary": result}
+        result = evaluate_attack(*scores, delta=delta, seed=seed, num_attacks=count)
+        results[client] = {"canary": result}
     return results
 
 

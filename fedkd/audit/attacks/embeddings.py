@@ -5,12 +5,11 @@ from __future__ import annotations
 import math
 
 import numpy as np
+from sklearn.metrics import pairwise_distances_argmin_min
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.audit.attacks.scoring import clopper_pearson
-
-CHUNK_SIZE = 256
 
 
 def compare_embeddings(
@@ -36,8 +35,8 @@ def compare_embeddings(
     if not count or not len(released):
         return {"n": 0, "reason": "no held-out samples to compare with"}
     rng = make_rng(seed, "", 0, "rows of the embedding attack")
-    (to_private, private_id), (to_control, control_id) = (
-        nearest_neighbors(released, rows[np.sort(rng.permutation(len(rows))[:count])])
+    (private_id, to_private), (control_id, to_control) = (
+        pairwise_distances_argmin_min(released, rows[np.sort(rng.permutation(len(rows))[:count])])
         for rows in (private, held_out)
     )
     wins = (to_private < to_control) + 0.5 * (to_private == to_control)
@@ -58,17 +57,3 @@ def compare_embeddings(
         "n": len(released),
         "compared_with": count,
     }
-
-
-def nearest_neighbors(
-    points: Float64Array, others: Float64Array
-) -> tuple[Float64Array, Int64Array]:
-    """Return each point's Euclidean distance to its nearest neighbor, and that neighbor's index."""
-    squared = (others * others).sum(axis=1)
-    distances, indices = [], []
-    for start in range(0, len(points), CHUNK_SIZE):
-        chunk = points[start : start + CHUNK_SIZE]
-        to_others = squared - 2 * chunk @ others.T
-        distances.append(to_others.min(axis=1) + (chunk * chunk).sum(axis=1))
-        indices.append(to_others.argmin(axis=1))
-    return np.sqrt(np.maximum(np.concatenate(distances), 0)), np.concatenate(indices)

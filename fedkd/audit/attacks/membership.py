@@ -9,7 +9,6 @@ from __future__ import annotations
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.errors import ArgumentError
 
 PROB_FLOOR = 1e-6
 # With fewer reference models, per-sample standard deviations are too noisy to use.
@@ -39,12 +38,7 @@ def lira_scores(
             num_samples, num_classes): the other clients' teachers in the cooperative attack, or
             shadow models in the distillation-based attack (Shi et al., PoPETs 2025).
         label: True labels, shape (num_samples,).
-
-    Raises:
-        ValueError: If there are no reference models.
     """
-    if not len(reference_probs):
-        raise ArgumentError("$key must contain at least one model.", key="reference_probs")
     out_scores = np.stack([confidence_scores(reference, label) for reference in reference_probs])
     gap = confidence_scores(target, label) - out_scores.mean(axis=0)
     if len(reference_probs) < MIN_MODELS_FOR_STD:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -104,6 +105,7 @@ def evaluate_attack(
     is_member = np.arange(len(members) + len(nonmembers)) < len(members)
     fprs, tprs, _ = roc_curve(is_member, np.concatenate([members, nonmembers]))
     grid = np.geomspace(1 / len(nonmembers), 1, 30)
+    bound = partial(epsilon_lower_bound, members, nonmembers, delta=delta, seed=seed)
     return AttackResult(
         auc=area,
         low=low,
@@ -116,14 +118,8 @@ def evaluate_attack(
         },
         tpr_at_min_fpr=tpr_at_fpr(members, nonmembers, min_fpr) if min_fpr < 1 else None,
         roc=(grid.tolist(), np.interp(grid, fprs, tprs).tolist()),
-        epsilon_lower=epsilon_lower_bound(members, nonmembers, delta=delta, seed=seed),
-        epsilon_lower_adjusted=epsilon_lower_bound(
-            members,
-            nonmembers,
-            delta=delta,
-            seed=seed,
-            confidence=1 - (1 - CONFIDENCE) / num_attacks,
-        ),
+        epsilon_lower=bound(confidence=CONFIDENCE),
+        epsilon_lower_adjusted=bound(confidence=1 - (1 - CONFIDENCE) / num_attacks),
         delta=delta,
     )
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from statistics import fmean
 
 import matplotlib as mpl
@@ -17,28 +16,22 @@ from fedkd.report.charts.scatter import annotate_points
 from fedkd.report.charts.svg import GRID_COLOR, PANEL_SIZE, draw_svg, tooltip_id
 from fedkd.report.formatting import shorten
 from fedkd.report.layout import SvgFigure
-from fedkd.report.results import LabelGeometry, SeedResult
+from fedkd.report.results import SeedResult
+from fedkd.transport.ground_cost import LabelSpace
 
 MAX_CLIENTS = 40
 _MAX_IN_LEGEND, _MAX_IN_PANEL = 30, 12
 
 
-@dataclass(frozen=True)
-class LabelProjection:
-    """Class positions, shape (num_classes, 1 or 2), and a description of their ``origin``."""
-
-    points: Float64Array
-    origin: str
-
-
-def project_labels(labels: LabelGeometry) -> LabelProjection | None:
+def project_labels(labels: LabelSpace) -> tuple[Float64Array, str] | None:
     """Return the class coordinates if they are 1-D or 2-D, or else embed the ground cost in 2-D.
 
     The embedding is classical multidimensional scaling (Torgerson, 1952). The result is None if the
-    cost is uniform, since a plot would suggest structure that does not exist.
+    cost is uniform, since a plot would suggest structure that does not exist. Otherwise it is the
+    positions and a description of their origin.
     """
     if labels.coordinates is not None and labels.coordinates.shape[1] <= 2:
-        return LabelProjection(labels.coordinates, "the class coordinates")
+        return labels.coordinates, "the class coordinates"
     off_diagonal = labels.cost[~np.eye(len(labels.names), dtype=bool)]
     if off_diagonal.size == 0 or np.ptp(off_diagonal) <= 1e-9 * max(1.0, float(off_diagonal.max())):
         return None
@@ -48,13 +41,11 @@ def project_labels(labels: LabelGeometry) -> LabelProjection | None:
     top = np.argsort(values)[::-1][:2]
     variances = np.maximum(values[top], 0)
     explained = variances.sum() / np.abs(values).sum()
-    return LabelProjection(
-        vectors[:, top] * np.sqrt(variances),
-        f"classical MDS of the ground cost ({100 * explained:.0f} % explained variance)",
-    )
+    origin = f"classical MDS of the ground cost ({100 * explained:.0f} % explained variance)"
+    return vectors[:, top] * np.sqrt(variances), origin
 
 
-def draw_labels(labels: LabelGeometry | None) -> SvgFigure:
+def draw_labels(labels: LabelSpace | None) -> SvgFigure:
     """Plot the classes in one or two dimensions, with the colors of the partition chart."""
     if labels is None:
         return SvgFigure("The label geometry is not shown because labels.json is missing.")
@@ -63,9 +54,10 @@ def draw_labels(labels: LabelGeometry | None) -> SvgFigure:
         return SvgFigure(
             f"The label geometry ({labels.geometry}) is not shown: all errors have the same cost."
         )
-    is_1d = projection.points.shape[1] == 1
-    x = projection.points[:, 0]
-    y = np.zeros_like(x) if is_1d else projection.points[:, 1]
+    points, origin = projection
+    is_1d = points.shape[1] == 1
+    x = points[:, 0]
+    y = np.zeros_like(x) if is_1d else points[:, 1]
 
     def draw(figure: Figure) -> None:
         panel = figure.subplots()
@@ -91,12 +83,12 @@ def draw_labels(labels: LabelGeometry | None) -> SvgFigure:
     hint = " Hover over a point to see its name." if many else ""
     size = (2 * PANEL_SIZE if many else PANEL_SIZE, 1.5 if is_1d else 5.2 if many else 3.2)
     return SvgFigure(
-        f"Label geometry ({labels.geometry}), plotted from {projection.origin}.{hint}",
+        f"Label geometry ({labels.geometry}), plotted from {origin}.{hint}",
         draw_svg("geometry", "Label geometry", size, draw),
     )
 
 
-def draw_partition(result: SeedResult, labels: LabelGeometry | None) -> BarChart:
+def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
     """Chart each client's class distribution and the size of the transfer set."""
     counts = {
         name: client["label_counts"]
@@ -141,7 +133,7 @@ def draw_stage_times(results: Sequence[SeedResult]) -> BarChart:
     return BarChart(tuple(rows), "Duration of each stage, averaged over seeds.")
 
 
-def _class_colors(labels: LabelGeometry) -> list[str]:
+def _class_colors(labels: LabelSpace) -> list[str]:
     """Use a sequential colormap for ordinal or numerous classes, and a qualitative one if not."""
     count, points = len(labels.names), labels.coordinates
     order = np.arange(count)

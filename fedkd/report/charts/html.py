@@ -132,24 +132,6 @@ class BarChart:
         return max(sizes, default=0.0) or 1.0
 
 
-@dataclass(frozen=True)
-class MatrixCell:
-    """A heatmap cell with a color ``intensity`` from 0 to 100."""
-
-    text: str
-    intensity: int
-    tooltip: str
-
-
-@dataclass(frozen=True)
-class Matrix:
-    """A heatmap. Each row is (name, cells)."""
-
-    title: str
-    columns: tuple[str, ...]
-    rows: tuple[tuple[str, tuple[MatrixCell, ...]], ...] = ()
-
-
 def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
     """Return a chart point with a metric's mean, error bar and per-seed values, if it has data."""
     interval = stats.interval

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedkd.report.charts.html import LegendEntry, Mark, StripChart, StripRow, interval_marks
-from fedkd.report.results import LabelGeometry, Predictions, SeedResult, load_predictions
+from fedkd.report.results import Predictions, SeedResult, load_predictions
 from fedkd.report.summary import MAX_TEACHERS, Summary, SummaryRow
+from fedkd.transport.ground_cost import LabelSpace
 
 MAX_PANELS = 12
 _ENSEMBLE = "teachers-mean"
@@ -43,7 +44,7 @@ def _marks(row: SummaryRow, summary: Summary, metric: str) -> tuple[Mark, ...]:
 
 
 def predictions_to_plot(
-    results: Sequence[SeedResult], summary: Summary, labels: LabelGeometry | None
+    results: Sequence[SeedResult], summary: Summary, labels: LabelSpace | None
 ) -> dict[str, Predictions]:
     """Load the test predictions of the teacher ensemble and of the first few methods."""
     names = [row.name for row in summary.methods_in_order][: MAX_PANELS - 1]

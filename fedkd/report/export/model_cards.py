@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,15 +13,13 @@ import tomli_w
 from fedkd.errors import LedgerError
 from fedkd.models.serialization import README_FILE, update_readme
 from fedkd.privacy.guarantee import UNPROTECTED
-from fedkd.privacy.ledger_comparison import ClientTotals, compare_ledgers
-from fedkd.report.formatting import DASH, format_interval, format_number, sanitize
+from fedkd.privacy.ledger_comparison import compare_ledgers
 from fedkd.report.metrics import MetricStats
+from fedkd.report.parts import render_template
 from fedkd.report.results import SeedResult
 from fedkd.report.sections.client_evaluation import federated_headline
 from fedkd.report.summary import AGREEMENT_CAVEAT, Summary
-from fedkd.run_directory import RunDirectory
 
-MAX_CLIENTS = 30
 HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
 
@@ -37,31 +36,24 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         scenario = tomllib.loads(result.folder.scenario.read_text(encoding="utf-8"))
         if not (students := dict(_students(result, scenario))):
             continue
-        data, privacy = data_section(scenario, result), privacy_section(result.folder)
+        try:
+            totals = compare_ledgers(result.folder.root).totals
+        except LedgerError:
+            totals = None
+        sources = source_names(scenario)
+        render = partial(render_template, "model_card.md.jinja", result=result, index=index)
         for key, tables in students.items():
             metrics = by_method.get(key, {})
             lead = federated_headline([result]) * (key == result.client_evaluation.get("method"))
-            table = metrics_section(metrics, index, result.num_held_out)
-            sections = {
-                "Data": data,
-                "Training": training_section(key, result, tables),
-                "Evaluation": "\n\n".join([*lead, table]),
-                "Privacy": privacy,
+            values: dict[str, dict[str, Any]] = {
+                "Data": {"sources": sources},
+                "Training": {"method": key, "settings": tomli_w.dumps(_strip_directories(tables))},
+                "Evaluation": {"lead": lead, "metrics": metrics, "caveat": AGREEMENT_CAVEAT},
+                "Privacy": {"totals": totals, "unprotected": UNPROTECTED},
             }
-            metadata = card_metadata(result, source_names(scenario), metrics, index)
+            sections = {name: render(section=name, **values[name]).strip() for name in values}
+            metadata = card_metadata(result, sources, metrics, index)
             update_readme(result.folder.student(key), sections, metadata)
-
-
-def data_section(scenario: Mapping[str, Any], result: SeedResult) -> str:
-    """Build the model card section on data sources and sizes, without revealing any samples."""
-    lines = [f"- source: {', '.join(f'`{source}`' for source in source_names(scenario))}"]
-    if sizes := result.train_sizes.values():
-        private = f"{sum(sizes):,} private samples" if any(sizes) else "private samples"
-        lines.append(f"- {len(sizes)} clients with {private}, which stayed on the clients")
-    if count := len(result.clients) - len(sizes):
-        lines.append(f"- {count} pretrained teacher{'s' * (count > 1)}; training set size unknown")
-    lines.append(f"- a transfer set of {result.num_transfer or 0:,} unlabeled public samples")
-    return "\n".join(lines)
 
 
 def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
@@ -72,55 +64,6 @@ def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
         source for names in sources for source in (names if isinstance(names, list) else [names])
     ]
     return tuple(dict.fromkeys(_strip_directories(str(source)) for source in listed if source))
-
-
-def training_section(key: str, result: SeedResult, tables: Mapping[str, Any]) -> str:
-    """Describe the student's training, quoting the relevant scenario tables."""
-    settings = tomli_w.dumps(_strip_directories(tables)).strip()
-    return (
-        f"Distilled with `{key}` in scenario `{result.scenario}`, seed {result.seed}. Method and "
-        f"student settings not listed here use fedkd's defaults:\n\n```toml\n{settings}\n```"
-    )
-
-
-def metrics_section(metrics: Mapping[str, MetricStats], seed: int, num_held_out: int | None) -> str:
-    """Tabulate the test metrics of the seed at index ``seed`` next to the mean over all seeds."""
-    lines = [
-        f"Results on {num_held_out:,} held-out transfer samples. {AGREEMENT_CAVEAT}"
-        if num_held_out
-        else "Results on the test set:",
-        "",
-        "| | this model | all seeds, 95 % |",
-        "|---|---|---|",
-    ]
-    for title, stats in metrics.items():
-        if stats.interval is not None:
-            value = stats.values[seed]
-            cell = DASH if value is None else format_number(value)
-            lines.append(
-                f"| {title} | {cell} | {format_interval(stats.interval, with_bootstrap=True)} |"
-            )
-    notes = "± is the confidence interval over seeds; the bootstrap interval is in parentheses."
-    return "\n".join([*lines, "", notes])
-
-
-def privacy_section(folder: RunDirectory) -> str:
-    """Build the model card section on the data each client sent and its privacy guarantee."""
-    try:
-        totals = compare_ledgers(folder.root).totals
-    except LedgerError:
-        return "The privacy ledger is missing or unreadable, so no guarantee can be stated."
-    lines = [
-        "Clients released predictions on public samples, as recorded in the privacy ledger. "
-        "ε and δ cover all releases of a client.",
-        "",
-        "| client | predictions | mechanism | ε | δ | privacy unit |",
-        "|---|---|---|---|---|---|",
-        *map(_privacy_row, totals[:MAX_CLIENTS]),
-    ]
-    if len(totals) > MAX_CLIENTS:
-        lines.append(f"\nThe ledger lists {len(totals) - MAX_CLIENTS} more clients.")
-    return "\n".join(lines)
 
 
 def card_metadata(
@@ -155,15 +98,6 @@ def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[st
     for key, method in zip(keys, scenario.get("method", ()), strict=False):
         if (result.folder.student(key) / README_FILE).is_file():
             yield key, {"method": [method], **model}
-
-
-def _privacy_row(total: ClientTotals) -> str:
-    guarantee = total.guarantee
-    cells = f"none | | {UNPROTECTED}"
-    if guarantee.unit is not None:
-        cells = f"{guarantee.epsilon:.4g} | {guarantee.delta:g} | one {guarantee.unit}"
-    name = sanitize(total.client).replace("|", "\\|")
-    return f"| {name} | {total.num_samples:,} | {total.mechanism} | {cells} |"
 
 
 def _strip_directories(value: Any) -> Any:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedkd.privacy.ledger_comparison import ClientTotals, LedgerComparison
-from fedkd.report.terminal.table import is_terminal, print_notes, print_table, print_text
+from fedkd.report.terminal.table import print_notes, print_table, print_text
 
 _HEADER = ("", "replies", "releases", "samples", "bytes", "mechanism", "epsilon", "delta", "unit")
 
 
 def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None:
-    """Print each client's privacy ledger totals (one line if piped) and optionally all entries."""
+    """Print each client's privacy ledger totals and optionally all entries."""
     if entries:
         for entry in comparison.entries:
             parts = [entry["client"], entry["request"], f"{entry['wire_bytes']} bytes"]
@@ -19,12 +19,8 @@ def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None
             if entry["processing"] not in ("none", "exact", entry["mechanism"]):
                 parts.append(entry["processing"])
             print_text("  ".join(parts))
-    if is_terminal():
-        print_table(_HEADER, [_row(total) for total in comparison.totals])
-        _print_caveats(comparison.totals)
-    else:
-        for total in comparison.totals:
-            print_text("  ".join(_cells(total)))
+    print_table(_HEADER, [_row(total) for total in comparison.totals])
+    _print_caveats(comparison.totals)
     print_notes(*dict.fromkeys(total.trust for total in comparison.totals if total.trust))
     replies = sum(total.num_replies for total in comparison.totals)
     count = sum(total.wire_bytes for total in comparison.totals)
@@ -49,29 +45,7 @@ def _row(total: ClientTotals) -> list[str]:
 def _print_caveats(totals: Sequence[ClientTotals]) -> None:
     notes = [f"metrics sent without noise: {', '.join(t.metric_names) or 'none'}" for t in totals]
     for total in totals:
-        if total.guarantee.unit is None and total.partial_guarantee.epsilon:
-            notes.append(_describe_guarantee(total))
+        if total.guarantee.unit is None and (partial := total.partial_guarantee).epsilon:
+            bound = f"epsilon {partial.epsilon:.4g} at delta {partial.delta:g} per {partial.unit}"
+            notes.append(f"no guarantee: {bound} covers only some releases")
     print_notes(*dict.fromkeys(notes))
-
-
-def _cells(total: ClientTotals) -> list[str]:
-    return [
-        total.client,
-        f"{total.num_replies} replies",
-        f"{total.num_releases} releases",
-        f"{total.num_samples} samples",
-        f"{total.wire_bytes} bytes",
-        f"mechanism {total.mechanism}",
-        _describe_guarantee(total),
-        f"metrics sent without noise: {', '.join(total.metric_names) or 'none'}",
-    ]
-
-
-def _describe_guarantee(total: ClientTotals) -> str:
-    guarantee, partial = total.guarantee, total.partial_guarantee
-    if guarantee.unit is not None:
-        return f"epsilon {guarantee.epsilon:.4g} at delta {guarantee.delta:g} per {guarantee.unit}"
-    if not partial.epsilon:
-        return "no guarantee"
-    bound = f"epsilon {partial.epsilon:.4g} at delta {partial.delta:g} per {partial.unit}"
-    return f"no guarantee: {bound} covers only some releases"
