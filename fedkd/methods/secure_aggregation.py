@@ -120,13 +120,9 @@ def adapt_to_secure_aggregation(
 ) -> tuple[Method, ...]:
     """Copy the methods, disabling the weighting and prior correction already done by clients."""
     update = {"prior_correction": "none"} if plan.prior_strength else {}
-    return tuple(
-        method.model_copy(
-            update={
-                "weights": "uniform",
-                "display_name": method.key,
-                "aggregation": config.for_method(method.aggregation).model_copy(update=update),
-            }
-        )
-        for method in methods
-    )
+    adapted = []
+    for method in methods:
+        table = config.for_method(method.aggregation).model_copy(update=update)
+        settings = {"weights": "uniform", "display_name": method.key, "aggregation": table}
+        adapted.append(method.model_copy(update=settings))
+    return tuple(adapted)

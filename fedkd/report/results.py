@@ -131,7 +131,7 @@ def load_labels(results: Iterable[SeedResult]) -> LabelSpace | None:
     for result in results:
         values = read_json_or_none(result.folder.root / "labels.json")
         with suppress(KeyError, TypeError, ValueError):
-            names, points = tuple(values["names"]), values["coordinates"]
+            names, points = tuple(map(str, values["names"])), values["coordinates"]
             cost = np.array(values["cost"], np.float64).reshape(len(names), len(names))
             coordinates = np.array(points, np.float64).reshape(len(names), -1) if points else None
             return LabelSpace(names, values["geometry"], cost, coordinates)

@@ -203,23 +203,15 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
     same per client under ``clients``. ``paired`` has the differences from the baseline method as
     {mean, interval, seeds, lower, higher}. Missing metrics and single-seed intervals are None.
     """
-    groups = {"methods": summary.methods, "baselines": summary.baselines}
-    stats = {
-        group: {
-            row.name: _metrics_to_dict(row.metrics)
-            | {"clients": {client: _metrics_to_dict(m) for client, m in row.clients.items()}}
-            for row in rows
-        }
-        for group, rows in groups.items()
-    }
-    paired = {
-        group: {
-            row.name: {name: _difference_to_dict(d) for name, d in row.paired.items()}
-            for row in rows
-            if row.name != summary.baseline
-        }
-        for group, rows in groups.items()
-    }
+    stats: dict[str, Any] = {}
+    paired: dict[str, Any] = {}
+    for group, rows in (("methods", summary.methods), ("baselines", summary.baselines)):
+        stats[group], paired[group] = {}, {}
+        for row in rows:
+            clients = {client: _metrics_to_dict(m) for client, m in row.clients.items()}
+            stats[group][row.name] = _metrics_to_dict(row.metrics) | {"clients": clients}
+            if row.name != summary.baseline:
+                paired[group][row.name] = {m: _difference_to_dict(d) for m, d in row.paired.items()}
     return {
         VERSION_KEY: FORMAT_VERSION,
         "scenario": summary.scenario,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import torch
@@ -61,6 +61,7 @@ class GibbsKernel:
     epsilon: float
     kernel32: Tensor | None
     kernel64: Tensor | None
+    _packed: dict[torch.dtype, PackedKernel] = field(default_factory=dict, init=False, repr=False)
 
     def kernel(self, dtype: torch.dtype, tolerance: float) -> Tensor | None:
         """Return exp(−C/ε) in the lowest sufficient precision, or None to use the log domain."""
@@ -69,15 +70,10 @@ class GibbsKernel:
 
     def packed(self, like: Tensor) -> PackedKernel:
         """Return the Gibbs kernel packed for compiled Sinkhorn, in the dtype of ``like``."""
-        return self._packed_single if like.dtype == torch.float32 else self._packed_double
-
-    @cached_property
-    def _packed_single(self) -> PackedKernel:
-        return _pack(self.kernel32)
-
-    @cached_property
-    def _packed_double(self) -> PackedKernel:
-        return _pack(self.kernel64)
+        if like.dtype not in self._packed:
+            kernel = self.kernel32 if like.dtype == torch.float32 else self.kernel64
+            self._packed[like.dtype] = _pack(kernel)
+        return self._packed[like.dtype]
 
 
 def gibbs_kernel(cost: Tensor, epsilon: float) -> GibbsKernel:

@@ -79,12 +79,11 @@ def card_metadata(
         stats: The student's metrics, by title.
         seed: Index of this student's seed in the per-seed values.
     """
-    values = {
-        HUB_METRIC_TYPES[title]: stats[title].values[seed]
-        for title in HUB_METRIC_TYPES
-        if title in stats
-    }
-    metrics = [{"type": name, "value": v} for name, v in values.items() if v is not None]
+    metrics = [
+        {"type": name, "value": value}
+        for title, name in HUB_METRIC_TYPES.items()
+        if title in stats and (value := stats[title].values[seed]) is not None
+    ]
     dataset = {"name": data[0], "type": data[0].removeprefix(HUB_PREFIX)}
     index = {"name": result.scenario, "results": [{"dataset": dataset, "metrics": metrics}]}
     hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]

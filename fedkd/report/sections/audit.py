@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
@@ -168,22 +168,12 @@ def _draw_membership(audits: Sequence[Audit]) -> StripChart:
     """Chart the membership inference AUC per client and attack, with the first seed's interval."""
     seeds = [audit["membership"] for audit in audits if audit.get("membership")]
 
-    def marks(client: str) -> tuple[Mark, ...]:
-        by_attack = {
-            attack: [seed[client][attack] for seed in seeds if attack in seed.get(client, {})]
-            for attack in _ATTACKS
-        }
-        return tuple(
-            _mark(
-                [metrics["auc"] for metrics in per_seed],
-                *_ATTACKS[attack],
-                bounds=(per_seed[0]["low"], per_seed[0]["high"]),
-            )
-            for attack, per_seed in by_attack.items()
-            if per_seed
-        )
+    def marks(client: str) -> Iterator[Mark]:
+        for attack, style in _ATTACKS.items():
+            if runs := [seed[client][attack] for seed in seeds if attack in seed.get(client, {})]:
+                yield _mark([run["auc"] for run in runs], *style, (runs[0]["low"], runs[0]["high"]))
 
-    rows = tuple(StripRow(client, (marks(client),)) for client in _clients(seeds) if marks(client))
+    rows = tuple(StripRow(c, (cell,)) for c in _clients(seeds) if (cell := tuple(marks(c))))
     return StripChart(
         ("AUC",),
         rows,

@@ -68,10 +68,6 @@ def _draw_history(metric: str, lines: Mapping[str, Mapping[int, float]]) -> SvgF
     return SvgFigure(f"{title}. The dashed line averages the clients’ models{local}.", svg)
 
 
-def _local_accuracy(metrics: Mapping[str, float]) -> float:
-    return metrics.get("personal_accuracy", metrics.get("accuracy", 0.0))
-
-
 def _round_row(number: int, seeds: Sequence[Record]) -> tuple[str, ...]:
     spent = [seed["epsilon"] for seed in seeds if seed.get("epsilon") is not None]
     traffic = format_bytes(fmean(seed.get("bytes", 0) for seed in seeds))
@@ -86,25 +82,19 @@ def _client_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:
     """
     student = next(iter(results[0].methods))
     for name in results[0].clients:
-        pairs = [
-            (client["local_only"]["accuracy"], _local_accuracy(client["local_test"]))
-            for client in (result.clients.get(name, {}) for result in results)
-            if client.get("local_only", {}).get("num_samples")
-            and client.get("local_test", {}).get("num_samples")
-        ]
-        if pairs:
-            before, after = (list(column) for column in zip(*pairs, strict=True))
-            gain = paired_difference(after, before).interval
-            means = fmean(before), fmean(after)
-            simulated = (r.methods[student].get("clients", {}).get(name) for r in results)
-            reported = (r.clients.get(name, {}).get("student", {}) for r in results)
-            student_scores = [one or other for one, other in zip(simulated, reported, strict=True)]
-            values = [
-                scores["accuracy"]
-                for scores in student_scores
-                if scores.get("accuracy") is not None
-            ]
-            yield (
-                *(name, *(f"{mean:.3f}" for mean in means), format_interval(gain)),
-                *(f"{fmean(values):.3f}" if values else DASH, *means),
-            )
+        before, after, distilled = [], [], []
+        for result in results:
+            client = result.clients.get(name, {})
+            first, last = client.get("local_only", {}), client.get("local_test", {})
+            if first.get("num_samples") and last.get("num_samples"):
+                before.append(first["accuracy"])
+                after.append(last.get("personal_accuracy", last.get("accuracy", 0.0)))
+            simulated = result.methods.get(student, {}).get("clients") or {}
+            scores = simulated.get(name) or client.get("student", {})
+            if scores.get("accuracy") is not None:
+                distilled.append(scores["accuracy"])
+        if before:
+            gain = format_interval(paired_difference(after, before).interval)
+            start, end = fmean(before), fmean(after)
+            shared = f"{fmean(distilled):.3f}" if distilled else DASH
+            yield name, f"{start:.3f}", f"{end:.3f}", gain, shared, start, end

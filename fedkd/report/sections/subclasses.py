@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 from typing import Any
 
 import numpy as np
@@ -61,23 +62,15 @@ def compare_usage(
     """Chart LELP pseudo-subclass proportions, shape (num_heads, num_classes, num_subclasses)."""
     charts = []
     for index, name in enumerate(class_names[:MAX_CLASSES]):
-        rows = tuple(
-            (head, _usage_segments(fractions), f"{100 * fractions.max():.0f} %")
-            for head, fractions in zip(heads[:MAX_HEADS], usage[:, index], strict=False)
-        )
-        charts.append((name, BarChart(rows)))
+        rows = []
+        for head, shares in zip(heads[:MAX_HEADS], usage[:, index], strict=False):
+            segments = tuple(
+                Segment(share, to_hex(color), f"subclass {number}, {100 * share:.0f} %")
+                for number, (share, color) in enumerate(zip(shares, cycle(_COLORS)), 1)
+            )
+            rows.append((head, segments, f"{100 * shares.max():.0f} %"))
+        charts.append((name, BarChart(tuple(rows))))
     return charts
-
-
-def _usage_segments(fractions: Float64Array) -> tuple[Segment, ...]:
-    return tuple(
-        Segment(
-            float(fraction),
-            to_hex(_COLORS[index % len(_COLORS)]),
-            f"subclass {index + 1}, {100 * fraction:.0f} %",
-        )
-        for index, fraction in enumerate(fractions)
-    )
 
 
 def draw_projection(

@@ -47,5 +47,5 @@ def _print_caveats(totals: Sequence[ClientTotals]) -> None:
     for total in totals:
         if total.guarantee.unit is None and (partial := total.partial_guarantee).epsilon:
             bound = f"epsilon {partial.epsilon:.4g} at delta {partial.delta:g} per {partial.unit}"
-            notes.append(f"no guarantee: {bound} covers only some releases")
+            notes.append(f"{total.client} has no guarantee: {bound} covers only some releases")
     print_notes(*dict.fromkeys(notes))
