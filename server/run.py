@@ -1,10 +1,9 @@
-"""The run driver: rounds, early stopping and the result of one seed, for every task."""
+"""The run driver: the rounds and the result of one seed, for every task."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
 from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
@@ -44,9 +43,9 @@ def _create_task(context: RunContext) -> ServerTask[Any]:
 
 
 def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[OutcomeT]:
-    """Run all rounds, unless early stopping or exhausted privacy budgets end the run first."""
+    """Run all rounds, unless exhausted privacy budgets end the run first."""
     rounds, dispatcher = context.rounds, context.dispatcher
-    history, scores = list[OutcomeT](), list[float]()
+    history: list[OutcomeT] = []
     for index in range(rounds.count):
         clients = rounds.sample_clients(context.clients, context.seed, index)
         quorum = min(context.quorum, len(clients))
@@ -59,15 +58,5 @@ def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[Outcome
                 raise
             message = f"Stopped before round {index + 1}: privacy budgets are exhausted. {error}"
             folder.warn(Notice(message, code="rounds_out_of_budget", num_rounds=index))
-            break
-        if rounds.early_stopping is None:
-            continue
-        scores.append(task.score(history[-1]))
-        if index - int(np.argmax(scores)) >= rounds.early_stopping.patience:
-            message = (
-                f"Stopped early after {len(history)} of {rounds.count} rounds, because the "
-                f"{rounds.early_stopping.metric!r} metric stopped improving."
-            )
-            folder.warn(Notice(message, code="early_stopping", num_rounds=len(history)))
             break
     return history

@@ -60,8 +60,5 @@ class ServerTask(Protocol[OutcomeT]):
             QuorumError: If too few clients reply.
         """
 
-    def score(self, outcome: OutcomeT) -> float:
-        """Return the early-stopping metric of a round; higher is better."""
-
     def evaluate(self, history: Sequence[OutcomeT]) -> SeedResult:
         """Evaluate the last round's models, filling in only the task-specific result fields."""

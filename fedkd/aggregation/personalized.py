@@ -38,15 +38,6 @@ def knowledge_coefficients(probs: Float64Array, uniformity: float) -> Float64Arr
     return weights
 
 
-def mean_agreement(predictions: Ensemble) -> float:
-    """Return the fraction of teacher predictions whose argmax matches that of the ensemble."""
-    consensus = mixture(predictions, "uniform").argmax(axis=1)
-    rows = slice(0, predictions.num_samples)
-    mask = predictions.read_mask(rows)
-    matches = [probs.argmax(axis=1) == consensus for probs in read_teachers(predictions, rows)]
-    return float((np.stack(matches) * mask).sum() / mask.sum())
-
-
 def read_predictions(predictions: Ensemble) -> Float64Array:
     """Load up to ``MAX_SAMPLES`` predictions, shape (num_teachers, num_samples, num_classes)."""
     rows = slice(0, min(predictions.num_samples, MAX_SAMPLES))

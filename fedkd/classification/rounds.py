@@ -25,17 +25,6 @@ def check_rounds(scenario: Scenario, methods: Sequence[Method]) -> None:
                 hint="Use a method that only needs class probabilities, such as 'cross-entropy'.",
             )
     _check_extra_training(scenario, "multiple rounds")
-    if rounds.reuse_stale_predictions and rounds.samples_per_round is not None:
-        raise ScenarioError(
-            "$key needs the same samples in every round. Remove `rounds.samples_per_round`.",
-            key="rounds.reuse_stale_predictions",
-            value=True,
-        )
-    metric = rounds.early_stopping.metric if rounds.early_stopping else None
-    if metric == "coherence" or (metric == "server" and server is None):
-        table = "topics" if metric == "coherence" else "server"
-        message = f"$key = $value requires a [{table}] table. Use 'agreement' instead."
-        raise ScenarioError(message, key="rounds.early_stopping.metric", value=metric)
     if server is not None and rounds.samples_per_round is not None and server.use_as_teacher:
         message = "$key does not support a server teacher. Set `server.use_as_teacher = false`."
         raise ScenarioError(message, key="rounds.samples_per_round", value=rounds.samples_per_round)

@@ -12,25 +12,12 @@ from fedkd.errors import ScenarioError
 from fedkd.scenario.base import BaseConfig, PositiveFloat, PositiveInt
 
 
-class EarlyStoppingConfig(BaseConfig):
-    """The criterion for stopping co-distillation before the last round."""
-
-    metric: Literal["agreement", "server", "coherence"] = Field(
-        "agreement",
-        description="Metric to maximize for early stopping: the clients' agreement with the "
-        "ensemble, the first student's score on the server's validation set (server), or its topic "
-        "coherence on the public documents.",
-    )
-    patience: PositiveInt = Field(1, description="Rounds without improvement before stopping.")
-
-
 class RoundsConfig(BaseConfig):
     """Co-distillation: each round, teachers train on their aggregated output and predict again.
 
     The aggregate sent to clients consists of soft labels for transfer samples or, for topic models,
     the first student's topics. Clients send the same kind of data as in one-shot distillation.
-    Topic models only use ``count``, ``clients_per_round``, ``client_fraction``,
-    ``reuse_stale_predictions`` and ``early_stopping``.
+    Topic models only use ``count``, ``clients_per_round`` and ``client_fraction``.
     """
 
     count: PositiveInt = Field(3, description="Communication rounds; 1 is one-shot.")
@@ -46,9 +33,6 @@ class RoundsConfig(BaseConfig):
     client_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
         None, description="Fraction of clients sampled per round. By default, all participate."
     )
-    reuse_stale_predictions: bool = Field(
-        False, description="Reuse the last predictions of clients that are absent from a round."
-    )
     consensus: Literal["shared", "personalized"] = Field(
         "shared",
         description="Soft labels that clients train on: the first method's aggregate of all "
@@ -58,9 +42,6 @@ class RoundsConfig(BaseConfig):
         "every-round",
         description="Rounds in which teachers train on private data. With first-round and DP "
         "training, later rounds consume no additional privacy budget.",
-    )
-    early_stopping: EarlyStoppingConfig | None = Field(
-        None, description="Stop co-distillation when a metric no longer improves."
     )
     digest_epochs: PositiveInt = Field(
         5,

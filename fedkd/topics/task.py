@@ -20,13 +20,7 @@ from fedkd.topics.plan import plan
 from fedkd.topics.prepare import input_hashes, prepare
 from fedkd.topics.report.summary import headline, print_topic_table, summarize_topics
 
-_ROUND_KEYS = {
-    "count",
-    "clients_per_round",
-    "client_fraction",
-    "reuse_stale_predictions",
-    "early_stopping",
-}
+_ROUND_KEYS = {"count", "clients_per_round", "client_fraction"}
 
 
 class TopicTask:
@@ -102,9 +96,6 @@ def _check_rounds(scenario: Scenario) -> None:
         return
     for key in sorted(rounds.model_fields_set - _ROUND_KEYS):
         raise _unsupported(f"rounds.{key}", getattr(rounds, key))
-    stopping = rounds.early_stopping
-    if stopping is not None and stopping.metric != "coherence":
-        raise _unsupported("rounds.early_stopping.metric", stopping.metric, "Use 'coherence'.")
     if rounds.count > 1:  # A single round does not sample clients.
         rounds.check_quorum(scenario.clients.count, scenario.clients.quorum)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fedkd.aggregation.personalized import mean_agreement
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, check_variation, compute_agreement_scores
 from fedkd.classification.label_sets import resolve_label_sets
@@ -21,7 +20,6 @@ from fedkd.privacy.mechanisms.prototypes import uses_prototypes
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.report.results import SeedResult
 from fedkd.run_directory import RunDirectory
-from fedkd.scenario.rounds import EarlyStoppingConfig
 
 from ..task import ClientSample, RunContext
 from .agreement import evaluate_agreement
@@ -42,7 +40,6 @@ from .round import (
 )
 from .secure_aggregation import run_secure_protocol
 from .server_teacher import ServerTeacher
-from .stale_predictions import add_stale_predictions, clear_stale_predictions
 
 
 class ClassificationServer:
@@ -89,7 +86,7 @@ class ClassificationServer:
         folder, last = sample.folder, history[-1] if history else None
         settings = self._round_settings(sample, history)
         with folder.stage("clients"):
-            replies, views, agreement = self._collect(settings, folder, last)
+            replies, views, agreement = self._collect(settings, folder)
         trainer = replace(self.trainer, folder=folder, previous_round=last.folder if last else None)
         if settings.transfer.query_range is not None:
             rows = slice(*settings.transfer.query_range)
@@ -100,13 +97,6 @@ class ClassificationServer:
         test = self.teacher.add_predictions(replies.test, "test") if self.teacher else replies.test
         ensembles = method_ensembles(self.methods, test, views, self.method_spaces)
         return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)
-
-    def score(self, outcome: RoundOutcome) -> float:
-        """Return the early-stopping metric: teacher agreement or validation log-likelihood."""
-        if (self.context.rounds.early_stopping or EarlyStoppingConfig()).metric == "agreement":
-            return mean_agreement(outcome.replies.transfer)
-        assert self.teacher is not None, "ensured by scenario validation"
-        return self.teacher.score_student(outcome.folder.student(self.methods[0].key))
 
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""
@@ -154,7 +144,7 @@ class ClassificationServer:
         )
 
     def _collect(
-        self, settings: ProtocolSettings, folder: RunDirectory, last: RoundOutcome | None
+        self, settings: ProtocolSettings, folder: RunDirectory
     ) -> tuple[ClientReplies, dict[str, TeacherPredictions], AgreementScores]:
         """Collect or reload client replies, with per-method predictions and teacher agreement."""
         methods, teacher, dispatcher = self.methods, self.teacher, self.context.dispatcher
@@ -164,12 +154,7 @@ class ClassificationServer:
         elif self.uses_prototypes:
             replies = run_prototype_protocol(self.context, settings)
         elif self.secagg is None:
-            clear_stale_predictions(folder)
             replies = run_protocol(dispatcher, settings)
-            if last is not None and self.context.rounds.reuse_stale_predictions:
-                replies = add_stale_predictions(
-                    replies, last.replies, folder=folder, settings=settings
-                )
         else:
             replies = run_secure_protocol(dispatcher, settings, self.secagg)
         transfer = replace(replies.transfer, label_sets=self.label_sets)

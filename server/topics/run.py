@@ -6,16 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import Notice
 from fedkd.report.results import SeedResult
 from fedkd.scenario.topics import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import distinct_queries, parse_topic_methods
-from fedkd.topics.metrics.diversity import top_words
-from fedkd.topics.metrics.evaluation import evaluate_topics
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.protocol.encoding import encode_beta
 from fedkd.topics.protocol.vocabulary import build_shared_vocabulary
@@ -60,12 +56,6 @@ class TopicServer:
             trainer = self._trainer(draw.round_index, history, checkpoint)
         students = trainer.distill_all(self.methods)
         return TopicRound(folder, self.methods, trainer, checkpoint["teachers"], students)
-
-    def score(self, outcome: TopicRound) -> float:
-        """Return the NPMI of the first student's topics on the public documents."""
-        documents, student = outcome.trainer.documents, outcome.students[outcome.methods[0].key]
-        words = np.array(documents.vocabulary.words)[top_words(student.topics)]
-        return float(np.nan_to_num(evaluate_topics(documents.texts, words.tolist())[0], nan=-1.0))
 
     def evaluate(self, history: Sequence[TopicRound]) -> SeedResult:
         """Evaluate the topics of students and teachers."""
@@ -140,10 +130,6 @@ class TopicServer:
         clients = {
             client: {**metrics, "num_samples": sizes[client]} for client, metrics in trained.items()
         }
-        if history and self.context.rounds.reuse_stale_predictions:
-            last = history[-1]
-            clients = {c: dict(m) for c, m in last.trainer.predictions.clients.items()} | clients
-            teachers = {c: dict(m) for c, m in last.teacher_metrics.items()} | teachers
         return {
             "vocabulary": list(vocabulary.words),
             "vocabulary_id": vocabulary.id,

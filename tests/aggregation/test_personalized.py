@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.aggregation.personalized import knowledge_coefficients, mean_agreement, mix_predictions
+from fedkd.aggregation.personalized import knowledge_coefficients, mix_predictions
 
 
 @pytest.fixture
@@ -44,8 +44,3 @@ def test_mix_predictions_computes_weighted_mean(probs, make_predictions):
     np.testing.assert_allclose(
         mix_predictions(predictions, weights), probs[:2].mean(axis=0), atol=1e-5
     )
-
-
-def test_mean_agreement_is_one_for_identical_teachers(probs, make_predictions):
-    assert mean_agreement(make_predictions(probs[[0, 0, 0]])) == 1
-    assert mean_agreement(make_predictions(probs)) < 0.9

@@ -132,32 +132,6 @@ def test_rounds_use_different_samples_and_clients(tmp_path):
     ]
 
 
-def test_stale_predictions_are_reused_for_unsampled_clients(tmp_path):
-    def sampled_scenario(name: str, **rounds: Any):
-        return rounds_scenario(tmp_path / name, {"count": 3, "clients_per_round": 2} | rounds)
-
-    reuse, interrupted = (
-        sampled_scenario(name, reuse_stale_predictions=True) for name in ("reuse", "interrupted")
-    )
-    folder, no_reuse = run(reuse), run(sampled_scenario("no-reuse"))
-    names = [
-        [set(read_json(directory.at_round(n).checkpoint)["sizes"]) for n in range(3)]
-        for directory in (folder, no_reuse)
-    ]
-    sampled = names[1]
-    assert names[0] == [sampled[0], sampled[0] | sampled[1], sampled[0] | sampled[1] | sampled[2]]
-    assert names[0][2] > sampled[2]
-    for client in names[0][2]:
-        last = max(n for n in range(3) if client in sampled[n])
-        now, then = (
-            folder.at_round(n).transfer_predictions / client / "probs.npy" for n in (2, last)
-        )
-        assert now.read_bytes() == then.read_bytes()
-    with pytest.raises(PowerCutError):
-        run(interrupted, tap=power_cut(50))
-    assert same_history(folder, run(interrupted))
-
-
 def test_rounds_match_reference_fedmd_implementation(tmp_path):
     settings = {"model": "mlp", "hidden_sizes": [8], "epochs": 3}
     scenario = small(
@@ -265,14 +239,6 @@ def test_late_client_joins_next_round(tmp_path):
     assert requests[1:3] == [f"train/{name}/round-1", f"digest/{name}/0/round-1"]
 
 
-def test_early_stopping_ends_rounds_when_agreement_plateaus(tmp_path):
-    stopping = {"metric": "agreement", "patience": 1}
-    folder = run(rounds_scenario(tmp_path, {"count": 9, "early_stopping": stopping}))
-    rounds = read_json(folder.result)["rounds"]
-    assert 1 < len(rounds) < 9
-    assert events(folder, code="early_stopping", num_rounds=len(rounds))
-
-
 @pytest.mark.parametrize(
     ("changes", "error", "key"),
     [
@@ -282,26 +248,11 @@ def test_early_stopping_ends_rounds_when_agreement_plateaus(tmp_path):
             ScenarioError,
             "clients.quorum",
         ),
-        (
-            {"rounds": {"samples_per_round": 50, "reuse_stale_predictions": True}},
-            ScenarioError,
-            "rounds.reuse_stale_predictions",
-        ),
         ({"rounds": {}, "method": [{"name": "lelp"}]}, ScenarioError, "method.0.name"),
         (
             {"rounds": {}, "privacy": {"secure_aggregation": True}},
             ScenarioError,
             "privacy.secure_aggregation",
-        ),
-        (
-            {"rounds": {"early_stopping": {"metric": "server"}}},
-            ScenarioError,
-            "rounds.early_stopping.metric",
-        ),
-        (
-            {"rounds": {"early_stopping": {"metric": "coherence"}}},
-            ScenarioError,
-            "rounds.early_stopping.metric",
         ),
     ],
 )

@@ -85,9 +85,8 @@ def test_run_resumed_in_second_round_matches_uninterrupted_run(
     assert outcome(run(tmp_path, {"count": 2})) == outcome(two_rounds)
 
 
-@pytest.mark.parametrize("reuse_stale", [False, True])
-def test_clients_are_sampled_per_round_from_seed(reuse_stale: bool, tmp_path: Path) -> None:
-    rounds = {"count": 3, "clients_per_round": 2, "reuse_stale_predictions": reuse_stale}
+def test_clients_are_sampled_per_round_from_seed(tmp_path: Path) -> None:
+    rounds = {"count": 3, "clients_per_round": 2}
     folder = run(tmp_path, rounds)
     sampled = [
         RoundsConfig(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
@@ -95,8 +94,7 @@ def test_clients_are_sampled_per_round_from_seed(reuse_stale: bool, tmp_path: Pa
     assert len(set(sampled)) > 1, "the test needs different clients in different rounds"
     history = read_json(folder.result)["rounds"]
     for index, metrics in enumerate(history):
-        expected = frozenset().union(*sampled[: index + 1]) if reuse_stale else sampled[index]
-        assert set(metrics["clients"]) == expected
+        assert set(metrics["clients"]) == sampled[index]
     queried = {
         e["client"] for e in folder.records("ledger") if e["request"].startswith("vocabulary")
     }
@@ -232,15 +230,6 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
     assert outcome(run_in("cut")) == outcome(uninterrupted)
 
 
-def test_rounds_stop_early_when_coherence_plateaus(tmp_path: Path) -> None:
-    folder = run(tmp_path, {"count": 9, "early_stopping": {"metric": "coherence"}})
-    rounds = read_json(folder.result)["rounds"]
-    assert 1 < len(rounds) < 9
-    assert events(folder, code="early_stopping", num_rounds=len(rounds))
-    last = folder.root / "rounds" / str(len(rounds) - 1)
-    assert (folder.root / "student").resolve().is_relative_to(last)
-
-
 def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
     plan = make_plan(small_topics(tmp_path, rounds={"count": 3, "clients_per_round": 2}))
     assert "rounds" in dict(plan.releases)
@@ -260,7 +249,6 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
         ({"rounds": {"consensus": "personalized"}}, "rounds.consensus"),
         ({"rounds": {"samples_per_round": 9}}, "rounds.samples_per_round"),
         ({"rounds": {"private_training": "first-round"}}, "rounds.private_training"),
-        ({"rounds": {"early_stopping": {}}}, "rounds.early_stopping.metric"),
         (
             {"rounds": {"clients_per_round": 1}, "clients": {"count": 3, "quorum": 2}},
             "clients.quorum",
