@@ -20,12 +20,12 @@ PUBLIC_SETS = ("transfer", "test")
 
 def public_inputs(folder: Path, config: ClientConfig, name: str) -> Inputs:
     """Return the public "transfer" or "test" inputs."""
-    return _inputs(*_cache_key(folder, config, name))
+    return _load(*_cache_key(folder, config, name))[0]
 
 
 def public_fingerprint(folder: Path, config: ClientConfig, name: str) -> str:
     """Return the fingerprint of a public set."""
-    return _fingerprint(*_cache_key(folder, config, name))
+    return _load(*_cache_key(folder, config, name))[1]
 
 
 def _cache_key(folder: Path, config: ClientConfig, name: str) -> tuple[Path, int]:
@@ -64,10 +64,6 @@ def store_array_chunk(
 
 
 @lru_cache(maxsize=8)
-def _fingerprint(path: Path, mtime: int) -> str:
-    return fingerprint(_inputs(path, mtime))
-
-
-@lru_cache(maxsize=8)
-def _inputs(path: Path, mtime: int) -> Inputs:
-    return load_dataset(path)["inputs"]
+def _load(path: Path, mtime: int) -> tuple[Inputs, str]:
+    inputs = load_dataset(path)["inputs"]
+    return inputs, fingerprint(inputs)

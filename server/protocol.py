@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import TypeVar
 
 from flwr.app import RecordDict
@@ -115,16 +116,11 @@ def collect_chunks(
     """
     for chunk in store.chunks:
         start, stop = chunk
+        fields: dict[str, Scalar] = {"start": start, "stop": stop, "transfer_id": store.public.id}
         requests = [
-            Request(
-                query.client,
-                query.message_type,
-                f"{query.request_id}/{start}-{stop}",
-                query.fields | {"start": start, "stop": stop, "transfer_id": store.public.id},
-                store.max_reply_bytes(query.client, chunk),
-            )
-            for query in queries
-            if query.client not in skip and chunk not in store.received_chunks(query.client)
+            replace(q, request_id=f"{q.request_id}/{start}-{stop}", fields=q.fields | fields)
+            for q in queries
+            if q.client not in skip
         ]
         stage = f"{title} {start}–{stop}"
         dispatcher.request_chunk(store, chunk, requests, stage)

@@ -160,14 +160,19 @@ class RequestDispatcher:
     def request_chunk(
         self, store: ReleaseStore, row_range: RowRange, requests: Sequence[Request], title: str
     ) -> None:
-        """Request each client's teacher outputs for a range of samples; store valid replies."""
+        """Request a chunk from the clients that have not delivered it; store valid replies."""
 
         def accept(request: Request, content: RecordDict) -> Callable[[], None]:
             release = parse_release(content, request.request_id)
             store.check(request.client, release, row_range)
             return partial(store.add, request.client, release, row_range)
 
-        self.send(requests, accept, title)
+        missing = [
+            replace(request, max_reply_bytes=store.max_reply_bytes(request.client, row_range))
+            for request in requests
+            if row_range not in store.received_chunks(request.client)
+        ]
+        self.send(missing, accept, title)
 
     def _would_overspend(self, request: Request) -> bool:
         rules = REQUESTS[request_kind(request.message_type)]
@@ -177,15 +182,7 @@ class RequestDispatcher:
         """Return whether a request failed permanently (policy or budget); log exhausted budgets."""
         if failure.error == BudgetError.__name__ and request.client not in self.out_of_budget:
             self.out_of_budget.add(request.client)
-            self.folder.log(
-                "events",
-                {
-                    "event": "budget exhausted",
-                    "client": request.client,
-                    "request": request.request_id,
-                    **asdict(failure),
-                },
-            )
+            self._log_failure("budget exhausted", request, failure)
             self.folder.warn(Notice(f"{request.client} {failure.reason}", code="budget_exhausted"))
         return failure.error in (BudgetError.__name__, PolicyError.__name__)
 
@@ -214,8 +211,8 @@ class RequestDispatcher:
             else:
                 failures[request.request_id] = _sanitize(failure)
         for request in requests:
-            if request.request_id in failures:
-                self._log_failure(request, attempt, failures[request.request_id])
+            if failure := failures.get(request.request_id):
+                self._log_failure("unusable reply", request, failure, attempt=attempt)
         return failures
 
     def _handle_reply(
@@ -297,18 +294,10 @@ class RequestDispatcher:
             },
         )
 
-    def _log_failure(self, request: Request, attempt: int, failure: Failure) -> None:
+    def _log_failure(self, event: str, request: Request, failure: Failure, **details: int) -> None:
         logger.debug("Request %s failed: %s", request.request_id, failure.reason)
-        self.folder.log(
-            "events",
-            {
-                "event": "unusable reply",
-                "client": request.client,
-                "request": request.request_id,
-                "attempt": attempt,
-                **asdict(failure),
-            },
-        )
+        record = {"event": event, "client": request.client, "request": request.request_id}
+        self.folder.log("events", {**record, **details, **asdict(failure)})
 
 
 def parse_round_index(request_id: str) -> int:

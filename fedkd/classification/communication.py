@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
 from fedkd._flower.serde import content_bytes
-from fedkd.methods import Method
-from fedkd.protocol.encoding import encode
+from fedkd.data.federation import Federation
+from fedkd.methods import parse_methods
+from fedkd.protocol.encoding import encode, value_dtype
 from fedkd.protocol.messages import release_content
 from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release
-from fedkd.scenario.config import ReleaseConfig
+from fedkd.scenario.config import ReleaseConfig, Scenario
+from fedkd.subclass.assignment import SubclassConfig
 
 
 def prediction_bytes(
@@ -45,28 +47,23 @@ def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -
     return total
 
 
-def follow_up_bytes(
-    methods: Sequence[Method],
-    release: ReleaseConfig,
-    num_samples: int,
-    num_classes: int,
-    chunk_size: int,
-    *,
-    feature_dim: int | None,
-) -> int:
+def distinct_follow_ups(scenario: Scenario) -> set[tuple[str, SubclassConfig, str]]:
+    """Return the kind, settings and weighting of each embedding or LELP request to a client."""
+    methods = parse_methods(scenario.method)
+    return {(kind, split, m.weights) for m in methods for kind, split in m.requirements.follow_ups}
+
+
+def follow_up_bytes(scenario: Scenario, data: Federation, feature_dim: int | None) -> int:
     """Bound the bytes a client uploads as LELP pseudo-subclass probabilities and embeddings.
 
     ``feature_dim`` is the teacher's embedding dimension. If None, the protocol's limit is assumed.
     """
     width = feature_dim or MAX_EMBEDDING_DIM
-    dtype = np.float32 if release.encoding == "float32" else np.float16
+    dtype, num_classes = value_dtype(scenario.release.encoding), len(data.class_names)
     total = 0
-    queries = {
-        (kind, split, m.weights) for m in methods for kind, split in m.requirements.follow_ups
-    }
-    for kind, split, _ in queries:
+    for kind, split, _ in distinct_follow_ups(scenario):
         shape = (width + num_classes,) if kind == "embeddings" else (num_classes, split.subclasses)
-        for size, count in _chunk_sizes(num_samples, chunk_size).items():
+        for size, count in _chunk_sizes(len(data.transfer), scenario.run.chunk_size).items():
             total += count * release_bytes({kind: np.zeros((size, *shape), dtype)})
     return total
 

@@ -105,7 +105,7 @@ def plan(scenario: Scenario) -> Plan:
     queries = _describe_queries(scenario, federation, byte_counts["for the transfer set"])
     if prototypes := uses_prototypes(scenario.privacy):
         byte_counts, queries = {"for class sums": class_sum_bytes(scenario, federation)}, iter(())
-    clients = tuple(_plan_clients(scenario, methods, federation, sum(byte_counts.values())))
+    clients = tuple(_plan_clients(scenario, federation, sum(byte_counts.values())))
     if extra := max(client.sent_bytes for client in clients) - sum(byte_counts.values()):
         byte_counts["at most for subclasses or embeddings"] = extra
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
@@ -249,7 +249,7 @@ def _describe_privacy(
 
 
 def _plan_clients(
-    scenario: Scenario, methods: Sequence[Method], federation: Federation, base_bytes: int
+    scenario: Scenario, federation: Federation, base_bytes: int
 ) -> Iterator[PlannedClient]:
     teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
     for client, teacher in zip(federation.clients, teachers, strict=True):
@@ -260,15 +260,7 @@ def _plan_clients(
             num_samples=len(client.train),
             num_test=len(client.test),
             label_counts=tuple(counts.tolist()),
-            sent_bytes=base_bytes
-            + follow_up_bytes(
-                methods,
-                scenario.release,
-                len(federation.transfer),
-                len(federation.class_names),
-                scenario.run.chunk_size,
-                feature_dim=teacher.feature_dim,
-            ),
+            sent_bytes=base_bytes + follow_up_bytes(scenario, federation, teacher.feature_dim),
         )
 
 

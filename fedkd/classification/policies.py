@@ -10,7 +10,11 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from fedkd.classification.communication import instance_weight_bytes, prediction_bytes
+from fedkd.classification.communication import (
+    distinct_follow_ups,
+    instance_weight_bytes,
+    prediction_bytes,
+)
 from fedkd.classification.prototypes import class_sum_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
@@ -245,9 +249,6 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     """Check that a client's ``max_queries`` and ``max_bytes`` cover all seeds sharing them."""
     seeds, num_transfer = seeds_per_budget(scenario), len(federation.transfer)
     methods = parse_methods(scenario.method)
-    follow_ups = {
-        (kind, split, m.weights) for m in methods for kind, split in m.requirements.follow_ups
-    }
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     chunk_size = scenario.run.chunk_size
     num_classes = len(federation.class_names)
@@ -256,7 +257,7 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     size = rounds.count * prediction_bytes(
         scenario.release, per_round, num_classes, chunk_size, masked=masked
     )
-    num_samples = rounds.count * per_round * (1 + len(follow_ups))
+    num_samples = rounds.count * per_round * (1 + len(distinct_follow_ups(scenario)))
     if not masked and needs_bias(methods, scenario.aggregation):
         num_samples += rounds.count * scenario.release.num_bias_inputs
     if not masked and scenario.needs_instance_weights and policy.permits_instance_weights:

@@ -10,10 +10,10 @@ from fedkd.data.partition import numbered_clients
 from fedkd.data.samples import Samples
 from fedkd.data.transfer import unique_indices
 from fedkd.errors import ModelError, ScenarioError, rescope_error_key
-from fedkd.models import ModelConfig, TrainableModel, parse_teachers
+from fedkd.models import ModelConfig, parse_teachers
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.data import DataConfig
-from fedkd.teachers.base import LabelMappedTeacher, model_errors
+from fedkd.teachers.base import LabelMappedTeacher, PretrainedTeacher, model_errors
 
 NUM_PROBE_TEXTS = 16
 
@@ -51,7 +51,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
     data, names = scenario.data, numbered_clients(scenario.clients.count)
     teachers = parse_teachers(scenario.teacher, names)
     for teacher in teachers:
-        if isinstance(teacher, TrainableModel) and scenario.run.backend != "remote":
+        if not isinstance(teacher, PretrainedTeacher) and scenario.run.backend != "remote":
             message = "$key is $value, which cannot be trained without labels."
             hint = (
                 "Use a pretrained teacher such as 'frozen', or deploy (`run.backend = 'remote'`)."

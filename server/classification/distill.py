@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array, Int64Array
@@ -145,11 +144,6 @@ class StudentTrainer:
         self, method: Method, predictions: TeacherPredictions, space: LabelSpace
     ) -> Float64Array:
         """Tune, train, calibrate and save one student; return its test probabilities."""
-        if self.previous_round is not None:
-            warm = replace(
-                self, init_from=self.previous_round.student(method.key), previous_round=None
-            )
-            return warm.distill(method, predictions, space)
         folder = self.folder.student(method.key)
         strength = round(predictions.prior_strength, 4)
         self.folder.log(
@@ -207,10 +201,18 @@ class StudentTrainer:
         if not len(val):
             parts = train_val_split(len(train), TUNING_FRACTION, self.student_seed)
             train, val = (train[part] for part in parts)
-        scores = [
-            self._score_candidate(option, checked_targets(option, predictions, space), train, val)
-            for option in candidates
-        ]
+
+        @single_thread()
+        def score(candidate: Method) -> float:
+            targets = checked_targets(candidate, predictions, space)
+            student, _ = self.train_student(candidate, targets, predictions, space, subset=train)
+            if val_loss_fn := self._make_val_loss(student):
+                return val_loss_fn()
+            probs = predict_proba(student, self._transfer_inputs(student, val))
+            consensus = targets.probs.double().numpy()[val]
+            return float(-(consensus * np.log(np.maximum(probs, 1e-12))).sum(axis=1).mean())
+
+        scores = [score(candidate) for candidate in candidates]
         best = int(np.argmin(scores))
         self.folder.log(
             "events",
@@ -224,14 +226,21 @@ class StudentTrainer:
         return candidates[best]
 
     def train_student(
-        self, method: Method, targets: Targets, predictions: TeacherPredictions, space: LabelSpace
+        self,
+        method: Method,
+        targets: Targets,
+        predictions: TeacherPredictions,
+        space: LabelSpace,
+        subset: Int64Array | None = None,
     ) -> tuple[Classifier, History]:
         """Train a new student with the method's loss and auxiliary module, if it has one.
+
+        ``subset`` restricts training and early stopping to these transfer samples, for tuning.
 
         Returns:
             The student, with any subclass outputs marginalized, and its training history.
         """
-        title = f"student {method.key}"
+        title = f"{'student' if subset is None else 'tuning'} {method.key}"
         with single_thread():
             student = self.build_student(targets.layout)
             device = next(student.module.parameters()).device
@@ -240,7 +249,7 @@ class StudentTrainer:
             def loss(logits: Tensor, indices: Tensor) -> Tensor:
                 return method.loss(logits, targets, indices)
 
-            train, val = self.samples.split(predictions)
+            train, val = self.samples.split(predictions) if subset is None else (subset, subset[:0])
             data = self._transfer_inputs(student, train)
             val_loss_fn = self._make_val_loss(self._marginalize(student, targets.layout))
 
@@ -300,32 +309,6 @@ class StudentTrainer:
             cache_dir=self.folder.cache.root,
         )
 
-    def _score_candidate(
-        self, method: Method, targets: Targets, train_indices: Int64Array, val_indices: Int64Array
-    ) -> float:
-        """Train a student with candidate hyperparameters; return its validation cross-entropy."""
-        index = torch.from_numpy(train_indices)
-        with single_thread():
-            student = self.build_student(targets.layout)
-            device_targets = targets.to(next(student.module.parameters()).device)
-            marginalized = self._marginalize(student, targets.layout)
-            val_loss_fn = self._make_val_loss(marginalized)
-            fit(
-                student,
-                self._transfer_inputs(student, train_indices),
-                lambda logits, batch: method.loss(logits, device_targets, index[batch]),
-                self.model,
-                seed=self.student_seed,
-                progress=f"tuning {method.key}",
-                retry=self.init_from is None,
-                val_loss_fn=val_loss_fn,
-            )
-            if val_loss_fn is not None:
-                return val_loss_fn()
-            probs = predict_proba(marginalized, self._transfer_inputs(student, val_indices))
-        consensus = targets.probs[torch.from_numpy(val_indices)].double().numpy()
-        return float(-(consensus * np.log(np.maximum(probs, 1e-12))).sum(axis=1).mean())
-
     def _make_val_loss(self, student: Classifier) -> Callable[[], float] | None:
         """Return a function that computes the NLL on the labeled validation set, if any."""
         if self.validation is None:
@@ -378,11 +361,13 @@ def distill_student(
     @checkpointing(folder.root, lambda: digest(key))
     @rescope_error_key("model", "student")
     def distill() -> list[Record]:
-        buffered = replace(trainer, folder=folder)
+        init_from = previous.student(method.key) if previous else trainer.init_from
+        buffered = replace(trainer, folder=folder, init_from=init_from)
         buffered._inputs.update(trainer._inputs)
         probs = buffered.distill(method, predictions, space)
         write_arrays(student / "predictions.npz", {"test": probs})
-        trainer._inputs.update(buffered._inputs)
+        if previous is None:  # Otherwise each student has its own saved featurizer.
+            trainer._inputs.update(buffered._inputs)
         return folder.buffer
 
     key = [trainer.cache_inputs, previous and previous.student(method.key), method, space]

@@ -42,6 +42,17 @@ class ClassificationStore(ReleaseStore):
             columns=columns,
         )
 
+    def _write_rows(
+        self, path: Path, values: GenericArray, row_range: RowRange, missing: float = 0
+    ) -> None:
+        """Write a chunk to an .npy file, which is first created with all values ``missing``."""
+        if not path.is_file():
+            shape = (len(self.public), *values.shape[1:])
+            write_array(path, np.broadcast_to(np.full((), missing, values.dtype), shape))
+        array = np.lib.format.open_memmap(path, mode="r+")
+        array[self.public.relative_slice(row_range)] = values
+        array.flush()
+
 
 @dataclass(frozen=True)
 class PredictionStore(ClassificationStore):
@@ -62,22 +73,16 @@ class PredictionStore(ClassificationStore):
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Write a chunk of probabilities and update the abstention mask."""
         path, probs = self.folder / client / "probs.npy", to_storage_format(release.arrays)
-        rows = self.public.relative_slice(row_range)
         if len(probs) == len(self.public):
             write_array(path, np.ascontiguousarray(probs))
         else:
-            if not path.is_file():
-                _create(path, (len(self.public), *probs.shape[1:]), probs.dtype)
-            _fill(path, probs, rows)
+            self._write_rows(path, probs, row_range)
         mask, mask_file = prediction_mask(probs), path.with_name(MASK_FILE)
-        if not mask.all() and not mask_file.is_file():
-            _create(mask_file, (len(self.public),), np.dtype(np.bool_), fill_value=True)
-        if mask_file.is_file():
-            _fill(mask_file, mask, rows)
+        if not mask.all() or mask_file.is_file():
+            self._write_rows(mask_file, mask, row_range, missing=True)
         if "log_odds" in release.arrays:
-            if not (file := path.with_name("log_odds.npy")).is_file():
-                _create(file, (len(self.public),), np.dtype(np.float16))
-            _fill(file, release.arrays["log_odds"].clip(*np.log([MIN_ODDS, MAX_ODDS])), rows)
+            log_odds = release.arrays["log_odds"].clip(*np.log([MIN_ODDS, MAX_ODDS]))
+            self._write_rows(path.with_name("log_odds.npy"), log_odds.astype(np.float16), row_range)
         if "class_prior" in release.arrays:
             write_array(path.with_name("class_prior.npy"), release.arrays["class_prior"])
 
@@ -150,22 +155,17 @@ class FollowUpStore(ClassificationStore):
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Write a chunk of a client's LELP pseudo-subclass probabilities or embeddings."""
-        values = release.arrays[self.query.kind]
-        self._create(client, values.shape[1:], values.dtype)
-        _fill(self._path(client), values, self.public.relative_slice(row_range))
+        self._write_rows(self._path(client), release.arrays[self.query.kind], row_range, np.nan)
 
     def fill_missing(self, client: str) -> None:
         """Store all-NaN embeddings or LELP pseudo-subclass outputs if the client sent none."""
         is_embedding = self.query.kind == "embeddings"
         shape = (1,) if is_embedding else (self.num_classes, self.query.split.subclasses)
-        self._create(client, shape, np.dtype(np.float16))
+        if not self._path(client).is_file():
+            write_array(self._path(client), np.full((len(self.public), *shape), np.nan, np.float16))
 
     def _path(self, client: str) -> Path:
         return self.folder / client / f"{self.query.name}.npy"
-
-    def _create(self, client: str, shape: tuple[int, ...], dtype: np.dtype[np.generic]) -> None:
-        if not self._path(client).is_file():
-            _create(self._path(client), (len(self.public), *shape), dtype, fill_value=np.nan)
 
 
 def _check_consistent(path: Path, values: GenericArray) -> None:
@@ -177,22 +177,3 @@ def _check_consistent(path: Path, values: GenericArray) -> None:
     if before != current:
         message = f"The chunk has dtype and row shape $value, but earlier chunks had {before}."
         raise ReleaseError(message, code="inconsistent_chunks", value=current)
-
-
-def _create(
-    path: Path, shape: tuple[int, ...], dtype: np.dtype[np.generic], fill_value: float | None = None
-) -> None:
-    """Atomically create an .npy file filled with ``fill_value``, or with zeros by default."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    partial = path.with_name(f".{path.name}.partial")
-    array = np.lib.format.open_memmap(partial, mode="w+", dtype=dtype, shape=shape)
-    if fill_value is not None:
-        array[:] = fill_value
-    array.flush()
-    partial.replace(path)
-
-
-def _fill(path: Path, values: GenericArray, rows: slice) -> None:
-    array = np.lib.format.open_memmap(path, mode="r+")
-    array[rows] = values
-    array.flush()

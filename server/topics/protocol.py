@@ -56,29 +56,27 @@ class TopicProtocol:
 
     def collect_word_counts(self, clients: Sequence[str]) -> dict[str, dict[str, int]]:
         """Collect each client's words and their document frequencies."""
-        store = self._word_store()
+        store = TopicReleaseStore(
+            self.predictions_dir,
+            self.public,
+            self.label_id,
+            files={(0, 0): "words"},  # Word counts do not refer to any public documents.
+            validate=lambda _, release, __: check_word_counts(
+                release, self.public.id, self.label_id
+            ),
+            max_bytes=lambda *_: MAX_WORD_COUNT_BYTES,
+        )
         fields: dict[str, Scalar] = {"transfer_id": self.public.id}
         (chunk,) = store.chunks
-        requests = [
-            Request(
-                c, "query.vocabulary", f"vocabulary/{c}", fields, store.max_reply_bytes(c, chunk)
-            )
-            for c in clients
-            if store.missing_chunks(c)
-        ]
+        requests = [Request(c, "query.vocabulary", f"vocabulary/{c}", fields) for c in clients]
         self.dispatcher.request_chunk(store, chunk, requests, "collecting word counts")
         counts = {}
-        for client in self.clients_with_word_counts(clients):
+        for client in filter(store.received_chunks, clients):
             arrays = read_arrays(store.path(client, chunk))
             frequencies = map(int, arrays["frequencies"].tolist())
             counts[client] = dict(zip(unpack_words(arrays["words"]), frequencies, strict=True))
         require_quorum("vocabulary", len(counts), self.quorum)
         return counts
-
-    def clients_with_word_counts(self, clients: Sequence[str]) -> list[str]:
-        """Return the clients whose word counts are stored, including from before a resume."""
-        store = self._word_store()
-        return [client for client in clients if not store.missing_chunks(client)]
 
     def train_teachers(
         self, clients: Sequence[str], vocabulary: Vocabulary
@@ -156,16 +154,9 @@ class TopicProtocol:
                 2 * FRAMING_BYTES + 4 * specs[c].vocab_size + 64 * specs[c].num_topics
             ),
         )
+        summary = fields | {"part": "summary"}
         requests = [
-            Request(
-                client,
-                "query.topics",
-                f"topics/{name}/{client}/summary",
-                fields | {"part": "summary"},
-                summaries.max_reply_bytes(client, full_range),
-            )
-            for client in specs
-            if summaries.missing_chunks(client)
+            Request(c, "query.topics", f"topics/{name}/{c}/summary", summary) for c in specs
         ]
         self.dispatcher.request_chunk(summaries, full_range, requests, "collecting topics")
         clients = self._clients_with_summary(summaries, specs)
@@ -212,18 +203,6 @@ class TopicProtocol:
                 Request(client, "evaluate.topics", f"evaluate/{client}/{round_index}", fields)
             )
         return collect_replies(self.dispatcher, requests, _test_metrics, "evaluating topic models")
-
-    def _word_store(self) -> TopicReleaseStore:
-        return TopicReleaseStore(
-            self.predictions_dir,
-            self.public,
-            self.label_id,
-            files={(0, 0): "words"},  # Word counts do not refer to any public documents.
-            validate=lambda _, release, __: check_word_counts(
-                release, self.public.id, self.label_id
-            ),
-            max_bytes=lambda *_: MAX_WORD_COUNT_BYTES,
-        )
 
 
 def _training_metrics(vocabulary: Vocabulary, round_index: int, content: RecordDict) -> Metrics:

@@ -121,7 +121,6 @@ class TopicServer:
         for query in distinct_queries(self.methods):
             complete = protocol.collect_predictions(trained, vocabulary, query, self.topics.upload)
             trained = {client: trained[client] for client in trained if client in complete}
-        require_quorum("predictions", len(trained), draw.quorum)
         empty = {c: int(m["num_empty_docs"]) for c, m in trained.items() if m["num_empty_docs"]}
         if empty:
             message = f"Number of private documents with no in-vocabulary words: {empty}."
