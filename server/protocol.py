@@ -185,4 +185,7 @@ def _check_description(fields: dict[str, Scalar], label_id: str) -> None:
     if not isinstance(size, int) or not 0 <= size <= MAX_SAMPLES:
         message = f"$key must be an integer between 0 and {MAX_SAMPLES:,}, got $value."
         raise ReleaseError(message, key="num_samples", value=size)
+    if isinstance(noise := fields.get("noise_multiplier", 0), str) or noise < 0:
+        message = "$key must be a non-negative number, got $value."
+        raise ReleaseError(message, key="noise_multiplier", value=noise)
     check_field("label_id", fields["label_id"], label_id)

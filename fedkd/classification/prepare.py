@@ -16,7 +16,7 @@ from fedkd.classification.label_spaces import build_label_spaces
 from fedkd.classification.policies import build_policies, forecast_signal
 from fedkd.classification.prototypes import count_features
 from fedkd.classification.rounds import check_samples_per_round
-from fedkd.classification.server_model import check_server_model
+from fedkd.classification.server_model import check_server_name
 from fedkd.classification.transfer import augment_transfer_set
 from fedkd.classification.unlabeled import build_unlabeled_federation
 from fedkd.data.federation import Federation, split_federation
@@ -77,11 +77,10 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     data, labels = scenario.data, scenario.labels
     files: dict[str, Path] = {}
     commits: dict[str, str] = {}
-    splits, others, saved = {"train", "test", data.transfer.from_}, [data.transfer.source], None
+    splits, others = {"train", "test", data.transfer.from_}, [data.transfer.source]
     if scenario.server is not None:
         splits.add(scenario.server.from_)
         others.append(scenario.server.source)
-        saved = scenario.server.model_path
     for source in resolve_sources(data.source):
         files |= source.input_files(splits)
         commits |= source.commit()
@@ -92,7 +91,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
             commits |= source.commit()
     models = (scenario.student, scenario.teacher, *scenario.teacher.override)
     locations = [model.settings.get(key) for model in models for key in ("name", "path")]
-    names = [labels.matrix, labels.encoder, *locations, saved]
+    names = [labels.matrix, labels.encoder, *locations]
     for function in filter(None, (model.settings.get("function") for model in models)):
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())
@@ -131,11 +130,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     federation = drop_unknown_classes(federation, label_sets)
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
-    if scenario.server is not None:
-        evaluate = scenario.clients.evaluate_student
-        check_server_model(
-            scenario.server, student, federation.class_names, names, client_evaluation=evaluate
-        )
+    check_server_name(scenario.server, names)
     num_classes, quorum = len(federation.class_names), scenario.clients.quorum or len(names)
     _check_last_layers(
         methods, scenario.teacher, names, student, num_classes=num_classes, quorum=quorum

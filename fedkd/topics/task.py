@@ -20,7 +20,7 @@ from fedkd.topics.plan import plan
 from fedkd.topics.prepare import input_hashes, prepare
 from fedkd.topics.report.summary import headline, print_topic_table, summarize_topics
 
-_ROUND_KEYS = {"count", "clients_per_round", "client_fraction"}
+_ROUND_KEYS = {"count", "client_fraction"}
 
 
 class TopicTask:

@@ -112,7 +112,7 @@ def test_rounds_use_different_samples_and_clients(tmp_path):
             {
                 "count": 2,
                 "samples_per_round": 70,
-                "clients_per_round": 3,
+                "client_fraction": 0.75,
                 "consensus": "personalized",
             },
         )
