@@ -48,7 +48,13 @@ class ClassificationStore(ReleaseStore):
         """Write a chunk to an .npy file, which is first created with all values ``missing``."""
         if not path.is_file():
             shape = (len(self.public), *values.shape[1:])
-            write_array(path, np.broadcast_to(np.full((), missing, values.dtype), shape))
+            path.parent.mkdir(parents=True, exist_ok=True)
+            partial = path.with_name(f".{path.name}.partial")
+            array = np.lib.format.open_memmap(partial, mode="w+", dtype=values.dtype, shape=shape)
+            if missing:  # A new file is already zero.
+                array[:] = missing
+            array.flush()
+            partial.replace(path)
         array = np.lib.format.open_memmap(path, mode="r+")
         array[self.public.relative_slice(row_range)] = values
         array.flush()
