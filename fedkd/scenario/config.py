@@ -10,6 +10,7 @@ from pydantic import Field, model_validator
 
 from fedkd._utils.uploads import local_output_dir
 from fedkd.errors import ScenarioError
+from fedkd.inputs import INPUT_TYPES
 from fedkd.registry import get_registry, plugin_hash
 from fedkd.scenario.adversaries import AdversaryConfig
 from fedkd.scenario.aggregation import AggregationConfig
@@ -121,7 +122,7 @@ class BaseModelSpec(ExtensibleConfig):
 class ModelSpec(BaseModelSpec):
     """The type and hyperparameters of a teacher or student model."""
 
-    model: str = Field("bow", description="Model type, which determines the other valid keys.")
+    model: str = Field("bow", description="Model type. The default follows `data.input_type`.")
 
 
 class TeacherOverride(OverrideConfig, BaseModelSpec):
@@ -243,6 +244,17 @@ class Scenario(BaseConfig):
             message = "$key does not apply with one client per source."
             raise ScenarioError(message, key="data.domain_column", value=column, hint=hint)
         return values | {"data": data | {"domain_column": "source"}, "clients": clients}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_models_for_input_type(cls, values: Any) -> Any:
+        data = _given_keys(values.get("data")) if isinstance(values, dict) else None
+        name = (data or {}).get("input_type")
+        if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
+            for role in () if values.get("topics") else ("teacher", "student"):
+                if (table := _given_keys(values.get(role, {}))) is not None:
+                    values = values | {role: {"model": kind.default_model} | table}
+        return values
 
     @model_validator(mode="after")
     def _check_seeds(self) -> Self:

@@ -25,6 +25,7 @@ from fedkd.models.tabular.estimator import ESTIMATORS, SklearnTeacher
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.onnx_export import export_onnx
+from fedkd.scenario.load import parse_scenario
 from fedkd.teachers.frozen import FrozenTeacher
 from fedkd.training.trainer import predict_proba
 from tests.deploy.federation import init_deployment
@@ -228,3 +229,13 @@ def test_deployed_clients_match_columns_by_name(scenario, tmp_path):
             approve(client, job)
         customers(100, seed).iloc[:, ::-1].to_csv(client / "data.csv")
     assert accuracy(fedkd.load_student(run_job(tmp_path, job).student("cross-entropy"))) > 0.95
+
+
+@pytest.mark.parametrize(("kind", "model"), [("table", "mlp"), ("image", "cnn"), ("pair", "bow")])
+def test_default_model_follows_the_input_type(kind, model):
+    data = {"source": "a.csv", "input_type": kind}
+    config = {"name": "a", "data": data, "clients": {"count": 2}, "method": [{"name": "knot"}]}
+    scenario = parse_scenario(config | {"student": {"epochs": 2}})
+    assert scenario.teacher.model == model
+    assert scenario.student.settings == {"model": model, "epochs": 2}
+    assert parse_scenario(config | {"teacher": {"model": "sklearn"}}).teacher.model == "sklearn"
