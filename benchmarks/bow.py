@@ -39,7 +39,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array  # noqa: E402
 from fedkd.data.catalog.download import fetch_dataset  # noqa: E402
 from fedkd.data.generated import generate_moods  # noqa: E402
 from fedkd.data.readers.tables import ColumnNames  # noqa: E402
-from fedkd.models.bow.config import BagOfWords  # noqa: E402
+from fedkd.models.bow.model import BagOfWords  # noqa: E402
 from fedkd.training import trainer  # noqa: E402
 
 DATASETS = ("moods", "amazon_stars", "banking77", "sst2", "sst5")

@@ -33,7 +33,7 @@ from fedkd.data.label_space import build_label_space  # noqa: E402
 from fedkd.methods.base import Method  # noqa: E402
 from fedkd.methods.baselines import CrossEntropy  # noqa: E402
 from fedkd.methods.knot import KNOT  # noqa: E402
-from fedkd.models.bow.config import BagOfWords  # noqa: E402
+from fedkd.models.bow.model import BagOfWords  # noqa: E402
 from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
 from fedkd.scenario.config import LabelsConfig  # noqa: E402
 from fedkd.training import trainer  # noqa: E402

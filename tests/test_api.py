@@ -68,7 +68,7 @@ def test_loading_a_custom_student_requires_its_plugin(completed_run: RunDirector
         fedkd.load_student(folder)
     (tmp_path / "mine.py").write_text(
         "from typing import Literal\n"
-        "from fedkd.models.bow.config import BagOfWords\n"
+        "from fedkd.models.bow.model import BagOfWords\n"
         "class Mine(BagOfWords):\n"
         "    model: Literal['mine'] = 'mine'\n"
     )

@@ -9,7 +9,7 @@ from transformers import BertConfig, BertForSequenceClassification, BertTokenize
 import fedkd
 from fedkd.classification.deployment import server_setup
 from fedkd.errors import ModelError
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer

@@ -15,7 +15,7 @@ from fedkd.data.samples import Samples
 from fedkd.data.transfer import exclude_samples
 from fedkd.inputs.storage import load_dataset
 from fedkd.models import Classifier, classifier, parse_model
-from fedkd.models.bow.network import BowClassifier
+from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.protocol.client_config import LABELED_FILE

@@ -21,7 +21,6 @@ from fedkd.inputs.spec import InputSpec
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import as_indices
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.registry import parse_config
 from fedkd.student import Prediction
@@ -114,13 +113,13 @@ class ModuleClassifier:
         """Wrap the inputs without preprocessing, for a user-defined ``nn.Module`` student."""
         return RawInputs(texts)
 
-    def logits(self, inputs: RawInputs, indices: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
         if self.module.training:  # batch normalization cannot train on a batch of one sample
             for child in self.module.modules():
                 if isinstance(child, nn.modules.batchnorm._BatchNorm):
                     child.train(len(indices) > 1)
-        return forward(self.module, inputs.batch(as_indices(indices)), "student")
+        return forward(self.module, inputs.batch(indices), "student")
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights for ``safetensors.torch.load_model``, and the class names."""

@@ -36,7 +36,7 @@ MODELS = Registry(
     {
         "predictions": "fedkd.teachers.predictions_file:PredictionsFileTeacher",
         "backbone": "fedkd.models.vision.backbone:BackboneModel",
-        "bow": "fedkd.models.bow.config:BagOfWords",
+        "bow": "fedkd.models.bow.model:BagOfWords",
         "callable": "fedkd.teachers.callable:CallableTeacher",
         "cnn": "fedkd.models.vision.cnn:CNN",
         "encoder": "fedkd.models.hf.encoder:EncoderModel",

@@ -11,9 +11,8 @@ this plugin as ``letters.py``::
 
     from fedkd.models.base import TrainableModel
     from fedkd.models.determinism import fork_rng
-    from fedkd.models.inputs import VectorInputs, as_indices
-    from fedkd.models.serialization import ModelMetadata, read_metadata, write_metadata
-    from fedkd.models.serialization import check_class_names, read_weights, write_weights
+    from fedkd.models.inputs import VectorInputs
+    from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 
 
     class Letters(TrainableModel):
@@ -42,12 +41,11 @@ this plugin as ``letters.py``::
             return VectorInputs(np.array(counts, np.float32).reshape(len(texts), -1))
 
         def logits(self, inputs, indices):
-            return self.module(inputs.batch(as_indices(indices))["vectors"])
+            return self.module(inputs.batch(indices)["vectors"])
 
         def save(self, folder, class_names):
-            names = check_class_names(class_names, self.num_classes)
-            write_metadata(folder, ModelMetadata("letters", names, {"alphabet": self.alphabet}))
-            write_weights(folder, self.module.state_dict())
+            weights = self.module.state_dict()
+            save_classifier(self, folder, class_names, "letters", weights, alphabet=self.alphabet)
 
 Then select it in a scenario::
 
@@ -106,7 +104,7 @@ class Classifier(Protocol):
     def featurize(self, samples: Sequence[Any], /) -> Any:
         """Convert samples to model inputs, which classifiers with one featurizer can share."""
 
-    def logits(self, inputs: Any, indices: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fedkd.errors import ModelError
+from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
-from fedkd.models.serialization import METADATA_FILE, read_metadata
+from fedkd.models.determinism import fork_rng
+from fedkd.models.serialization import METADATA_FILE, corrupt_model_error, read_metadata
 from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 
 
@@ -21,7 +22,14 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     Raises:
         ModelError: If a file is missing or corrupt, or the model type is unknown.
     """
-    classifier, subclasses = _model_class(folder).load(folder, cache_dir), read_layout(folder)
+    kind, subclasses = _model_class(folder), read_layout(folder)
+    try:
+        with fork_rng(0):  # building the layers must not advance the caller's random state
+            classifier = kind.load(folder, cache_dir)
+    except FedkdError:
+        raise
+    except (KeyError, TypeError, ValueError, RuntimeError) as error:
+        raise corrupt_model_error("weights", folder, repr(error)) from error
     if subclasses is None:
         return classifier
     names, layout = subclasses

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd.models.base import DenseNetwork
-from fedkd.models.inputs import VectorInputs, as_indices
+from fedkd.models.inputs import VectorInputs
 
 
 class Head(nn.Module):
@@ -64,9 +64,9 @@ class FeatureClassifier(ABC):
         """Compute the frozen features once, for all epochs."""
         return VectorInputs(self.embed(samples))
 
-    def logits(self, inputs: VectorInputs, indices: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: VectorInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
-        logits: Tensor = self.module(**inputs.batch(as_indices(indices)))
+        logits: Tensor = self.module(**inputs.batch(indices))
         return logits
 
     def as_dense(self) -> DenseNetwork:

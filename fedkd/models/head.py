@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.models.inputs import ModelInputs, as_indices
+from fedkd.models.inputs import ModelInputs
 
 
 def output_layer(module: nn.Module) -> nn.Linear | None:
@@ -32,14 +32,14 @@ def capture_inputs(layer: nn.Module) -> Iterator[list[Tensor]]:
         handle.remove()
 
 
-def pool_features(features: Tensor, inputs: ModelInputs, indices: Tensor | Int64Array) -> Tensor:
+def pool_features(features: Tensor, inputs: ModelInputs, indices: Int64Array) -> Tensor:
     """Reduce the captured inputs of an output layer to shape (batch_size, dim).
 
     Causal models apply their head to every token, so the last non-padding token is selected.
     """
     if features.ndim == 2 or inputs.lengths is None:
         return features
-    last = torch.from_numpy(np.maximum(inputs.lengths[as_indices(indices)], 1) - 1)
+    last = torch.from_numpy(np.maximum(inputs.lengths[indices], 1) - 1)
     return features[torch.arange(len(features)), last.to(features.device)]
 
 

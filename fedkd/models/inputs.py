@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd._utils.arrays import Float32Array, GenericArray, Int64Array, IntegerArray
+from fedkd._utils.arrays import Float32Array, Int64Array
 
 BATCHES_PER_BUCKET = 32
 
@@ -65,35 +65,6 @@ class Subset:
         return self.source.batch(self.indices[indices])
 
 
-def as_indices(indices: Tensor | IntegerArray | Sequence[int]) -> Int64Array:
-    """Convert sample indices to an int64 NumPy array."""
-    values = indices.cpu().numpy() if isinstance(indices, torch.Tensor) else np.asarray(indices)
-    return values.astype(np.int64, copy=False)
-
-
-@dataclass(frozen=True)
-class RaggedIndex:
-    """Index of concatenated variable-length rows: row i spans ``offsets[i]:offsets[i + 1]``."""
-
-    offsets: Int64Array
-
-    def __len__(self) -> int:
-        return len(self.offsets) - 1
-
-    @property
-    def sizes(self) -> Int64Array:
-        """Number of entries in each sample's variable-length row."""
-        return np.diff(self.offsets)
-
-    def gather(self, indices: Int64Array) -> tuple[Int64Array, Int64Array]:
-        """Return flat indices and ``EmbeddingBag`` offsets for selected rows of a ragged array."""
-        sizes = self.offsets[indices + 1] - self.offsets[indices]
-        offsets = np.zeros(len(indices), np.int64)
-        np.cumsum(sizes[:-1], out=offsets[1:])
-        flat = np.repeat(self.offsets[indices] - offsets, sizes) + np.arange(int(sizes.sum()))
-        return flat, offsets
-
-
 def training_batches(
     indices: Int64Array, lengths: Int64Array | None, batch_size: int, generator: np.random.Generator
 ) -> Iterator[Int64Array]:
@@ -123,8 +94,3 @@ def eval_batches(
 
 def _split(indices: Int64Array, size: int) -> list[Int64Array]:
     return [indices[start : start + size] for start in range(0, len(indices), size)]
-
-
-def to_tensor(values: GenericArray) -> Tensor:
-    """Convert an array to a CPU tensor, copying it only if it is read-only."""
-    return torch.from_numpy(values if values.flags.writeable else values.copy())

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-import json
 import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from huggingface_hub import ModelCard
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from fedkd._utils.files import read_json_or_none
+from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd.errors import ModelError
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
+from fedkd.models.base import Classifier
 
 METADATA_FILE = "fedkd.json"
 WEIGHTS_FILE = "model.safetensors"
@@ -24,10 +24,8 @@ WEIGHTS_FILE = "model.safetensors"
 HISTORY_FILE = "history.json"
 RUN_ARTIFACTS = (HISTORY_FILE, "predictions.npz")
 README_FILE = "README.md"
-ONNX_USAGE = """`fedkd export DIRECTORY model.onnx --onnx` converts this model for ONNX Runtime.
-It also writes `model.md`, with example code that does not need fedkd."""
-
-_CARD = tomllib.loads(Path(__file__).with_name("model_card.toml").read_text("utf-8"))
+CARD = tomllib.loads(Path(__file__).with_name("model_card.toml").read_text("utf-8"))
+ONNX_USAGE: str = CARD["onnx_usage"]
 
 
 def corrupt_model_error(key: str, path: Path, reason: str) -> ModelError:
@@ -53,29 +51,36 @@ class ModelMetadata:
         return value
 
 
-def write_metadata(folder: Path, metadata: ModelMetadata) -> None:
-    """Write ``fedkd.json`` and a model card."""
-    folder.mkdir(parents=True, exist_ok=True)
-    content = {
-        VERSION_KEY: FORMAT_VERSION,
-        "kind": metadata.kind,
-        "labels": metadata.class_names,
-        **metadata.values,
-    }
-    (folder / METADATA_FILE).write_text(
-        json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
-    )
-    write_classifier_readme(folder, metadata, metadata.class_names)
-
-
-def write_classifier_readme(
-    folder: Path, metadata: ModelMetadata, class_names: Sequence[str]
+def save_classifier(
+    model: Classifier,
+    folder: Path,
+    class_names: Sequence[str],
+    kind: str,
+    weights: Mapping[str, Tensor] | None = None,
+    **values: Any,
 ) -> None:
+    """Write a model card, any ``weights``, and ``fedkd.json`` with the model type and ``values``.
+
+    Raises:
+        ModelError: If the number of class names is wrong.
+    """
+    if len(names := list(class_names)) != model.num_classes:
+        message = f"$key must name each of the {model.num_classes} outputs, got $value."
+        raise ModelError(message, key="class_names", value=names)
+    header = {VERSION_KEY: FORMAT_VERSION, "kind": kind, "labels": names}
+    write_json(folder / METADATA_FILE, header | values)
+    write_classifier_readme(folder, names)
+    if weights is not None:
+        write_weights(folder, weights)
+
+
+def write_classifier_readme(folder: Path, class_names: Sequence[str]) -> None:
     """Write a classifier's model card, with its class names and a usage example."""
+    metadata = read_metadata(folder)
     about = f"Classes, in output order: {', '.join(class_names)}."
     texts = '[("a text", "its pair")]' if metadata.values.get("pairs") else '["a text"]'
-    modality, example = _CARD["inputs"].get(kind := metadata.kind, ("text", texts))
-    title, code = f"{modality.title()} classifier ({kind})", _CARD["classifier_usage"]
+    modality, example = CARD["inputs"].get(kind := metadata.kind, ("text", texts))
+    title, code = f"{modality.title()} classifier ({kind})", CARD["classifier_usage"]
     write_readme(folder, title, about, code.format(example), task=f"{modality}-classification")
 
 
@@ -91,7 +96,7 @@ def write_readme(
 
     ``task`` becomes ``pipeline_tag`` in the front matter.
     """
-    text = _CARD["template"].format(title=title, about=description, code=code, task=task)
+    text = CARD["template"].format(title=title, about=description, code=code, task=task)
     (folder / README_FILE).write_text(text, encoding="utf-8")
 
 
@@ -102,13 +107,12 @@ def update_readme(
 
     ``sections`` maps titles to text. Existing sections are replaced; new ones precede the license.
     """
-    hub = import_module("huggingface_hub")
     file = folder / README_FILE
-    card = hub.ModelCard(file.read_text(encoding="utf-8"), ignore_metadata_errors=True)
+    card = ModelCard(file.read_text(encoding="utf-8"), ignore_metadata_errors=True)
     for key, value in front_matter.items():
         card.data[key] = value
     for entry in front_matter.get("model-index", ()):
-        entry["results"][0]["task"] = {"type": card.data.pipeline_tag}
+        entry["results"][0]["task"] = {"type": card.data["pipeline_tag"]}
     intro, *parts = card.text.split("\n## ")
     present = {title: text for title, _, text in (part.partition("\n") for part in parts)}
     license = {title: present.pop(title) for title in ("License",) if title in present}
@@ -133,21 +137,13 @@ def read_metadata(folder: Path) -> ModelMetadata:
         raise ModelError(message, key="folder", value=str(folder))
     check_model_format(folder)
     try:
-        content = json.loads(file.read_text(encoding="utf-8"))
+        content = read_json(file)
         del content[VERSION_KEY]
         kind = content.pop("kind")
         class_names = tuple(str(label) for label in content.pop("labels"))
     except (ValueError, KeyError, AttributeError, TypeError) as error:
         raise corrupt_model_error(METADATA_FILE, file, repr(error)) from error
     return ModelMetadata(str(kind), class_names, content)
-
-
-def check_class_names(class_names: Sequence[str], num_classes: int) -> tuple[str, ...]:
-    """Return the class names as a tuple, or raise :class:`ModelError` if their count is wrong."""
-    if len(class_names) != num_classes:
-        message = f"$key must have one name for each of the {num_classes} classes, got $value."
-        raise ModelError(message, key="class_names", value=list(class_names))
-    return tuple(class_names)
 
 
 def write_weights(folder: Path, tensors: Mapping[str, Tensor]) -> None:

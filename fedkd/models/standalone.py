@@ -15,27 +15,15 @@ from torch import nn
 from fedkd._utils.files import read_json, write_json
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import Head
-from fedkd.models.hf.encoder_network import MODULES_DIR, load_encoder_classifier
+from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
-from fedkd.models.serialization import METADATA_FILE, ONNX_USAGE, read_metadata, update_readme
+from fedkd.models.serialization import CARD, METADATA_FILE, ONNX_USAGE, read_metadata, update_readme
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, read_layout
 
 _MODULES_FILE = "modules.json"
 _PROMPTS_FILE = "config_sentence_transformers.json"
 _PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
-_LOGITS_CODE = {
-    "sentence-transformers": """from sentence_transformers import SentenceTransformer
-
-model = SentenceTransformer("this folder")  # includes the classification head
-logits = model.encode(["a text"], convert_to_tensor=True)""",
-    "transformers": """from transformers import AutoModelForSequenceClassification, AutoTokenizer
-
-tokenizer = AutoTokenizer.from_pretrained("this folder")
-model = AutoModelForSequenceClassification.from_pretrained("this folder")
-inputs = tokenizer(["a text"], padding=True, truncation=True, return_tensors="pt")
-logits = model(**inputs).logits""",
-}
 
 
 def make_standalone(folder: Path) -> None:
@@ -60,7 +48,7 @@ def make_standalone(folder: Path) -> None:
             update_readme(folder, {title: ONNX_USAGE}, {"library_name": "fedkd"})
         return
     names, layout = read_layout(folder) or (metadata.class_names, DEFAULT_LAYOUT)
-    lines = ["```python", _LOGITS_CODE[library], f"labels = {list(names)!r}"]
+    lines = ["```python", CARD["snippets"][library], f"labels = {list(names)!r}"]
     if layout.label_head:
         lines.append("logits = logits[:, : len(labels)]  # drop the subclass logits")
     elif layout != DEFAULT_LAYOUT:
@@ -78,8 +66,8 @@ def make_standalone(folder: Path) -> None:
 def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
     """Save sentence-transformers modules, and return whether they reproduce the student."""
     entries, root, metadata = [], folder / MODULES_DIR, read_json(folder / METADATA_FILE)
-    student = load_encoder_classifier(folder)
     with quiet_transformers(), fork_rng(0):
+        student = EncoderModel.load(folder)
         encoder, head = list(student.encoder.network), _to_modules(student.module)
         # SentenceTransformer.save would overwrite the student's own model.safetensors.
         for index, module in enumerate(encoder + head):

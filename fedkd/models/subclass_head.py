@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -12,18 +11,16 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import read_json, write_json
 from fedkd.models.base import Classifier
 from fedkd.models.serialization import (
-    check_class_names,
+    CARD,
     corrupt_model_error,
-    read_metadata,
     update_readme,
     write_classifier_readme,
 )
 
 LAYOUT_FILE = "subclasses.json"
-_README = """This student was trained on {count} subclasses per class, with {heads} head(s).
-fedkd converts its outputs to class probabilities. With the raw outputs, {rule}."""
 
 
 @dataclass(frozen=True)
@@ -99,19 +96,15 @@ class MarginalizedClassifier:
         """Featurize texts with the wrapped classifier."""
         return self.inner.featurize(texts)
 
-    def logits(self, inputs: Any, indices: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
         return self.layout.class_logits(self.inner.logits(inputs, indices))
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the wrapped classifier and the mapping from its logits to classes."""
-        check_class_names(class_names, self.num_classes)
         self.inner.save(folder, self.layout.output_names(class_names))
-        metadata = {"labels": list(class_names)} | asdict(self.layout)
-        (folder / LAYOUT_FILE).write_text(
-            json.dumps(metadata, indent=2, ensure_ascii=False) + "\n", encoding="utf-8"
-        )
-        write_classifier_readme(folder, read_metadata(folder), class_names)
+        write_json(folder / LAYOUT_FILE, {"labels": list(class_names)} | asdict(self.layout))
+        write_classifier_readme(folder, class_names)
         update_readme(folder, {"Subclasses": describe_layout(self.layout)}, {})
 
 
@@ -127,7 +120,9 @@ def describe_layout(layout: OutputLayout) -> str:
         rule = (
             f"compute each class logit as {tau:g} · log Σ exp(f / {tau:g}) of its outputs f{mean}"
         )
-    return _README.format(count=layout.num_subclasses, heads=layout.num_heads, rule=rule)
+    return str(
+        CARD["subclasses"].format(count=layout.num_subclasses, heads=layout.num_heads, rule=rule)
+    )
 
 
 def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
@@ -136,7 +131,7 @@ def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
     if not file.is_file():
         return None
     try:
-        metadata = json.loads(file.read_text(encoding="utf-8"))
+        metadata = read_json(file)
         layout = OutputLayout(
             int(metadata["num_heads"]),
             int(metadata["num_subclasses"]),

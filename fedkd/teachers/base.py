@@ -17,6 +17,7 @@ import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.remote_files import fetch_input
 from fedkd._utils.seeds import make_rng
 from fedkd.errors import FedkdError, ModelError, closest
 from fedkd.inputs import to_inputs
@@ -152,7 +153,7 @@ class LabelMappedTeacher(PretrainedTeacher):
         if unknown and (self.on_unmapped == "error" or len(unknown) == len(names)):
             # Only suggest a similar name, because users would copy an arbitrary guess.
             match = closest(unknown[0], class_names)
-            entry = f"{_quoted(unknown[0])} = {repr(match) if match else '…'}"
+            entry = f"{unknown[0]!r} = {repr(match) if match else '…'}"
             raise ModelError(
                 f"The teacher's classes $value are not in the scenario ({', '.join(class_names)}).",
                 key="teacher.label_map",
@@ -169,6 +170,14 @@ class LabelMappedTeacher(PretrainedTeacher):
                     suggestion=closest(name, names),
                 )
         return {i: class_names.index(name) for i, name in enumerate(mapped) if name in class_names}
+
+
+def require_file(name: str, key: str) -> Path:
+    """Return the local path of the file in the setting ``key``, or raise :class:`ModelError`."""
+    if not (path := fetch_input(name)).is_file():
+        message = "The file $value in $key does not exist."
+        raise ModelError(message, key=key, value=name, code="missing_file")
+    return path
 
 
 def longest_samples(samples: Sequence[Any]) -> Inputs:
@@ -235,10 +244,6 @@ def parse_predictions(predictions: Any) -> tuple[tuple[str, ...] | None, Float64
         rows = [[row.get(name, 0.0) for name in names] for row in predictions]
         return tuple(str(name) for name in names), np.array(rows, np.float64)
     return None, np.asarray(predictions, np.float64)
-
-
-def _quoted(name: str) -> str:
-    return name if name.isidentifier() and name.isascii() else f"'{name}'"
 
 
 @contextmanager

@@ -55,11 +55,6 @@ class EndpointTeacher(PromptedTeacher):
     top_logprobs: PositiveInt = Field(
         20, description="Number of most likely tokens to request. Some servers allow at most 5."
     )
-    missing_labels: Literal["spread", "drop"] = Field(
-        "spread",
-        description="Handling of classes missing from the top tokens: 'spread' splits the leftover "
-        "probability among them, capped at that of the last top token; 'drop' gives them 0.",
-    )
     timeout: PositiveFloat = Field(60.0, description="Timeout of each API request in seconds.")
     max_retries: Annotated[int, Field(ge=0)] = Field(
         4, description="Maximum number of retries of an API request after transient errors."
@@ -94,7 +89,7 @@ class EndpointTeacher(PromptedTeacher):
                 hint = "Change `instruction`, `choices` or `chat`, and turn off any reasoning mode."
                 errors.append(self._error(problem, "low_label_mass", hint))
                 row[:] = 0
-            elif not row.all() and self.missing_labels == "spread":
+            elif not row.all():  # unlisted classes split the rest, up to the last top token
                 row[row == 0] = min(max(1 - sum(top.values()), 0) / sum(row == 0), *top.values())
         if errors and not mass.any():
             raise errors[0]

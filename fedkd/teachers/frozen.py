@@ -20,13 +20,13 @@ from fedkd.inputs import to_inputs
 from fedkd.inputs.spec import InputSpec
 from fedkd.models import classifier
 from fedkd.models.base import MaxLength
-from fedkd.models.hf import transformer_network
 from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
 from fedkd.models.hf.loading import InferenceConfig, load_config, load_tokenizer, token_limit
 from fedkd.models.hf.tokenization import unpadded_batches
+from fedkd.models.hf.transformer import AUTO_CLASS
 from fedkd.models.runtime import default_device, num_threads, use_hardware
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.teachers.base import LabelMappedTeacher
+from fedkd.teachers.base import LabelMappedTeacher, require_file
 from fedkd.teachers.onnx import OnnxClassifier
 from fedkd.training import trainer
 
@@ -67,14 +67,7 @@ class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
 def _locate(name: str) -> Path:
     path = fetch_input(name)
     if path.suffix in (".onnx", ".skops"):
-        if path.is_file():
-            return path
-        raise ModelError(
-            "The file $value in $key does not exist.",
-            key="teacher.name",
-            value=name,
-            code="missing_file",
-        )
+        return require_file(name, "teacher.name")
     if path.is_file():
         raise ModelError(
             "$key is $value, but only .onnx and .skops files are loaded: pickles can run any code.",
@@ -113,7 +106,7 @@ def _open_transformer(folder: Path, name: str, teacher: FrozenTeacher) -> Predic
             hint="Set `model` to 'encoder' or 'transformer' to train a classification head.",
             code="not_a_classifier",
         )
-    module = teacher.load_on_device(transformer_network.AUTO_CLASS, folder, name, config)
+    module = teacher.load_on_device(AUTO_CLASS, folder, name, config)
     if getattr(text_config := module.config.get_text_config(), "pad_token_id", None) is None:
         text_config.pad_token_id = -1  # Decoders refuse batches without one, even unpadded ones.
     limit, size = token_limit(tokenizer, config, teacher.max_length), teacher.batch_size

@@ -22,7 +22,12 @@ from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns
 from fedkd.errors import DataError, ModelError, Notice
 from fedkd.inputs import to_inputs
 from fedkd.protocol.release import fingerprint
-from fedkd.teachers.base import LabelMappedTeacher, TeacherContext, require_predictions
+from fedkd.teachers.base import (
+    LabelMappedTeacher,
+    TeacherContext,
+    require_file,
+    require_predictions,
+)
 
 MIN_LOGIT = -1e300  # keeps the log-sum-exp of an empty row finite without affecting others
 MIN_TOLERANCE = 0.01  # of a row sum; covers bfloat16 and rounded log-probabilities
@@ -88,10 +93,7 @@ class PredictionsFileTeacher(LabelMappedTeacher):
         return self.transfer_hash is not None and fingerprint(texts).startswith(self.transfer_hash)
 
     def _table(self) -> PredictionTable:
-        (file,) = self.files()
-        if not file.is_file():
-            message = "The predictions file $value given by $key does not exist."
-            raise ModelError(message, key="teacher.path", value=self.path)
+        file = require_file(self.path, "teacher.path")
         return _read_table(file, file.stat().st_mtime_ns, self.output_type)
 
 

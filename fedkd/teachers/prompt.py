@@ -20,7 +20,6 @@ from fedkd._utils.files import modification_stamp
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.imports import import_optional
 from fedkd._utils.progress import track
-from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError, Notice
 from fedkd.models.base import MaxLength
 from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
@@ -33,7 +32,7 @@ from fedkd.models.hf.loading import (
 )
 from fedkd.models.inputs import eval_batches
 from fedkd.models.runtime import default_device, use_hardware
-from fedkd.teachers.base import TeacherContext
+from fedkd.teachers.base import TeacherContext, require_file
 from fedkd.teachers.language_model import PromptedTeacher, class_mass
 
 _GENERATIVE = ("ForCausalLM", "LMHeadModel", "ForConditionalGeneration")
@@ -244,16 +243,9 @@ class CausalLM:
 
 
 def _locate(name: str) -> Path:
-    path = fetch_input(name)
-    if path.suffix != GGUF_SUFFIX:
+    if Path(name).suffix != GGUF_SUFFIX:
         return resolve_model_dir(name)
-    if not path.is_file():
-        raise ModelError(
-            "The file $value in $key does not exist.",
-            key="teacher.name",
-            value=name,
-            code="missing_file",
-        )
+    path = require_file(name, "teacher.name")
     for package in ("gguf", "accelerate"):
         import_optional(package, "gguf")
     return path

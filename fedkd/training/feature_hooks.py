@@ -44,7 +44,7 @@ class FeatureDistillationWrapper:
         """Featurize texts with the wrapped classifier."""
         return self.inner.featurize(texts)
 
-    def logits(self, inputs: Any, indices: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
         """Return concatenated logits and features, shape (batch_size, num_classes + dim)."""
         with capture_inputs(last_layer(self.inner)) as features:
             logits = self.inner.logits(inputs, indices)

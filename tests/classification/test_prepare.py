@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fedkd.errors import FedkdError, ModelError, PolicyError
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.report.terminal.plan import Plan
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import parse_scenario

@@ -15,7 +15,7 @@ import fedkd
 from fedkd._utils.files import hash_files, list_files
 from fedkd.cli.app import app, main
 from fedkd.errors import DataError
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.subclass_head import (
     MarginalizedClassifier,
     OutputLayout,

@@ -14,7 +14,7 @@ import pytest
 from fedkd._utils.files import hash_files, list_files, slugify
 from fedkd.cli.export import ExportFormat, export
 from fedkd.errors import DataError, FedkdError
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.run_directory import lock_run_directory
 from fedkd.task import task_from_results
 from tests.errors import raises

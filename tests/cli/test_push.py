@@ -88,7 +88,7 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
 @pytest.fixture
 def model(tmp_path: Path) -> Path:
     """A saved model, in the layout shared by teachers and students."""
-    from fedkd.models.bow.config import BagOfWords
+    from fedkd.models.bow.model import BagOfWords
 
     texts, _ = sentences(20)
     make(BagOfWords(num_features=64, epochs=1), texts).save(tmp_path / "model", LABELS)

@@ -205,7 +205,7 @@ def test_failed_teacher_training_does_not_allow_evaluating_a_second_student(
 def test_nan_student_predictions_are_scored_as_uniform(student, send_request, run_dir):
     """Missing metrics would reveal that a test sample contains the word that triggers the NaN."""
     texts = read_rows(run_dir.client(0) / "test.jsonl")["text"]
-    word = classifier.load_classifier(student).featurize(texts[:1]).columns[0]
+    word = classifier.load_classifier(student).featurize(texts[:1]).matrix.indices[0]
     arrays = {name: 0 * array for name, array in load_file(student / WEIGHTS_FILE).items()}
     arrays["features.buckets"] = load_file(student / WEIGHTS_FILE)["features.buckets"]
     arrays["features.idf"] += 1

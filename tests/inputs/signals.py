@@ -50,9 +50,9 @@ class SpectrumClassifier(FeatureClassifier):
         return np.array(spectra, np.float32).reshape(-1, 9)
 
     def save(self, folder, class_names):
-        metadata = serialization.ModelMetadata("spectrum", class_names, {})
-        serialization.write_metadata(folder, metadata)
-        serialization.write_weights(folder, self.module.state_dict())
+        serialization.save_classifier(
+            self, folder, class_names, "spectrum", self.module.state_dict()
+        )
 
 
 class Spectrum(TrainableModel):

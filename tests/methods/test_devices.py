@@ -19,7 +19,7 @@ from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
 from fedkd.models.base import TrainableModel
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.inputs import VectorInputs, as_indices
+from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.mlp import MLP, MLPClassifier
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.run_directory import RunDirectory
@@ -53,9 +53,9 @@ class DeviceMLP(MLP):
 class DeviceClassifier(MLPClassifier):
     """Classifier that moves each batch to the device of its parameters."""
 
-    def logits(self, inputs: VectorInputs, indices: torch.Tensor | Int64Array) -> torch.Tensor:
+    def logits(self, inputs: VectorInputs, indices: Int64Array) -> torch.Tensor:
         """Return logits of shape (batch_size, num_classes)."""
-        vectors = inputs.batch(as_indices(indices))["vectors"].to(self.module.out.bias.device)
+        vectors = inputs.batch(indices)["vectors"].to(self.module.out.bias.device)
         logits: torch.Tensor = self.module(vectors)
         return logits
 
@@ -117,7 +117,7 @@ def test_transformer_student_training_matches_across_devices(
     weights: Callable[..., list[np.ndarray]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     on_cpu = weights(KNOT(objective="sum"), TRANSFORMER)
-    monkeypatch.setattr("fedkd.models.hf.transformer_network.default_device", lambda: SECOND)
+    monkeypatch.setattr("fedkd.models.hf.transformer.default_device", lambda: SECOND)
     with SecondDevice():
         on_device = weights(KNOT(objective="sum"), TRANSFORMER)
     for one, other in zip(on_cpu, on_device, strict=True):

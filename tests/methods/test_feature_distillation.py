@@ -234,7 +234,7 @@ def test_feature_wrapper_returns_logits_and_penultimate_features(trainer):
         FeatureDistillationWrapper(student, MeanOverTeachers([], 1.0)),
         torch.arange(7),
     )
-    outputs = wrapper.logits(student.featurize(student_trainer.transfer), indices)
+    outputs = wrapper.logits(student.featurize(student_trainer.transfer), indices.numpy())
     assert outputs.shape == (7, 2 + 8)
     torch.testing.assert_close(student.module.out(outputs[:, 2:]), outputs[:, :2])
     assert wrapper.auxiliary_loss(outputs, indices).item() == 0

@@ -10,7 +10,7 @@ import pytest
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.base import Classifier, TrainableModel
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from tests.tiny_bert import write_tiny_bert

@@ -10,13 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from scipy import sparse
 from sklearn.feature_extraction.text import TfidfVectorizer
 
 from fedkd.errors import ModelError
 from fedkd.models import classifier
-from fedkd.models.bow.config import BagOfWords
-from fedkd.models.bow.tfidf import SparseInputs, TfIdf
+from fedkd.models.bow.model import BagOfWords
+from fedkd.models.bow.tfidf import TfIdf
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
 from fedkd.training import trainer
 from tests.errors import raises
@@ -28,12 +27,6 @@ TEXTS, Y_TRUE = sentences(80)
 SHORT = BagOfWords(epochs=4)
 
 
-def dense(rows: SparseInputs, columns: int) -> np.ndarray:
-    return sparse.csr_array(
-        (rows.values, rows.columns, rows.ragged.offsets), shape=(len(rows), columns)
-    ).toarray()
-
-
 def test_tfidf_matches_sklearn_with_downweighted_bigrams():
     features = TfIdf.fit(TEXTS, 2**20)
     reference = TfidfVectorizer(analyzer=reference_ngrams, sublinear_tf=True, norm=None)
@@ -42,7 +35,7 @@ def test_tfidf_matches_sklearn_with_downweighted_bigrams():
     mask = ~bigram | ((counts > 0).sum(axis=0) >= 2)
     expected = (counts * np.where(bigram, 0.5, 1) * np.sqrt(reference.idf_))[:, mask]
     expected /= np.linalg.norm(expected, axis=1, keepdims=True)
-    rows = dense(features.transform(TEXTS), len(features.buckets))
+    rows = features.transform(TEXTS).matrix.toarray()
     assert rows.shape == expected.shape
     np.testing.assert_allclose(rows @ rows.T, expected @ expected.T, atol=1e-6)
 
@@ -55,7 +48,7 @@ def test_bow_sparse_logits_match_dense_computation(hidden: int, features: int):
     trainer.fit(built, TEXTS, trainer.hard_label_loss(Y_TRUE), model, seed=0)
     inputs = built.featurize(["", *TEXTS])
     state = {name: tensor.double().numpy() for name, tensor in built.module.state_dict().items()}
-    logits = dense(inputs, len(built.features.buckets)) @ state["weight"] + state["bias"]
+    logits = inputs.matrix.toarray() @ state["weight"] + state["bias"]
     if hidden:
         logits = np.maximum(logits, 0) @ state["out.weight"].T + state["out.bias"]
     actual = built.logits(inputs, np.arange(len(inputs))).detach().numpy()
@@ -103,7 +96,7 @@ def test_bow_predictions_are_independent_of_order_and_batch_size():
 
 def test_tfidf_vectors_have_unit_or_zero_norm():
     rows = TfIdf.fit(TEXTS, 2**18).transform([*TEXTS, "", "unheard-of"])
-    norms = np.linalg.norm(dense(rows, 2**18), axis=1)
+    norms = np.linalg.norm(rows.matrix.toarray(), axis=1)
     np.testing.assert_allclose(norms, [1] * len(TEXTS) + [0, 0], atol=1e-6)
 
 
@@ -124,7 +117,7 @@ def test_bow_training_is_independent_of_thread_count():
 def test_bow_ignores_out_of_vocabulary_words():
     built = make(BagOfWords(), ["red red", "red apple", "apple tree", "tree"])
     assert trainer.predict_proba(built, ["blue sky"]).tolist() == [[1 / 3] * 3]
-    assert not len(built.featurize(["blue sky"]).columns)
+    assert not built.featurize(["blue sky"]).matrix.nnz
 
 
 def test_load_classifier_rejects_missing_or_corrupt_files(tmp_path: Path):

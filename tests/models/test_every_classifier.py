@@ -126,10 +126,10 @@ def test_predict_proba_accepts_featurized_inputs(model: TrainableModel):
     inputs = built.featurize(TEXTS)
     assert len(inputs) == len(TEXTS)
     assert np.array_equal(trainer.predict_proba(built, inputs), trainer.predict_proba(built, TEXTS))
-    indices = torch.tensor([5, 2, 40])
+    indices = np.array([5, 2, 40])
     np.testing.assert_allclose(
         torch.softmax(built.logits(inputs, indices).detach().double(), dim=-1).numpy(),
-        trainer.predict_proba(built, inputs)[indices.numpy()],
+        trainer.predict_proba(built, inputs)[indices],
         atol=1e-5,
     )
 

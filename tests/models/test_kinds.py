@@ -12,7 +12,7 @@ import pytest
 
 from fedkd.errors import ScenarioError
 from fedkd.models import MODELS, base, check_model_specs, classifier, parse_model, parse_teachers
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.tabular.estimator import SklearnTeacher

@@ -14,7 +14,7 @@ from fedkd.errors import DataError, ModelError
 from fedkd.inputs import to_inputs
 from fedkd.models import classifier
 from fedkd.models.base import Classifier, TrainableModel
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import Subset
 from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout

@@ -11,7 +11,7 @@ import torch
 from fedkd.errors import ModelError
 from fedkd.inputs import to_inputs
 from fedkd.models.base import Classifier
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.models.tabular.mlp import MLP

@@ -94,7 +94,7 @@ def test_tokenizer_is_trained_only_on_public_texts():
 def test_tokenizer_round_trip_is_lossless_except_for_case():
     tokenizer = train_tokenizer(TEXTS, 300, 128)
     tokens = tokenize(tokenizer, ["Ünusual 文字 🙂", ""], 128)
-    assert tokenizer.decode(tokens.ids[: tokens.lengths[0]], skip_special_tokens=True) == (
+    assert tokenizer.decode(tokens.fields["input_ids"][0], skip_special_tokens=True) == (
         " ünusual 文字 🙂"
     )
     assert tokens.lengths.tolist()[1] == 2

@@ -16,7 +16,7 @@ import torch
 import fedkd
 from fedkd.classification.calibrate import calibrate_student
 from fedkd.models import standalone
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout

@@ -12,7 +12,7 @@ from scipy.stats import kstest, laplace, norm
 from fedkd.errors import ModelError, PolicyError
 from fedkd.inputs import to_inputs
 from fedkd.models.base import TrainableModel
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.tabular.mlp import MLP
 from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.privacy.dp_sgd_training import fit_dp_sgd

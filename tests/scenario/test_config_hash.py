@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.scenario import config_hash
 from fedkd.scenario.load import dump_scenario, example_scenarios, load_scenario, parse_scenario
 

@@ -41,7 +41,7 @@ import os, time, torch
 from pathlib import Path
 from typing import Literal
 from fedkd.methods.baselines import CrossEntropy
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.training.checkpoints import MIN_INTERVAL
 
 class Observed(CrossEntropy):

@@ -26,18 +26,17 @@ def teacher(url: str, **settings: Any) -> EndpointTeacher:
 
 
 @pytest.mark.parametrize(
-    ("top", "missing_labels", "expected"),
+    ("top", "expected"),
     [
-        ({"good": 0.4, "Good": 0.2, "bad": 0.2}, "spread", (0.2, 0.6)),
-        ({"good": 0.6, "the": 0.1}, "drop", (0, 0.6)),
-        ({"good": 0.6, "the": 0.3}, "spread", (0.1, 0.6)),
-        ({"good": 0.6, "the": 0.05}, "spread", (0.05, 0.6)),
+        ({"good": 0.4, "Good": 0.2, "bad": 0.2}, (0.2, 0.6)),
+        ({"good": 0.6, "the": 0.3}, (0.1, 0.6)),
+        ({"good": 0.6, "the": 0.05}, (0.05, 0.6)),
     ],
-    ids=["both", "missing dropped", "remaining mass", "capped mass"],
+    ids=["both", "remaining mass", "capped mass"],
 )
-def test_endpoint_reports_true_mass_of_labels(top, missing_labels, expected) -> None:
+def test_endpoint_reports_true_mass_of_labels(top, expected) -> None:
     with serve(lambda *_: listing(**top)) as server:
-        probs = teacher(server.url, missing_labels=missing_labels).predict_proba(["a"], CONTEXT)
+        probs = teacher(server.url).predict_proba(["a"], CONTEXT)
     np.testing.assert_allclose(probs, [expected])
 
 
@@ -65,7 +64,7 @@ def test_stray_token_is_not_a_prediction(stray: str) -> None:
         serve(lambda *_: listing(**{"<think>": 0.99, stray: 0.001})) as server,
         raises(ModelError, code="low_label_mass", mentions="<think>"),
     ):
-        teacher(server.url, missing_labels="drop").check(["a"], TeacherContext(("anger", "joy")))
+        teacher(server.url).check(["a"], TeacherContext(("anger", "joy")))
 
 
 def test_chat_route_follows_the_generated_reply() -> None:

@@ -10,7 +10,7 @@ import pytest
 from transformers import AutoConfig, AutoModelForSequenceClassification
 
 from fedkd.errors import ModelError
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.determinism import fork_rng
 from fedkd.teachers.base import TeacherContext, query_teacher
 from fedkd.teachers.frozen import FrozenTeacher

@@ -7,8 +7,7 @@ import pytest
 
 from fedkd._utils.arrays import softmax
 from fedkd.errors import ModelError
-from fedkd.models.bow.config import BagOfWords
-from fedkd.models.bow.network import BowClassifier
+from fedkd.models.bow.model import BagOfWords, BowClassifier
 from fedkd.training import trainer
 from fedkd.training.calibration import calibrate, estimate_temperature, temper
 from tests.errors import raises

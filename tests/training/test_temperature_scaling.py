@@ -37,7 +37,7 @@ class Linear:
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         raise NotImplementedError
 
-    def logits(self, inputs: VectorInputs, indices: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: VectorInputs, indices: Int64Array) -> Tensor:
         scores: Tensor = self.module(torch.from_numpy(inputs.values[np.asarray(indices)]))
         return scores**self.power
 

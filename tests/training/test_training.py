@@ -11,7 +11,7 @@ import torch
 from fedkd.errors import ModelError
 from fedkd.models import classifier
 from fedkd.models.base import TrainableModel
-from fedkd.models.bow.config import BagOfWords
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from scipy import sparse
 from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
 from fedkd.models.bow.ngrams import as_documents, count_ngrams, word_buckets
-from fedkd.models.inputs import RaggedIndex
 from fedkd.models.serialization import corrupt_model_error
 
 IDF_POWER, BIGRAM_WEIGHT = 1.5, 0.5
@@ -22,23 +22,17 @@ IDF_POWER, BIGRAM_WEIGHT = 1.5, 0.5
 class SparseInputs:
     """A sparse feature matrix in compressed sparse row (CSR) format, with one row per sample."""
 
-    ragged: RaggedIndex
-    columns: Int32Array
-    values: Float32Array
-
+    matrix: sparse.csr_matrix
     lengths: None = None
 
     def __len__(self) -> int:
-        return len(self.ragged)
+        return int(self.matrix.shape[0])
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
         """Return the samples at ``indices`` as arguments for ``SparseEmbeddingBag.sum_bags``."""
-        flat, offsets = self.ragged.gather(indices)
-        return {
-            "columns": torch.from_numpy(self.columns[flat]),
-            "values": torch.from_numpy(self.values[flat]),
-            "offsets": torch.from_numpy(offsets.astype(np.int32)),
-        }
+        rows = self.matrix[indices]
+        arrays = {"columns": rows.indices, "values": rows.data, "offsets": rows.indptr[:-1]}
+        return {name: torch.from_numpy(array) for name, array in arrays.items()}
 
 
 @dataclass(frozen=True)
@@ -88,20 +82,13 @@ class TfIdf:
 
     def transform(self, texts: Sequence[str]) -> SparseInputs:
         """Return TF-IDF features. A text with no known n-grams gives an all-zero row."""
-        counts = count_ngrams(as_documents(texts), self.num_features)
-        column = np.full(self.num_features, -1, np.int32)
-        column[self.buckets] = np.arange(len(self.buckets), dtype=np.int32)
-        columns = column[counts.indices]
-        in_use = columns >= 0
-        row = np.repeat(np.arange(len(texts)), np.diff(counts.indptr))[in_use]
-        columns = columns[in_use]
-        values = normalized_tfidf(counts.data[in_use], self.idf[columns].astype(np.float64), row)
-        offsets = np.zeros(len(texts) + 1, np.int64)
-        np.cumsum(np.bincount(row, minlength=len(texts)), out=offsets[1:])
-        return SparseInputs(RaggedIndex(offsets), columns, values.astype(np.float32))
+        matrix = count_ngrams(as_documents(texts), self.num_features)[:, self.buckets]
+        idf = self.idf[matrix.indices].astype(np.float64)
+        matrix.data = normalized_tfidf(matrix.data, idf, matrix.tocoo().row).astype(np.float32)
+        return SparseInputs(matrix)
 
 
-def normalized_tfidf(counts: AnyArray, idf: Float64Array, row: Int64Array) -> Float64Array:
+def normalized_tfidf(counts: AnyArray, idf: Float64Array, row: AnyArray) -> Float64Array:
     """Compute (1 + ln tf) · idf for the entries of a sparse matrix and L2-normalize each row.
 
     The term counts, IDF weights, row indices and result all have shape (num_nonzeros,).

@@ -1,17 +1,25 @@
-"""Configuration of a classification head on a frozen sentence encoder."""
+"""A classification head on a frozen sentence encoder."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
+import torch
 from pydantic import Field, model_validator
+from torch import Tensor, nn
+from torch.nn import functional as F
 
+from fedkd._utils.arrays import Float32Array
+from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
+from fedkd.errors import ModelError
 from fedkd.inputs.text import TextPairs
 from fedkd.models.base import (
     Epochs,
+    ExportSpec,
     LearningRate,
     MaxLength,
     Precision,
@@ -19,9 +27,13 @@ from fedkd.models.base import (
     ValidationFraction,
 )
 from fedkd.models.determinism import fork_rng
-from fedkd.models.features import Head
-from fedkd.models.hf import encoder_network, sentence_encoder
+from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.hf.hub import model_files
+from fedkd.models.hf.sentence_encoder import SentenceEncoder, load_sentence_encoder
+from fedkd.models.hf.tokenization import token_export_spec
+from fedkd.models.serialization import read_metadata, read_weights, save_classifier
+
+MODULES_DIR = "sentence_modules"  # a final student's own copy of its encoder
 
 
 class EncoderModel(TrainableModel):
@@ -71,7 +83,7 @@ class EncoderModel(TrainableModel):
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""
-        sentence_encoder.load_sentence_encoder(self.name, self.max_length)
+        load_sentence_encoder(self.name, self.max_length)
 
     def build(
         self,
@@ -81,18 +93,111 @@ class EncoderModel(TrainableModel):
         public_inputs: Sequence[str],
         fit_inputs: Sequence[str],
         cache_dir: Path | None = None,
-    ) -> encoder_network.EncoderClassifier:
+    ) -> EncoderClassifier:
         """Load the encoder and add an untrained classification head."""
-        encoder = sentence_encoder.load_sentence_encoder(self.name, self.max_length)
+        encoder = load_sentence_encoder(self.name, self.max_length)
         encoder = encoder.with_precision(self.dtype)
         pairs = isinstance(fit_inputs, TextPairs)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             head = Head(
                 encoder.embedding_dim * (4 if pairs else 1), [self.hidden_size], num_classes
             )
-        return encoder_network.EncoderClassifier(head, encoder, cache_dir, pairs)
+        return EncoderClassifier(head, encoder, cache_dir, pairs)
 
     @classmethod
-    def load(cls, folder: Path, cache_dir: Path | None = None) -> encoder_network.EncoderClassifier:
-        """Load a saved classification head and its encoder."""
-        return encoder_network.load_encoder_classifier(folder, cache_dir)
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> EncoderClassifier:
+        """Load a saved classification head and its sentence encoder, preferring a bundled one.
+
+        Raises:
+            ModelError: If the encoder is missing or differs from the one used in training.
+        """
+        metadata, bundled = read_metadata(folder), folder / "encoder"
+        name = str(bundled) if bundled.is_dir() else str(metadata.values.get("encoder"))
+        if is_copy := metadata.values.get("encoder") == MODULES_DIR:
+            name = call_on_driver(
+                str, folder.resolve() / MODULES_DIR
+            )  # a warm start saves this name
+        encoder = load_sentence_encoder(name, metadata.get_int("max_length"))
+        encoder = encoder.with_precision(metadata.values.get("dtype"))
+        if not is_copy and encoder.fingerprint != metadata.values.get("encoder_fingerprint"):
+            raise ModelError(
+                "The encoder $value differs from the one that the classifier was trained with.",
+                key="encoder",
+                value=name,
+                hint=f"Copy the original encoder to {bundled}.",
+            )
+        num_classes, pairs = len(metadata.class_names), bool(metadata.values.get("pairs"))
+        dim = encoder.embedding_dim * (4 if pairs else 1)
+        module = Head(dim, [metadata.get_int("hidden_size")], num_classes)
+        module.load_state_dict(read_weights(folder))
+        return EncoderClassifier(module.eval(), encoder, cache_dir, pairs)
+
+
+@dataclass(frozen=True)
+class EncoderClassifier(FeatureClassifier):
+    """A frozen, shared sentence encoder with a trainable head."""
+
+    encoder: SentenceEncoder
+    cache_dir: Path | None = None
+    pairs: bool = False
+
+    def embed(self, samples: Sequence[Any]) -> Float32Array:
+        """Embed texts or text pairs, reusing cached embeddings."""
+        if not self.pairs:
+            return self.encoder.encode(samples, self.cache_dir)
+        texts = [text for pair in samples for text in pair]
+        vectors = torch.tensor(self.encoder.encode(texts, self.cache_dir))
+        return pair_features(vectors[::2], vectors[1::2]).numpy()
+
+    def export_spec(self) -> ExportSpec:
+        """Return the ONNX export specification of the combined encoder and head."""
+        encoder = self.encoder
+        module = EncoderWithHead(encoder, self.module)
+        options = encoder.max_tokens, encoder.prompt, "separate" if self.pairs else None
+        return token_export_spec(module, encoder.tokenizer, *options)
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the head, class names, a model card and the encoder's name and fingerprint."""
+        values = {
+            "encoder": self.encoder.name,
+            "encoder_fingerprint": self.encoder.fingerprint,
+            "pairs": self.pairs,
+            "max_length": self.encoder.max_tokens,
+            "hidden_size": self.module.hidden_sizes[0],
+            "dtype": self.encoder.precision,
+        }
+        save_classifier(self, folder, class_names, "encoder", self.module.state_dict(), **values)
+
+
+class EncoderWithHead(nn.Module):
+    """A sentence encoder and a classification head combined into one module for export."""
+
+    def __init__(self, encoder: SentenceEncoder, head: Head) -> None:
+        super().__init__()
+        self.table = encoder.network[0].embedding.weight if encoder.is_static else None
+        self.layers, self.head = nn.Sequential(*list(encoder.network)[encoder.is_static :]), head
+        features = encoder.preprocess(["a"]).items()
+        self.constants = {key: value for key, value in features if not isinstance(value, Tensor)}
+
+    def forward(self, input_ids: Tensor, attention_mask: Tensor, *second: Tensor) -> Any:
+        """Return logits, shape (batch_size, num_classes). ``second`` is a pair's second text."""
+        vectors = self._embed(input_ids, attention_mask)
+        return self.head(pair_features(vectors, self._embed(*second)) if second else vectors)
+
+    def _embed(self, input_ids: Tensor, attention_mask: Tensor) -> Any:
+        features = self.constants | {"input_ids": input_ids, "attention_mask": attention_mask}
+        if self.table is not None:  # The library's StaticEmbedding does not take padded batches.
+            features["sentence_embedding"] = mean_embedding(self.table, input_ids, attention_mask)
+        return self.layers(features)["sentence_embedding"]
+
+
+def pair_features(u: Tensor, v: Tensor) -> Tensor:
+    """Combine the embeddings of text pairs as (u, v, |u - v|, u * v) (Conneau et al., 2017)."""
+    u, v = (F.layer_norm(x, x.shape[-1:]) for x in (u, v))  # or else the product would be tiny
+    return torch.cat([u, v, (u - v).abs(), u * v], dim=1)
+
+
+def mean_embedding(table: Tensor, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
+    """Average the embeddings of unmasked tokens, shape (batch_size, dim); zero without any."""
+    present = attention_mask.unsqueeze(-1).to(table.dtype)
+    return (F.embedding(input_ids, table) * present).sum(dim=1) / present.sum(dim=1).clamp(min=1)

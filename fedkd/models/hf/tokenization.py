@@ -19,6 +19,7 @@ from tokenizers import (
     trainers,
 )
 from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
 
 from fedkd._utils.arrays import Int32Array, Int64Array
 from fedkd._utils.progress import track
@@ -26,70 +27,47 @@ from fedkd.errors import ModelError
 from fedkd.inputs.text import TextPairs
 from fedkd.models.base import MAX_TOKENS_KEY, PROMPT_KEY, ExportSpec
 from fedkd.models.hf.loading import import_transformers
-from fedkd.models.inputs import RaggedIndex
+from fedkd.models.serialization import CARD
 
 SPECIAL_TOKENS = ("[PAD]", "[CLS]", "[SEP]")
-_SNIPPET = """from tokenizers import Tokenizer
-
-tokenizer = Tokenizer.from_file("tokenizer.json")
-tokenizer.enable_truncation({max_tokens})
-tokenizer.enable_padding(pad_id={pad})
-rows = tokenizer.encode_batch({texts})
-inputs = {{
-{arrays}}}"""
 
 
 @dataclass(frozen=True)
 class TokenInputs:
-    """Concatenated token IDs of a dataset, which are padded when a batch is built.
+    """The tokenizer's outputs for each sample, which are padded when a batch is built.
 
-    Set ``pad_left`` for models that classify from the last position, such as XLNet. ``type_ids``
-    tell the texts of a pair apart, if the tokenizer uses them.
+    ``padding_side`` is "left" for models that classify from the last position, such as XLNet.
     """
 
-    ragged: RaggedIndex
-    ids: Int32Array
+    fields: dict[str, list[Int32Array]]
+    lengths: Int64Array
     pad_token_id: int
-    pad_left: bool = False
-    type_ids: Int32Array | None = None
+    padding_side: str = "right"
 
     def __len__(self) -> int:
-        return len(self.ragged)
+        return len(self.lengths)
 
-    @property
-    def lengths(self) -> Int64Array:
-        """Number of tokens in each sample."""
-        return self.ragged.sizes
-
-    def batch(self, indices: Int64Array, width: int | None = None) -> dict[str, Tensor]:
-        """Return ``input_ids`` and ``attention_mask``, padded to ``width`` or the longest text."""
-        sizes = self.lengths[indices]
-        positions = np.arange(width or max(int(sizes.max(initial=0)), 1))
-        ids = np.full((len(indices), len(positions)), self.pad_token_id, np.int64)
-        flat, _ = self.ragged.gather(indices)
-        if self.pad_left:
-            positions = positions[::-1]
-        ids[positions < sizes[:, None]] = self.ids[flat]
-        # Unmask one padding token of an empty text, because fully masked attention gives NaN.
-        mask = positions < np.maximum(sizes, 1)[:, None]
-        batch = {"input_ids": ids, "attention_mask": mask.astype(np.int64)}
-        if self.type_ids is not None:
-            batch["token_type_ids"] = np.zeros_like(ids)
-            batch["token_type_ids"][positions < sizes[:, None]] = self.type_ids[flat]
-        return {name: torch.from_numpy(values) for name, values in batch.items()}
+    def batch(self, indices: Int64Array) -> dict[str, Tensor]:
+        """Return the fields and their ``attention_mask``, padded to the longest text."""
+        batch = {k: [torch.tensor(rows[i]) for i in indices] for k, rows in self.fields.items()}
+        batch["attention_mask"] = [torch.ones_like(ids) for ids in batch["input_ids"]]
+        fill = {"input_ids": self.pad_token_id}
+        return {
+            name: pad_sequence(rows, True, fill.get(name, 0), self.padding_side).long()
+            for name, rows in batch.items()
+        }
 
 
 def tokenize(tokenizer: Any, texts: Sequence[str], max_tokens: int) -> TokenInputs:
     """Tokenize texts or text pairs, truncating each sample to ``max_tokens``."""
     options = {"truncation": True, "max_length": max_tokens, "return_attention_mask": False}
-    encoded = tokenizer(list(texts), **options) if texts else {}
-    rows, types = encoded.get("input_ids", []), None
-    if isinstance(texts, TextPairs) and "token_type_ids" in encoded:
-        types = np.concatenate(encoded["token_type_ids"]).astype(np.int32)
-    offsets = np.zeros(len(rows) + 1, np.int64)
-    np.cumsum([len(row) for row in rows], out=offsets[1:])
-    ids = np.fromiter((token for row in rows for token in row), np.int32, count=int(offsets[-1]))
-    return TokenInputs(RaggedIndex(offsets), ids, tokenizer.pad_token_id or 0, type_ids=types)
+    encoded = tokenizer(list(texts), **options) if texts else {"input_ids": []}
+    ids, pad = encoded["input_ids"], tokenizer.pad_token_id or 0
+    # An empty text gets one unmasked padding token, because fully masked attention gives NaN.
+    fields = {"input_ids": [np.array(row or [pad], np.int32) for row in ids]}
+    if isinstance(texts, TextPairs) and (types := encoded.get("token_type_ids")):
+        fields["token_type_ids"] = [np.array(row or [0], np.int32) for row in types]
+    return TokenInputs(fields, np.array(list(map(len, ids)), np.int64), pad)
 
 
 def unpadded_batches(
@@ -143,7 +121,7 @@ def token_export_spec(
         module=module,
         example_inputs={name: torch.full((2, 3), int("mask" in name)) for name in code},
         input_description=f"up to {max_tokens} token IDs per text",
-        snippet=_SNIPPET.format(
+        snippet=CARD["snippets"]["onnx-tokens"].format(
             texts=texts, arrays=arrays, max_tokens=max_tokens, pad=tokenizer.pad_token_id or 0
         ),
         num_dynamic_axes=2,

@@ -1,21 +1,31 @@
-"""Configuration of a Transformers sequence classifier."""
+"""Sequence classifiers built on the Transformers library."""
 
 from __future__ import annotations
 
+import copy
 import math
+import warnings
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Annotated, Any, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
+from torch import Tensor, nn
 
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import write_json
+from fedkd._utils.imports import import_optional
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.inputs.text import TextPairs
 from fedkd.models.base import (
     BatchSize,
     Epochs,
+    ExportSpec,
     LearningRate,
     MaxLength,
     Patience,
@@ -25,11 +35,24 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import output_layer
-from fedkd.models.hf import transformer_network
 from fedkd.models.hf.hub import model_files, resolve_model_dir
-from fedkd.models.hf.loading import import_transformers, load_config, load_tokenizer, token_limit
-from fedkd.models.hf.tokenization import train_tokenizer
+from fedkd.models.hf.loading import (
+    import_transformers,
+    load_config,
+    load_model,
+    load_tokenizer,
+    quiet_transformers,
+    token_limit,
+    wrap_load_errors,
+)
+from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
+from fedkd.models.runtime import default_device, explain_out_of_memory
+from fedkd.models.serialization import read_metadata, save_classifier
 from fedkd.scenario.base import PositiveFloat, PositiveInt
+
+HEAD_DIRS = POOLING_DIR, _, _ = "1_Pooling", "2_LayerNorm", "3_Dense"
+_STOCK = "sentence_transformers.sentence_transformer.modules"
+AUTO_CLASS = "AutoModelForSequenceClassification"
 
 
 class Transformer(TrainableModel):
@@ -139,14 +162,8 @@ class Transformer(TrainableModel):
         """Use a bag of words, since a transformer would memorize the background."""
 
     def build(
-        self,
-        num_classes: int,
-        *,
-        seed: int,
-        public_inputs: Sequence[str],
-        fit_inputs: Sequence[str],
-        cache_dir: Path | None = None,
-    ) -> transformer_network.TransformerClassifier:
+        self, num_classes: int, *, seed: int, public_inputs: Any, fit_inputs: Any, **_: Any
+    ) -> TransformerClassifier:
         """Load the checkpoint with a new classification head, or initialize a BERT randomly.
 
         A new tokenizer is trained on ``public_inputs``, never on private data.
@@ -161,11 +178,11 @@ class Transformer(TrainableModel):
             config.pad_token_id = tokenizer.pad_token_id
             tokenizer.model_max_length = token_limit(tokenizer, config, self.max_length)
             dtype = getattr(torch, self.dtype if self.lora_rank and self.dtype else "float32")
-            load: Any = transformer_network.load_with_new_head
+            load: Any = load_with_new_head
             # sentence-transformers would apply a chat template, and use only the encoder of a T5.
             is_generative = tokenizer.chat_template or config.is_encoder_decoder
-            if (folder / transformer_network.POOLING_DIR).is_dir() and not is_generative:
-                load = transformer_network.PooledNetwork
+            if (folder / POOLING_DIR).is_dir() and not is_generative:
+                load = PooledNetwork
             with fork_rng(seed):
                 module = load(folder, self.name, config, dtype)
             vars(output_layer(module))["needs_probe"] = True  # see trainer.fit
@@ -184,22 +201,176 @@ class Transformer(TrainableModel):
             )
             with fork_rng(seed):
                 module = import_transformers().BertForSequenceClassification(config)
-        module = transformer_network.prepare_module(module, recompute=self.gradient_checkpointing)
+        module = prepare_module(module, recompute=self.gradient_checkpointing)
         kind, count = next(module.parameters()).device.type, self.num_devices
         if kind in ("cuda", "mps") and count > getattr(torch, kind).device_count():
             message = "$key is $value, but fewer GPUs are visible. Lower it."
             raise ModelError(message, key="model.num_devices", value=count)
         if self.lora_rank is not None:
-            module = transformer_network.add_lora_adapters(module, self.lora_rank, seed)
+            module = add_lora_adapters(module, self.lora_rank, seed)
         microbatch = math.ceil(self.batch_size / self.num_microbatches / self.num_devices)
         options = self.dtype, self.eval_batch_size or microbatch, pairs
-        return transformer_network.TransformerClassifier(
+        return TransformerClassifier(
             num_classes, tokenizer, module, tokenizer.model_max_length, *options
         )
 
     @classmethod
-    def load(
-        cls, folder: Path, cache_dir: Path | None = None
-    ) -> transformer_network.TransformerClassifier:
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> TransformerClassifier:
         """Load a saved transformer classifier."""
-        return transformer_network.load_transformer(folder)
+        metadata, name = read_metadata(folder), str(resolve_model_dir(str(folder)))
+        config = load_config(folder, name)
+        if metadata.values.get("pooled"):
+            module = PooledNetwork(folder, name, config, config.dtype, new=False)
+        else:
+            module = load_model(AUTO_CLASS, folder, name, config, config.dtype)
+        return TransformerClassifier(
+            len(metadata.class_names),
+            load_tokenizer(folder, name),
+            prepare_module(module, recompute=metadata.values.get("gradient_checkpointing", False)),
+            metadata.get_int("max_length"),
+            metadata.values.get("dtype"),
+            metadata.get_int("eval_batch_size"),
+            bool(metadata.values.get("pairs")),
+        )
+
+
+def prepare_module(module: Any, *, recompute: bool) -> Any:
+    """Move a model to ``run.device``, and enable gradient checkpointing if ``recompute`` is set."""
+    if recompute:
+        backbone = getattr(module, "backbone", module)
+        if not backbone.supports_gradient_checkpointing:
+            raise ModelError(
+                "This model does not support $key.", key="model.gradient_checkpointing"
+            )
+        module.config.use_cache = False
+        backbone.activation_checkpointing_enable({"use_reentrant": False})
+    with explain_out_of_memory("model.name"):
+        return module.eval().to(default_device())
+
+
+def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
+    """Train only the output layer and LoRA adapters (Hu et al., 2022) on other linear layers."""
+    peft, head = import_optional("peft", "lora"), output_layer(module)
+    name = next(name for name, layer in module.named_modules() if layer is head)
+    layers = {"target_modules": "all-linear", "exclude_modules": name}
+    # PEFT warns when it detects the transposed weights of GPT-2.
+    with quiet_transformers(), fork_rng(seed), warnings.catch_warnings(action="ignore"):
+        model = peft.get_peft_model(module, peft.LoraConfig(r=rank, lora_alpha=2 * rank, **layers))
+    module.get_submodule(name).requires_grad_()
+    return model.eval()
+
+
+def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype) -> Any:
+    """Load a checkpoint with a randomly initialized classification head.
+
+    An existing head is discarded, because its classes or their order may differ.
+    """
+    if not str((config.architectures or [""])[0]).endswith("ForSequenceClassification"):
+        return load_model(AUTO_CLASS, folder, name, config, dtype, new_head=True)
+    module = getattr(import_transformers(), AUTO_CLASS).from_config(config, dtype=dtype).eval()
+    saved = load_model(AUTO_CLASS, folder, name, load_config(folder, name), dtype, new_head=True)
+    module.base_model.load_state_dict(saved.base_model.state_dict())
+    return module
+
+
+@dataclass(frozen=True)
+class TransformerClassifier:
+    """A Transformers sequence classifier and its tokenizer, run on the GPU if available."""
+
+    num_classes: int
+    tokenizer: Any
+    module: torch.nn.Module
+    max_tokens: int
+    precision: Precision | None = None
+    eval_batch_size: int = 32
+    pairs: bool = False
+
+    def featurize(self, texts: Sequence[str]) -> TokenInputs:
+        """Tokenize texts."""
+        config: Any = self.module.config
+        tokens = tokenize(self.tokenizer, texts, self.max_tokens)
+        return replace(tokens, padding_side="left") if config.model_type == "xlnet" else tokens
+
+    def logits(self, inputs: TokenInputs, indices: Int64Array) -> Tensor:
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        device = next(self.module.parameters()).device
+        batch = {name: x.to(device) for name, x in inputs.batch(indices).items()}
+        logits: Tensor = self.module(**batch).logits
+        return logits
+
+    def export_spec(self) -> ExportSpec:
+        """Return the ONNX export specification, with token IDs and attention mask as inputs."""
+        module = LogitsWrapper(self.module.float())
+        return token_export_spec(
+            module, self.tokenizer, self.max_tokens, pairs="joint" if self.pairs else None
+        )
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the model and tokenizer in the standard ``save_pretrained`` format."""
+        module: Any = self.module
+        if hasattr(module, "merge_and_unload"):  # merge LoRA adapters into the weights
+            on_cpu = {id(p): nn.Parameter(p.to("cpu", copy=True)) for p in module.parameters()}
+            module = copy.deepcopy(module, on_cpu).merge_and_unload()  # no second copy on the GPU
+        config, backbone = module.config, getattr(module, "backbone", module)
+        values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
+        values["eval_batch_size"] = self.eval_batch_size
+        values["gradient_checkpointing"] = backbone.is_activation_checkpointing
+        values["pooled"] = isinstance(module, PooledNetwork)
+        save_classifier(self, folder, class_names, "transformer", dtype=self.precision, **values)
+        config.id2label = dict(enumerate(class_names))
+        config.label2id = {name: index for index, name in enumerate(class_names)}
+        with quiet_transformers():
+            module.save_pretrained(folder)
+            self.tokenizer.save_pretrained(folder)
+
+
+class PooledNetwork(nn.Module):
+    """A trainable sentence encoder with its own pooling and a ``new`` or saved head.
+
+    The heads of Transformers read the first token, which most sentence encoders were not tuned for.
+    """
+
+    def __init__(self, folder: Path, name: str, config: Any, dtype: Any, new: bool = True) -> None:
+        super().__init__()
+        stock, paths = import_module(_STOCK), [str(folder / path) for path in HEAD_DIRS]
+        self.backbone = load_model("AutoModel", folder, name, config, dtype, new_head=new)
+        with wrap_load_errors(name, "pooling or head"):
+            dim = (pooling := stock.Pooling.load(paths[0])).get_embedding_dimension()
+            layers = stock.LayerNorm(dim), stock.Dense(dim, config.num_labels, True, None)
+            if not new:
+                layers = stock.LayerNorm.load(paths[1]), stock.Dense.load(paths[2])
+        self.head, self.config = nn.Sequential(pooling, *layers), self.backbone.config
+
+    def forward(self, **batch: Tensor) -> SimpleNamespace:
+        """Return an object with ``logits``, shape (batch_size, num_classes)."""
+        features = batch | {"token_embeddings": self.backbone(**batch)[0].float()}
+        return SimpleNamespace(logits=self.head(features)["sentence_embedding"])
+
+    def save_pretrained(self, folder: Path) -> None:
+        """Save a model whose ``SentenceTransformer.encode`` returns the logits."""
+        self.backbone.save_pretrained(folder)
+        entries = [{"name": "0", "path": "", "type": f"{_STOCK}.Transformer"}]
+        for path, module in zip(HEAD_DIRS, list[Any](self.head), strict=True):
+            (folder / path).mkdir(exist_ok=True)
+            module.save(str(folder / path))
+            entries.append({"name": path, "path": path, "type": f"{_STOCK}.{path[2:]}"})
+        write_json(folder / "modules.json", entries)
+
+
+class LogitsWrapper(torch.nn.Module):
+    """Adapter that makes a Transformers classifier return a plain tensor of logits."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        super().__init__()
+        self.module = module
+
+    def forward(
+        self, input_ids: Tensor, attention_mask: Tensor, types: Tensor | None = None
+    ) -> Tensor:
+        """Return logits, shape (batch_size, num_classes)."""
+        attention_mask = attention_mask + (attention_mask.sum(1, keepdim=True) == 0)  # empty texts
+        pair = {} if types is None else {"token_type_ids": types}
+        logits: Tensor = self.module(
+            input_ids=input_ids, attention_mask=attention_mask, **pair
+        ).logits
+        return logits

@@ -12,21 +12,14 @@ from typing import Any, Literal
 import numpy as np
 import torch
 from pydantic import Field, JsonValue
-from sklearn import (
-    dummy,
-    ensemble,
-    linear_model,
-    naive_bayes,
-    neighbors,
-    tree,
-)
-from threadpoolctl import ThreadpoolController
+from sklearn import dummy, ensemble, linear_model, naive_bayes, neighbors, tree
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.errors import ModelError, closest
 from fedkd.models.base import EstimatorModel
-from fedkd.models.inputs import VectorInputs, as_indices
-from fedkd.models.serialization import ModelMetadata, read_metadata, write_metadata
+from fedkd.models.determinism import single_thread
+from fedkd.models.inputs import VectorInputs
+from fedkd.models.serialization import read_metadata, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 
 ESTIMATORS = {
@@ -44,7 +37,6 @@ ESTIMATORS = {
 }
 _FILE, _MIN_PROBABILITY = "estimator.skops", 1e-6
 _TRUSTED_TYPES = re.compile(r"sklearn\.[\w.]+(Tree|TreePredictor|Distance64)")
-_THREAD_POOLS = ThreadpoolController()
 
 
 class SklearnTeacher(EstimatorModel):
@@ -86,7 +78,7 @@ class SklearnTeacher(EstimatorModel):
             params[key] = min(params[key], 1 + len(label) // 10)  # or small clients learn nothing
         params |= dict.fromkeys(params.keys() & {"random_state"}, seed % 2**32)
         try:
-            with _THREAD_POOLS.limit(limits=1):
+            with single_thread():
                 return estimator.set_params(**params | self.params).fit(features, label)
         except (TypeError, ValueError) as error:
             message = f"Cannot fit {self.estimator} with $key = $value. {error}"
@@ -116,16 +108,15 @@ class EstimatorClassifier:
         """Standardize, impute and one-hot encode table rows."""
         return VectorInputs(self.encoder.transform(samples))
 
-    def logits(self, inputs: VectorInputs, indices: torch.Tensor | Int64Array) -> torch.Tensor:
+    def logits(self, inputs: VectorInputs, indices: Int64Array) -> torch.Tensor:
         """Return log probabilities, shape (batch_size, num_classes), also for unseen classes."""
         probs = np.zeros((len(indices), self.num_classes))
-        with _THREAD_POOLS.limit(limits=1):
-            seen = self.estimator.predict_proba(inputs.values[as_indices(indices)])
+        with single_thread():
+            seen = self.estimator.predict_proba(inputs.values[indices])
         probs[:, self.estimator.classes_] = seen
         return torch.from_numpy(np.log(np.fmax(probs, _MIN_PROBABILITY)))
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the preprocessing as JSON and the estimator with skops."""
-        values = self.encoder.model_dump()
-        write_metadata(folder, ModelMetadata("sklearn", tuple(class_names), values))
+        save_classifier(self, folder, class_names, "sklearn", **self.encoder.model_dump())
         import_module("skops.io").dump(self.estimator, folder / _FILE)

@@ -13,10 +13,10 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.seeds import derive_seed
-from fedkd.models import serialization
 from fedkd.models.base import SPEC_KEY, Epochs, ExportSpec, LearningRate, Patience, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import FeatureClassifier, Head
+from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.scenario.base import PositiveInt
 
@@ -50,15 +50,10 @@ class MLP(TrainableModel):
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> MLPClassifier:
         """Load a saved MLP with its preprocessing."""
-        metadata = serialization.read_metadata(folder)
-        try:
-            encoder, sizes = TableEncoder(**metadata.values), metadata.values["hidden_sizes"]
-            with fork_rng(0):
-                head = Head(encoder.dim, sizes, len(metadata.class_names), layer_norm=False)
-            head.load_state_dict(serialization.read_weights(folder))
-        except (KeyError, TypeError, ValueError, RuntimeError) as error:
-            file = serialization.METADATA_FILE
-            raise serialization.corrupt_model_error(file, folder, repr(error)) from error
+        metadata = read_metadata(folder)
+        encoder, sizes = TableEncoder(**metadata.values), metadata.values["hidden_sizes"]
+        head = Head(encoder.dim, sizes, len(metadata.class_names), layer_norm=False)
+        head.load_state_dict(read_weights(folder))
         return MLPClassifier(head.eval(), encoder)
 
 
@@ -93,7 +88,5 @@ class MLPClassifier(FeatureClassifier):
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, preprocessing, class names and a model card."""
-        names = serialization.check_class_names(class_names, self.num_classes)
         values = {"hidden_sizes": self.module.hidden_sizes, **self.encoder.model_dump()}
-        serialization.write_metadata(folder, serialization.ModelMetadata("mlp", names, values))
-        serialization.write_weights(folder, self.module.state_dict())
+        save_classifier(self, folder, class_names, "mlp", self.module.state_dict(), **values)

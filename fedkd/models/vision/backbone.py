@@ -134,13 +134,10 @@ class Backbone(nn.Module):
             pooled = output[0][:, 0] if output[0].ndim == 3 else output[0].mean((2, 3))
         return torch.flatten(pooled, 1)
 
-    def save_head(self, head: Head, folder: Path, names: Sequence[str], **settings: Any) -> None:
-        """Save a head with the settings that rebuild its classifier."""
-        names = files.check_class_names(names, head.out.out_features)
+    def metadata(self, head: Head, **settings: Any) -> dict[str, Any]:
+        """Return the saved values that rebuild a classifier with this backbone and ``head``."""
         settings |= {"image_size": self.shape[0], "hidden_size": head.hidden_sizes[0]}
-        values = {"settings": settings, "fingerprint": self.fingerprint}
-        files.write_metadata(folder, files.ModelMetadata("backbone", names, values))
-        files.write_weights(folder, head.state_dict())
+        return {"settings": settings, "fingerprint": self.fingerprint}
 
 
 _shared_backbone = lru_cache(maxsize=2)(Backbone)
@@ -188,7 +185,10 @@ class FrozenClassifier(FeatureClassifier):
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the head, and the backbone's name and fingerprint."""
-        self.backbone.save_head(self.module, folder, class_names, name=self.backbone.name)
+        values = self.backbone.metadata(self.module, name=self.backbone.name)
+        files.save_classifier(
+            self, folder, class_names, "backbone", self.module.state_dict(), **values
+        )
 
 
 class FineTunedClassifier(ImageClassifier):
@@ -199,7 +199,8 @@ class FineTunedClassifier(ImageClassifier):
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the head, and the backbone in the ``save_pretrained`` format."""
         backbone, head = list[Any](self.module)
-        backbone.save_head(head, folder, class_names, fine_tune=True)
+        values = backbone.metadata(head, fine_tune=True)
+        files.save_classifier(self, folder, class_names, "backbone", head.state_dict(), **values)
         with loading.quiet_transformers():
             backbone.model.save_pretrained(folder / "backbone")
             backbone.processor.save_pretrained(folder / "backbone")

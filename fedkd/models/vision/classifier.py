@@ -13,13 +13,9 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import Int64Array
 from fedkd.inputs.image import Images
 from fedkd.models.base import ExportSpec
-from fedkd.models.inputs import as_indices
+from fedkd.models.serialization import CARD
 
 MAX_DECODED_BYTES = 2**29
-_SNIPPET = """from PIL import Image, ImageOps
-
-image = ImageOps.exif_transpose(Image.open("image.png")).convert({mode!r}).resize({size})
-inputs = {{"images": np.atleast_3d(image)[None]}}"""
 
 
 class PixelInputs:
@@ -53,18 +49,19 @@ class ImageClassifier:
         """Convert images of any size and color mode to the network's shape."""
         return PixelInputs(images, self.shape)
 
-    def logits(self, inputs: PixelInputs, indices: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: PixelInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
-        images = inputs.batch(as_indices(indices))["images"]
+        images = inputs.batch(indices)["images"]
         return torch.as_tensor(self.module(images.to(next(self.module.parameters()).device)))
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, which includes the normalization."""
         probe = np.random.default_rng(0).integers(0, 256, (8, *self.shape), np.uint8)
+        mode = "L" if self.shape[2] == 1 else "RGB"
         return ExportSpec(
             self.module,
             {"images": torch.from_numpy(probe)},
             f"uint8 images of shape {self.shape}",
-            _SNIPPET.format(mode="L" if self.shape[2] == 1 else "RGB", size=self.shape[1::-1]),
+            CARD["snippets"]["onnx-images"].format(mode=mode, size=self.shape[1::-1]),
             Images.from_python(probe, "probe"),
         )

@@ -67,8 +67,7 @@ class CNN(TrainableModel):
         """Load a saved CNN."""
         saved = files.read_metadata(folder)
         config = cls(channels=saved.values["channels"], hidden_size=saved.get_int("hidden_size"))
-        with fork_rng(0):
-            model = config._build(len(saved.class_names), saved.values["shape"], Normalize(0, 1))
+        model = config._build(len(saved.class_names), saved.values["shape"], Normalize(0, 1))
         model.module.load_state_dict(files.read_weights(folder))
         return model
 
@@ -97,8 +96,6 @@ class CNNClassifier(ImageClassifier):
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, class names and a model card."""
-        names = files.check_class_names(class_names, self.num_classes)
         *channels, hidden, _ = (len(p) for p in self.module.parameters() if p.ndim == 1)
         values = {"shape": self.shape, "channels": channels, "hidden_size": hidden}
-        files.write_metadata(folder, files.ModelMetadata("cnn", names, values))
-        files.write_weights(folder, self.module.state_dict())
+        files.save_classifier(self, folder, class_names, "cnn", self.module.state_dict(), **values)

@@ -1,4 +1,4 @@
-"""The bag-of-words classifier and its network on sparse TF-IDF features."""
+"""The bag-of-words model: its configuration, network and classifier."""
 
 from __future__ import annotations
 
@@ -6,29 +6,41 @@ import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 import torch
+from pydantic import Field, model_validator
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.seeds import derive_seed
 from fedkd._utils.text import IGNORED, TOKEN
-from fedkd.models.base import LOWERCASE_KEY, DenseNetwork, ExportSpec
+from fedkd.inputs.text import TextPairs
+from fedkd.models.base import (
+    LOWERCASE_KEY,
+    DenseNetwork,
+    Epochs,
+    ExportSpec,
+    LearningRate,
+    Patience,
+    TrainableModel,
+    ValidationFraction,
+    WeightDecay,
+)
 from fedkd.models.bow.ngrams import FEATURES_VERSION, compare_pair, ngram_graph
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
 from fedkd.models.determinism import fork_rng
-from fedkd.models.inputs import ModelInputs, as_indices, to_tensor
+from fedkd.models.inputs import ModelInputs
 from fedkd.models.serialization import (
-    ModelMetadata,
-    check_class_names,
     corrupt_model_error,
     read_metadata,
     read_weights,
-    write_metadata,
-    write_weights,
+    save_classifier,
 )
+from fedkd.scenario.base import PositiveInt
 
 HIDDEN_INIT_STD = 0.1
 _SNIPPET = rf"""import re, unicodedata
@@ -44,22 +56,66 @@ tokens = [regex.findall({TOKEN.pattern!r}, text, regex.V1) for text in inputs["t
 inputs = {{"text": np.array(list(map(compare_pair, tokens[::2], tokens[1::2])), object)}}"""
 
 
-def load_bow(folder: Path) -> BowClassifier:
-    """Load a saved bag-of-words classifier."""
-    metadata, tensors = read_metadata(folder), read_weights(folder)
-    num_classes = len(metadata.class_names)
-    if metadata.values.get("version") != FEATURES_VERSION:
-        raise corrupt_model_error("version", folder, "it was trained on different features")
-    try:
+class BagOfWords(TrainableModel):
+    """A linear or one-hidden-layer classifier on hashed TF-IDF of tokens, prefixes and bigrams.
+
+    The defaults were tuned on training subsets of ag_news, amazon_domains, meld, snips, clinc150,
+    m10, goemotions and an emotion corpus, and the features also on banking77 and sst5. See
+    docs/performance.md for results on other datasets.
+    """
+
+    input_types = ("text", "pair")
+    cpu_only = cheap_queries = True
+    cosine_decay: ClassVar[bool] = True
+    needs_smoke_test: ClassVar[bool] = False
+    is_portable: ClassVar[bool] = True
+    vocab_weight_names: ClassVar[tuple[str, ...]] = ("weight", "features.buckets", "features.idf")
+
+    model: Literal["bow"] = "bow"
+    epochs: Epochs = 8
+    learning_rate: LearningRate = Field(
+        0.015, description="Initial learning rate. The default is 0.0025 with a hidden layer."
+    )
+    weight_decay: WeightDecay = 0.0
+    patience: Patience = 3
+    validation_fraction: ValidationFraction = 0.05
+    num_features: PositiveInt = Field(2**18, description="Number of hash buckets for word n-grams.")
+    hidden_size: Annotated[int, Field(ge=0)] = Field(
+        0, description="Size of the hidden layer, or 0 for a linear model."
+    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_learning_rate(cls, settings: dict[str, Any]) -> dict[str, Any]:
+        return {"learning_rate": 0.0025} | settings if settings.get("hidden_size") else settings
+
+    @property
+    def feature_dim(self) -> int | None:
+        """Size of the hidden layer, or None for a linear model."""
+        return self.hidden_size or None
+
+    def open_set_model(self) -> None:
+        """Use the default settings, since a hidden layer would memorize the background."""
+
+    def build(self, num_classes: int, *, seed: int, fit_inputs: Any, **_: Any) -> BowClassifier:
+        """Build an untrained classifier with IDF weights fit on ``fit_inputs``."""
+        tfidf = TfIdf.fit(fit_inputs, self.num_features)
+        with fork_rng(derive_seed(seed, "", 0, "initial weights")):
+            module = BowNetwork(len(tfidf.buckets), self.hidden_size, num_classes)
+        return BowClassifier(num_classes, tfidf, module, isinstance(fit_inputs, TextPairs))
+
+    @classmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> BowClassifier:
+        """Load a saved bag-of-words classifier."""
+        metadata, tensors = read_metadata(folder), read_weights(folder)
+        num_classes = len(metadata.class_names)
+        if metadata.values.get("version") != FEATURES_VERSION:
+            raise corrupt_model_error("version", folder, "it was trained on different features")
         buckets, idf = (tensors.pop(f"features.{name}").numpy() for name in ("buckets", "idf"))
         features = TfIdf.from_saved(folder, metadata.get_int("num_features"), buckets, idf)
-        with fork_rng(0):
-            module = BowNetwork(len(features.buckets), metadata.get_int("hidden_size"), num_classes)
+        module = BowNetwork(len(buckets), metadata.get_int("hidden_size"), num_classes).eval()
         module.load_state_dict(tensors)
-    except (KeyError, TypeError, RuntimeError) as error:
-        raise corrupt_model_error("weights", folder, repr(error)) from error
-    module.eval()
-    return BowClassifier(num_classes, features, module, bool(metadata.values.get("pairs")))
+        return BowClassifier(num_classes, features, module, bool(metadata.values.get("pairs")))
 
 
 class BowNetwork(SparseEmbeddingBag):
@@ -70,6 +126,7 @@ class BowNetwork(SparseEmbeddingBag):
 
     def __init__(self, in_features: int, hidden_size: int, num_classes: int) -> None:
         super().__init__(in_features, hidden_size or num_classes)
+        self.hidden_size = hidden_size
         self.out = nn.Linear(hidden_size, num_classes) if hidden_size else None
         if self.out is not None:
             nn.init.normal_(self.weight, std=HIDDEN_INIT_STD)
@@ -97,9 +154,9 @@ class BowClassifier:
         """Convert texts to sparse TF-IDF features."""
         return self.features.transform(texts)
 
-    def logits(self, inputs: SparseInputs, indices: Tensor | Int64Array) -> Tensor:
+    def logits(self, inputs: SparseInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
-        logits: Tensor = self.module(**inputs.batch(as_indices(indices)))
+        logits: Tensor = self.module(**inputs.batch(indices))
         return logits
 
     def extend_vocab(self, texts: Sequence[str]) -> BowClassifier:
@@ -109,8 +166,7 @@ class BowClassifier:
         buckets = np.concatenate([old.buckets, new.buckets[is_new]])
         order = np.argsort(buckets)
         idf = np.concatenate([old.idf, new.idf[is_new]])[order]
-        out = self.module.out
-        module = BowNetwork(len(buckets), 0 if out is None else out.in_features, self.num_classes)
+        module = BowNetwork(len(buckets), self.module.hidden_size, self.num_classes)
         weights = dict(self.module.state_dict())
         padding = (0, 0, 0, int(is_new.sum()))
         weights["weight"] = F.pad(weights["weight"], padding)[torch.from_numpy(order)]
@@ -134,16 +190,12 @@ class BowClassifier:
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, including the graph that featurizes texts."""
-        module, features = self.module, self.features
-        columns, width = module.weight.shape
-        first = nn.Linear(columns + 1, width)
-        with torch.no_grad():
-            first.weight.copy_(F.pad(module.weight.T, (0, 1)))
-            first.bias.copy_(module.bias)
-        rest = [] if module.out is None else [nn.ReLU(), module.out]
+        layers, features = self.as_dense().layers, self.features
+        weight = F.pad(self.module.weight.T, (0, 1))  # the last column takes unknown n-grams
+        layers[0].weight = nn.Parameter(weight.contiguous())
         return ExportSpec(
-            module=nn.Sequential(first, *rest),
-            example_inputs={"bags": torch.zeros(2, columns + 1)},
+            module=layers,
+            example_inputs={"bags": torch.zeros(2, weight.shape[1])},
             input_description="normalized, lowercased texts",
             snippet=_PAIR_SNIPPET if self.pairs else _SNIPPET,
             preprocessor=lambda: ngram_graph(features.num_features, features.buckets, features.idf),
@@ -152,13 +204,9 @@ class BowClassifier:
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, TF-IDF statistics, class names and a model card."""
-        names = check_class_names(class_names, self.num_classes)
-        hidden = 0 if self.module.out is None else self.module.out.in_features
-        values = {"num_features": self.features.num_features, "hidden_size": hidden}
+        features, weights = self.features, self.module.state_dict()
+        weights["features.buckets"] = torch.tensor(features.buckets)
+        weights["features.idf"] = torch.tensor(features.idf)
+        values = {"num_features": features.num_features, "hidden_size": self.module.hidden_size}
         values |= {"version": FEATURES_VERSION, "pairs": self.pairs}
-        write_metadata(folder, ModelMetadata("bow", names, values))
-        tables = {
-            "features.buckets": to_tensor(self.features.buckets),
-            "features.idf": to_tensor(self.features.idf),
-        }
-        write_weights(folder, {**self.module.state_dict(), **tables})
+        save_classifier(self, folder, class_names, "bow", weights, **values)
