@@ -71,7 +71,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
 def load_transfer_set(data: DataConfig, seed: int) -> tuple[Samples, tuple[str, ...]]:
     """Return the shuffled distinct texts of an unlabeled ``data.source``, and any warnings."""
     samples, warnings = load_unlabeled(data.source, data)
-    indices = unique_indices(samples, samples.inputs.duplicate_keys(), seed, set())
+    indices, _ = unique_indices(samples, seed, {})
     transfer = samples.select(indices[: data.max_samples][: data.transfer.max_samples])
     return transfer, warnings
 

@@ -1,71 +1,39 @@
-"""Label encoding, and merging of class names across data sources."""
+"""Renaming, filtering and merging of class names across data sources."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 
-import numpy as np
-
-from fedkd._utils.arrays import Int64Array
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name
 from fedkd.data.readers.sources import Points, Source
 from fedkd.data.samples import unknown_name_error
 from fedkd.errors import DataError, Notice
 
 
-@dataclass(frozen=True)
-class EncodedSource:
-    """A data source with integer-encoded labels.
-
-    Attributes:
-        source: The source before encoding.
-        class_names: Class names after applying ``labels.rename``.
-        labels: Indices into ``class_names`` for each split, shape (num_samples,).
-    """
-
-    source: Source
-    class_names: tuple[str, ...]
-    labels: dict[str, Int64Array]
-
-
-def encode_labels(source: Source, rename: Mapping[str, str]) -> EncodedSource:
-    """Rename the classes of a source and encode its labels as class indices."""
-    names = get_class_names(source)
-    new_names = {name: rename.get(name, name) for name in names}
-    renamed = tuple(dict.fromkeys(new_names.values()))
-    index = {name: renamed.index(new) for name, new in new_names.items()}
-    labels = {
-        split: np.array([index[name] for name in table.label or ()], dtype=np.int64)
+def rename_classes(source: Source, rename: Mapping[str, str]) -> Source:
+    """Apply ``labels.rename`` to the labels of a source, and list the resulting classes."""
+    names = {name: rename.get(name, name) for name in get_class_names(source)}
+    tables = {
+        split: replace(table, label=tuple([names[name] for name in table.label or ()]))
         for split, table in source.tables.items()
     }
-    return EncodedSource(source, renamed, labels)
+    return replace(source, tables=tables, classes=tuple(dict.fromkeys(names.values())))
 
 
 def get_class_names(source: Source) -> tuple[str, ...]:
     """Return the class names that a source declares, or else its sorted distinct labels."""
     if source.class_names is not None:
         return source.class_names
-    return sort_class_names(name for table in source.tables.values() for name in table.label or ())
+    return sort_class_names(set[str]().union(*(t.label or () for t in source.tables.values())))
 
 
-def merge_class_names(sources: Sequence[EncodedSource]) -> tuple[str, ...]:
-    """Return the union of the sources' class names, sorted unless all have the same classes."""
-    if _have_same_classes(sources):
-        return sources[0].class_names
-    return sort_class_names(name for source in sources for name in source.class_names)
-
-
-def is_alphabetical(sources: Sequence[EncodedSource]) -> bool:
-    """Return whether :func:`merge_class_names` falls back to alphabetical order."""
-    declared = _have_same_classes(sources) and sources[0].source.class_names is not None
-    return not declared and not all_numeric(
-        name for source in sources for name in source.class_names
-    )
-
-
-def _have_same_classes(sources: Sequence[EncodedSource]) -> bool:
-    return all(set(source.class_names) == set(sources[0].class_names) for source in sources)
+def merge_class_names(sources: Sequence[Source]) -> tuple[tuple[str, ...], bool]:
+    """Return the union of the sources' classes, and whether their order is only alphabetical."""
+    first, names = sources[0], sort_class_names(name for s in sources for name in s.classes)
+    if all(len(source.classes) == len(names) for source in sources):
+        return first.classes, first.class_names is None and not all_numeric(names)
+    return names, not all_numeric(names)
 
 
 def resolve_rename(sources: Sequence[Source], rename: Mapping[str, str]) -> dict[str, str]:

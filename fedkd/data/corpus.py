@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -10,15 +9,13 @@ import numpy as np
 
 from fedkd.data import quality_checks
 from fedkd.data.class_names import (
-    EncodedSource,
-    encode_labels,
     filter_class_names,
-    is_alphabetical,
     merge_class_names,
     merge_coordinates,
+    rename_classes,
     resolve_rename,
 )
-from fedkd.data.readers.sources import read_source, resolve_sources
+from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import (
     Samples,
@@ -79,30 +76,29 @@ def load_corpus(
         for resolved in resolve_sources(data.source)
     ]
     rename = resolve_rename(sources, labels_config.rename)
-    encoded = [encode_labels(source, rename) for source in sources]
-    names = filter_class_names(merge_class_names(encoded), labels_config.keep)
-    if labels_config.keep is None and is_alphabetical(encoded):
+    renamed = [rename_classes(source, rename) for source in sources]
+    all_names, is_alphabetical = merge_class_names(renamed)
+    names = filter_class_names(all_names, labels_config.keep)
+    if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
     warnings = [text for source in sources for text in source.warnings]
     warnings += quality_checks.find_missing_value_markers(sources)
     warnings += quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
-    warnings += quality_checks.find_rare_labels(encoded, names)
-    warnings += quality_checks.find_disjoint_sources(encoded)
-    warnings += quality_checks.find_unknown_names(labels_config, merge_class_names(encoded))
+    warnings += quality_checks.find_rare_labels(renamed, names)
+    warnings += quality_checks.find_disjoint_sources(renamed)
+    warnings += quality_checks.find_unknown_names(labels_config, all_names)
     warnings += quality_checks.find_unused_splits(sources, split_names, data.test_size)
     missing = [source.name for source in sources if transfer_split not in {*source.tables, "test"}]
     if missing:
         message = f"The transfer split {transfer_split!r} is missing from {', '.join(missing)}."
         warnings.append(Notice(message, code="missing_transfer_split", sources=missing))
     parts, spec = [], _input_spec(sources[0].tables["train"].inputs, data)
-    for source in encoded:
-        datasets, dropped = _to_datasets(
-            source, names, spec, source_as_domain=data.domain_column == "source"
-        )
+    for source in renamed:
+        datasets, dropped = _to_datasets(source, names, spec, data)
         warnings += dropped
         if data.context_turns and data.test_size and "test" not in datasets:
             raise DataError(
-                f"$key requires a test split, but {source.source.name} has none.",
+                f"$key requires a test split, but {source.name} has none.",
                 key="data.context_turns",
                 value=data.context_turns,
                 hint="Provide a test file, since a random split would break up dialogues.",
@@ -111,7 +107,7 @@ def load_corpus(
             datasets if "test" in datasets else _train_test_split(datasets, data.test_size, seed)
         )
     if labels_config.keep is None:
-        _check_test_labels(encoded)
+        _check_test_labels(renamed)
     splits = {
         split: concat_datasets(datasets[split] for datasets in parts if split in datasets)
         for split in dict.fromkeys(split for datasets in parts for split in datasets)
@@ -178,15 +174,13 @@ def load_labeled(
     domain = data.domain_column if domains and data.domain_column != "source" else None
     columns = ColumnNames.of(data, text=text, label=label, domain=domain)
     content = read_source(resolved, columns, ("train",))
-    encoded = encode_labels(content, labels_config.rename)
-    unknown = {encoded.class_names[label] for label in encoded.labels["train"]} - set(names)
+    renamed = rename_classes(content, labels_config.rename)
+    unknown = set(renamed.tables["train"].label or ()) - set(names)
     if unknown and labels_config.keep is None:
         message = f"$key has classes that `data.source` lacks: {format_truncated(sorted(unknown))}."
         hint = "Map them with `labels.rename`, or drop them with `labels.keep`."
         raise DataError(message, key="server.source", value=source, hint=hint)
-    splits, warnings = _to_datasets(
-        encoded, names, spec, source_as_domain=data.domain_column == "source"
-    )
+    splits, warnings = _to_datasets(renamed, names, spec, data)
     warnings += quality_checks.find_missing_value_markers([content])
     seen = [*names, *sorted(unknown)] if unknown else []
     warnings += quality_checks.find_similar_names("classes", seen, "Use one spelling.")
@@ -211,24 +205,20 @@ def _reject_position_lists(labels_config: LabelsConfig, names: tuple[str, ...]) 
 
 
 def _to_datasets(
-    encoded: EncodedSource, names: tuple[str, ...], spec: InputSpec, *, source_as_domain: bool
+    source: Source, names: tuple[str, ...], spec: InputSpec, data: DataConfig
 ) -> tuple[dict[str, Samples], list[str]]:
-    """Re-encode a source's labels as indices into ``names``, dropping all other classes."""
-    index = np.array(
-        [names.index(n) if n in names else -1 for n in encoded.class_names], dtype=np.int64
-    )
-    splits = {}
-    warnings: list[str] = []
-    for split, table in encoded.source.tables.items():
-        label = index[encoded.labels[split]]
-        domain = (encoded.source.name,) * len(label) if source_as_domain else table.domain
-        indices = np.flatnonzero(label >= 0)
-        if count := len(label) - len(indices):
-            others = format_truncated([n for n in encoded.class_names if n not in names])
+    """Encode a source's labels as indices into ``names``, dropping all other classes."""
+    index = {name: label for label, name in enumerate(names)}
+    splits, warnings = {}, list[str]()
+    for split, table in source.tables.items():
+        label = np.array([index.get(name, -1) for name in table.label or ()], np.int64)
+        domain = (source.name,) * len(label) if data.domain_column == "source" else table.domain
+        splits[split] = Samples(spec.conform(table.inputs, table.origin), label, domain)
+        if count := int((label < 0).sum()):
+            splits[split] = splits[split].select(np.flatnonzero(label >= 0))
+            others = format_truncated([name for name in source.classes if name not in names])
             message = f"Dropped {count} samples of {table.origin} with unused classes: {others}."
             warnings.append(Notice(message, code="excluded_classes", count=count))
-        inputs = spec.conform(table.inputs, table.origin)
-        splits[split] = Samples(inputs, label, domain).select(indices)
     return splits, warnings
 
 
@@ -241,40 +231,29 @@ def _train_test_split(
     stratified by its smallest label.
     """
     train = splits["train"]
-    keys = train.inputs.duplicate_keys()
-    group_label: dict[str, int] = {}
-    for key, label in zip(keys, train.label.tolist(), strict=True):
-        group_label[key] = min(label, group_label.get(key, label))
-    groups = list(group_label)
-    hashes = dict(zip(groups, hash_texts(groups, seed, "test"), strict=True))
-    by_label: dict[int, list[str]] = defaultdict(list)
-    for key, label in group_label.items():
-        by_label[label].append(key)
-    classes = sorted(by_label)
-    quotas = largest_remainder(round(test_size * len(groups)), [len(by_label[c]) for c in classes])
-    held_out: set[str] = set()
-    for label, quota in zip(classes, quotas, strict=True):
-        members = sorted(by_label[label], key=hashes.__getitem__)
-        held_out.update(members[: min(quota, len(members) - 1)])  # keep one group for training
-    is_test = np.array([key in held_out for key in keys], dtype=bool)
+    groups: dict[str, int] = {}
+    group = np.array(
+        [groups.setdefault(k, len(groups)) for k in train.inputs.duplicate_keys()], int
+    )
+    labels, held_out = np.full(len(groups), train.label.max(initial=0)), np.zeros(len(groups), bool)
+    np.minimum.at(labels, group, train.label)
+    order = np.argsort(hash_texts(groups, seed, "test"))
+    strata = [order[labels[order] == label] for label in np.unique(labels)]
+    quotas = largest_remainder(round(test_size * len(groups)), list(map(len, strata)))
+    for members, quota in zip(strata, quotas, strict=True):
+        held_out[members[:-1][:quota]] = True  # keep one group for training
+    is_test = held_out[group]
     return splits | {
         "train": train.select(np.flatnonzero(~is_test)),
         "test": train.select(np.flatnonzero(is_test)),
     }
 
 
-def _check_test_labels(sources: Sequence[EncodedSource]) -> None:
+def _check_test_labels(sources: Sequence[Source]) -> None:
     """Reject undeclared test labels that never occur in training, which are probably typos."""
-    train_classes = {
-        source.class_names[label]
-        for source in sources
-        for label in np.unique(source.labels["train"]).tolist()
-    }
-    for source in sources:
-        if "test" not in source.labels or source.source.class_names is not None:
-            continue
-        table = source.source.tables["test"]
-        label = [source.class_names[index] for index in source.labels["test"].tolist()]
+    train_classes = set[str]().union(*(source.tables["train"].label or () for source in sources))
+    for table in (s.tables["test"] for s in sources if "test" in s.tables and not s.class_names):
+        label = table.label or ()
         if unseen := [row for row, name in enumerate(label) if name not in train_classes]:
             raise DataError(
                 f"The label $value in row {table.row_numbers[unseen[0]]} of {table.origin} is "

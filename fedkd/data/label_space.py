@@ -49,7 +49,7 @@ def build_label_space(
     geometry = geometry or labels_config.geometry
     if labels_config.values is not None or labels_config.coordinates is not None:
         values, coordinates = labels_config.values, labels_config.coordinates
-    ordinal = None if values is None else _parse_values(values, names)
+    ordinal = None if values is None else np.array([_in_order("values", values, names)], float).T
     coords = None if coordinates is None else _parse_coordinates(coordinates, names)
     semantic = ordinal if ordinal is not None else coords
     if geometry == "matrix":
@@ -72,11 +72,6 @@ def build_label_space(
     )
 
 
-def _parse_values(values: Values, names: tuple[str, ...]) -> Float64Array:
-    positions = _in_order("values", values, names)
-    return _check_finite("labels.values", np.asarray(positions, np.float64)[:, None], names)
-
-
 def _parse_coordinates(coordinates: Coordinates, names: tuple[str, ...]) -> Float64Array:
     points = _in_order("coordinates", coordinates, names)
     lengths = [len(point) for point in points]
@@ -85,7 +80,7 @@ def _parse_coordinates(coordinates: Coordinates, names: tuple[str, ...]) -> Floa
             "All points in $key must have the same nonzero length, but the lengths are $value."
         )
         raise ScenarioError(message, key="labels.coordinates", value=lengths)
-    return _check_finite("labels.coordinates", np.asarray(points, np.float64), names)
+    return np.asarray(points, np.float64)
 
 
 def _in_order(
@@ -149,14 +144,9 @@ def _embed_names(names: tuple[str, ...], embed: EmbedFunction | None) -> Float64
             hint="Set it to the name or directory of a sentence encoder.",
         )
     vectors = np.asarray(embed(names), np.float64)
-    if vectors.ndim != 2 or len(vectors) != len(names):
-        message = f"$key must return an array of shape ({len(names)}, dim), but returned $value."
-        raise ScenarioError(message, key="labels.encoder", value=vectors.shape)
-    _check_finite("labels.encoder", vectors, names)
     lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
-    if (lengths == 0).any():
-        zeros = tuple(n for n, length in zip(names, lengths[:, 0], strict=True) if not length)
-        message = "$key maps the class names $value to the zero vector."
+    if zeros := tuple(n for n, x in zip(names, lengths.flat, strict=True) if not 0 < x < np.inf):
+        message = "$key maps the class names $value to zero or non-finite vectors."
         raise ScenarioError(message, key="labels.encoder", value=zeros, hint="Use another encoder.")
     return np.asarray(vectors / lengths, np.float64)
 
@@ -264,11 +254,3 @@ def _warnings(cost: Float64Array, geometry: Geometry, names: tuple[str, ...]) ->
         "transport penalizes all errors equally. Describe any class similarities in [labels]."
     )
     return (Notice(text, code="uniform_ground_cost"),)
-
-
-def _check_finite(name: str, points: Float64Array, names: tuple[str, ...]) -> Float64Array:
-    for label, point in zip(names, points, strict=True):
-        if not np.isfinite(point).all():
-            message = f"$key must be finite, but it gives $value for the class {label!r}."
-            raise ScenarioError(message, key=name, value=point.tolist())
-    return points

@@ -52,9 +52,9 @@ def partition(
     return tuple(ClientPartition(*part) for part in zip(names, trains, tests, strict=True))
 
 
-def numbered_clients(count: int) -> list[str]:
+def numbered_clients(count: int, prefix: str = "client") -> list[str]:
     """Return default client names, zero-padded so that they sort by index."""
-    return [f"client-{index:0{len(str(count - 1))}d}" for index in range(count)]
+    return [f"{prefix}-{index:0{len(str(count - 1))}d}" for index in range(count)]
 
 
 def partition_test_set(
@@ -98,22 +98,20 @@ def _by_domain(
         for name in clients.names:
             if name not in sizes:
                 raise unknown_name_error("training domain", "clients.names", name, sorted(sizes))
-        groups: list[tuple[tuple[str, ...], int]] = [((name,), 1) for name in clients.names]
-    elif clients.count <= len(sizes):
-        groups = [(group, 1) for group in _merge_domains(sizes, clients.count)]
+        groups: list[tuple[str, ...]] = [(name,) for name in clients.names]
     else:
-        groups = [
-            ((name,), num_clients)
-            for name, num_clients in _split_domains(sizes, clients.count).items()
-        ]
-    names = _client_names([domains for domains, _ in groups])
-    partitions = [
-        part
-        for name, (domains, num_clients) in zip(names, groups, strict=True)
-        for part in _partition_domains(
-            private, test, name, domains, num_clients=num_clients, seed=seed
-        )
-    ]
+        groups = _merge_domains(sizes, min(clients.count, len(sizes)))
+    partitions, num_clients = [], _split_domains(sizes, clients.count)
+    for name, domains in zip(_client_names(groups), groups, strict=True):
+        train = np.flatnonzero([domain in domains for domain in private.domain])
+        pool = np.flatnonzero([domain in domains for domain in test.domain])
+        if (count := num_clients[domains[0]]) == 1:
+            partitions.append(ClientPartition(name, train, pool))
+            continue
+        shuffled = train[hash_order(private.select(train), seed, "partition")]
+        trains = [np.sort(part) for part in np.array_split(shuffled, count)]
+        tests = partition_test_set(private, trains, test, pool, seed)
+        partitions += map(ClientPartition, numbered_clients(count, name), trains, tests)
     lower = Counter(part.name.lower() for part in partitions)
     repeated = [part.name for part in partitions if lower[part.name.lower()] > 1]
     if repeated:
@@ -132,30 +130,6 @@ def _client_names(groups: Sequence[tuple[str, ...]]) -> list[str]:
     return [
         name if lower[name.lower()] == 1 else f"{name}-{sha256(key.encode()).hexdigest()[:8]}"
         for name, key in zip(names, keys, strict=True)
-    ]
-
-
-def _partition_domains(
-    private: Samples,
-    test: Samples,
-    name: str,
-    domains: tuple[str, ...],
-    *,
-    num_clients: int,
-    seed: int,
-) -> list[ClientPartition]:
-    """Split the samples of the given domains evenly across ``num_clients`` clients."""
-    train = np.flatnonzero([domain in domains for domain in private.domain])
-    pool = np.flatnonzero([domain in domains for domain in test.domain])
-    if num_clients == 1:
-        return [ClientPartition(name, train, pool)]
-    shuffled = train[hash_order(private.select(train), seed, "partition")]
-    trains = [np.sort(part) for part in np.array_split(shuffled, num_clients)]
-    tests = partition_test_set(private, trains, test, pool, seed)
-    width = len(str(num_clients - 1))
-    return [
-        ClientPartition(f"{name}-{index:0{width}d}", *indices)
-        for index, indices in enumerate(zip(trains, tests, strict=True))
     ]
 
 

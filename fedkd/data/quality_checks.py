@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from decimal import Decimal, InvalidOperation
-from itertools import combinations
+from itertools import chain, combinations
 
 import numpy as np
 
 from fedkd._utils.text import NA_MARKERS, normalize_text
-from fedkd.data.class_names import EncodedSource
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import Samples, format_truncated
@@ -69,11 +68,9 @@ def find_missing_value_markers(sources: Sequence[Source]) -> list[str]:
     return warnings
 
 
-def find_rare_labels(sources: Sequence[EncodedSource], names: Sequence[str]) -> list[str]:
+def find_rare_labels(sources: Sequence[Source], names: Sequence[str]) -> list[str]:
     """Warn about classes with no training samples, or with very few compared to other classes."""
-    counts = Counter(
-        source.class_names[label] for source in sources for label in source.labels["train"].tolist()
-    )
+    counts = Counter(chain.from_iterable(source.tables["train"].label or () for source in sources))
     absent = [name for name in names if not counts[name]]
     hint = "Use `labels.keep` to exclude classes."
     warnings: list[str] = [
@@ -88,17 +85,17 @@ def find_rare_labels(sources: Sequence[EncodedSource], names: Sequence[str]) -> 
     return warnings
 
 
-def find_disjoint_sources(sources: Sequence[EncodedSource]) -> list[str]:
+def find_disjoint_sources(sources: Sequence[Source]) -> list[str]:
     """Warn about sources with no class in common, which suggests inconsistent class names."""
     warnings: list[str] = [
         Notice(
-            f"{one.source.name} ({format_truncated(one.class_names)}) and {other.source.name} "
-            f"({format_truncated(other.class_names)}) have no class in common. "
+            f"{one.name} ({format_truncated(one.classes)}) and {other.name} "
+            f"({format_truncated(other.classes)}) have no class in common. "
             "Use `labels.rename` to align their class names.",
             code="disjoint_classes",
         )
         for one, other in combinations(sources, 2)
-        if not {*one.class_names} & {*other.class_names}
+        if not {*one.classes} & {*other.classes}
     ]
     return warnings[:_MAX_WARNINGS]
 

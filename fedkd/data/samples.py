@@ -5,11 +5,12 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import DataError, closest
 from fedkd.inputs import concat_inputs, to_inputs
@@ -57,7 +58,8 @@ class Samples:
     def select(self, indices: Int64Array | Sequence[int]) -> Samples:
         """Return the samples at ``indices``, in that order."""
         rows = np.asarray(indices, dtype=np.int64)
-        return Samples(self.inputs[rows], self.label[rows], tuple(self.domain[i] for i in rows))
+        domain = tuple([self.domain[row] for row in rows.tolist()])
+        return Samples(self.inputs[rows], self.label[rows], domain)
 
 
 def concat_datasets(parts: Iterable[Samples]) -> Samples:
@@ -66,14 +68,15 @@ def concat_datasets(parts: Iterable[Samples]) -> Samples:
     return Samples(
         concat_inputs(part.inputs for part in parts),
         np.concatenate([part.label for part in parts] or [np.empty(0, np.int64)]),
-        tuple(domain for part in parts for domain in part.domain),
+        tuple(chain.from_iterable(part.domain for part in parts)),
     )
 
 
-def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> list[bytes]:
-    """Return the SHA-256 hash of each text, salted with ``seed`` and ``purpose``."""
+def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> AnyArray:
+    """Return 64 bits of the SHA-256 hash of each text, salted with ``seed`` and ``purpose``."""
     prefix = str(derive_seed(seed, "", 0, purpose)).encode()
-    return [hashlib.sha256(prefix + text.encode()).digest() for text in texts]
+    hashes = b"".join([hashlib.sha256(prefix + text.encode()).digest() for text in texts])
+    return np.frombuffer(hashes, ">u8")[::4].astype(np.uint64)
 
 
 def hash_order(dataset: Samples, seed: int, purpose: str) -> Int64Array:
@@ -83,10 +86,9 @@ def hash_order(dataset: Samples, seed: int, purpose: str) -> Int64Array:
     broken by label and domain. Each ``purpose`` gives a different permutation.
     """
     hashes = hash_texts(dataset.inputs.content_keys(), seed, purpose)
-    keys = np.frombuffer(b"".join(hashes), ">u8").reshape(-1, 4)
     ranks = {name: rank for rank, name in enumerate(sorted(set(dataset.domain)))}
     domain = np.array([ranks[name] for name in dataset.domain], np.int64)
-    return np.lexsort((domain, dataset.label, *keys.T[::-1]))
+    return np.lexsort((domain, dataset.label, hashes))
 
 
 def largest_remainder(total: int, weights: Sequence[int]) -> list[int]:

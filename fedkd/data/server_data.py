@@ -77,17 +77,12 @@ def split_server_data(
         candidates, origin, warnings = corpus.splits[server.from_], repr(server.from_), []
     if server.domain is not None:
         candidates = _select_domain(candidates, server.domain)
-    keys = candidates.inputs.duplicate_keys()
-    excluded = {
-        "the test set": duplicate_keys(corpus.splits["test"]),
-        "the transfer set": duplicate_keys(transfer_split.transfer),
-    }
-    for other, other_keys in excluded.items():
-        overlap = len(set(keys) & other_keys)
-        if overlap and not (candidates is train and other == "the transfer set"):
+    excluded = {"the test set": corpus.splits["test"], "the transfer set": transfer_split.transfer}
+    pool, overlaps = unique_indices(candidates, seed, excluded, "server")
+    for other, overlap in overlaps.items():
+        if not (candidates is train and other == "the transfer set"):
             message = f"{overlap} samples of {origin} are in {other}, so the server skips them."
             warnings.append(Notice(message, code="server_data_overlap", count=overlap))
-    pool = unique_indices(candidates, keys, seed, set().union(*excluded.values()), "server")
     samples = candidates.select(pool[: server.max_samples])
     if len(samples) < len(corpus.class_names):
         message = f"The server has only $value samples for {len(corpus.class_names)} classes."

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from fedkd.data.corpus import Corpus, load_unlabeled
@@ -49,23 +49,16 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         raise DataError(message, key="data.transfer.from", value="test", hint="Use 'train'.")
     else:
         candidates, origin, warnings = corpus.splits[config.from_], repr(config.from_), []
-    keys = candidates.inputs.duplicate_keys()
-    excluded = {"the test set": duplicate_keys(corpus.splits["test"])}
+    excluded = {"the test set": corpus.splits["test"]}
     if config.source is not None:
-        excluded["the private data"] = duplicate_keys(train)
-    for other, other_keys in excluded.items():
-        if count := len(set(keys) & other_keys):
-            message = f"{count} samples of {origin} are in {other}, so the transfer set omits them."
-            warnings.append(Notice(message, code="transfer_overlap", count=count))
-    pool = unique_indices(candidates, keys, seed, set().union(*excluded.values()))
+        excluded["the private data"] = train
+    pool, overlaps = unique_indices(candidates, seed, excluded)
+    for other, count in overlaps.items():
+        message = f"{count} samples of {origin} are in {other}, so the transfer set omits them."
+        warnings.append(Notice(message, code="transfer_overlap", count=count))
     if not pool:
         key, value = ("from", config.from_) if config.source is None else ("source", config.source)
-        others = " or ".join(
-            other for other, other_keys in excluded.items() if other_keys & set(keys)
-        )
-        message = (
-            f"The transfer set is empty: all {len(set(keys))} samples of $value are in {others}."
-        )
+        message = f"The transfer set is empty: all of $value is in {' or '.join(overlaps)}."
         hint = "Set `data.transfer.source` to a file with different samples."
         raise DataError(message, key=f"data.transfer.{key}", value=value, hint=hint)
     if config.max_samples is not None and config.max_samples > len(pool):
@@ -102,21 +95,16 @@ def duplicate_keys(dataset: Samples) -> set[str]:
 
 
 def unique_indices(
-    dataset: Samples,
-    keys: Sequence[str],
-    seed: int,
-    excluded: set[str],
-    purpose: str = "transfer",
-) -> list[int]:
-    """Return indices of deduplicated samples not in ``excluded``, in seeded pseudorandom order.
-
-    ``keys`` are the duplicate keys of ``dataset``.
-    """
-    first: dict[str, int] = {}
+    dataset: Samples, seed: int, excluded: Mapping[str, Samples], purpose: str = "transfer"
+) -> tuple[list[int], dict[str, int]]:
+    """Shuffle the indices of distinct samples, omitting and counting those in each other set."""
+    keys, first = dataset.inputs.duplicate_keys(), dict[str, int]()
     for index in hash_order(dataset, seed, purpose).tolist():
-        if keys[index] not in excluded:
-            first.setdefault(keys[index], index)
-    return list(first.values())
+        first.setdefault(keys[index], index)
+    overlaps = {name: first.keys() & duplicate_keys(other) for name, other in excluded.items()}
+    for key in set[str]().union(*overlaps.values()):
+        del first[key]
+    return list(first.values()), {name: len(shared) for name, shared in overlaps.items() if shared}
 
 
 def exclude_samples(dataset: Samples, excluded: set[str]) -> Samples:

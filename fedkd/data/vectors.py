@@ -37,7 +37,11 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
     rng = make_rng(seed, "vectors", 0, name)
     sizes = DIGIT_SPLITS if name == "digits" else CLUSTER_SPLITS
     if name == "digits":
-        rows, subclasses = _digits(rng)
+        from sklearn.datasets import load_digits  # noqa: PLC0415  # slow import
+
+        pixels, digits = load_digits(return_X_y=True)
+        order = rng.permutation(len(digits))
+        rows, subclasses = pixels[order] / 16.0, digits[order]
     elif name == "round-clusters":
         rows, subclasses = _clusters(rng, decay=1.0, norm=4.4, noise=1.0)
     else:
@@ -91,14 +95,6 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
             raise DataError(message, file=origin, code="bad_array", value=name, hint=f"Use {fix}.")
         values[key] = to_python_values(array)
     return RawTable(("label", "domain"), values, inputs=to_inputs(rows, origin))
-
-
-def _digits(rng: np.random.Generator) -> tuple[Float64Array, Int64Array]:
-    from sklearn.datasets import load_digits  # noqa: PLC0415  # slow import
-
-    data = load_digits()
-    order = rng.permutation(len(data.target))
-    return np.asarray(data.data[order] / 16.0, np.float64), data.target[order].astype(np.int64)
 
 
 def _clusters(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 from pydantic import Field
 
@@ -13,7 +13,7 @@ from fedkd.errors import DataError
 from fedkd.scenario.adversaries import AttackConfig
 from fedkd.scenario.base import BaseConfig, PositiveInt
 from fedkd.scenario.config import ModelSpec
-from fedkd.scenario.data import InputColumns, InputType
+from fedkd.scenario.data import ReaderConfig
 from fedkd.scenario.label_sets import LabelName
 from fedkd.scenario.topics import TopicModelConfig
 
@@ -22,28 +22,17 @@ ClientName = Annotated[str, Field(pattern=f"^{CLIENT_NAME_PATTERN}$")]
 Port = Annotated[int, Field(ge=1, le=65535)]
 
 
-class ClientDataConfig(BaseConfig):
+class ClientDataConfig(ReaderConfig):
     """A client's private data files. Paths are relative to the client directory."""
 
     path: str = Field("", description="CSV, JSON Lines or Parquet file with the training data.")
-    input_type: InputType = None
-    input_columns: InputColumns = ()
-    text_column: str = "text"
-    label_column: str = "label"
     num_samples: PositiveInt | None = Field(
         None, description="Training set size to report instead of the exact one. Required with DP."
     )
     class_names: tuple[LabelName, ...] | None = Field(
         None, description="Classes that the labels may have, in index order. Required with DP."
     )
-    context_turns: int = Field(0, ge=0, description="Previous dialogue turns added to each text.")
     test: str | None = Field(None, description="File with the client's local test set.")
-    delimiter: str | None = Field(None, description="CSV delimiter. Detected by default.")
-    on_bad_rows: Literal["error", "drop"] = Field(
-        "error", description="Whether rows without a text or label raise an error or are dropped."
-    )
-    dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
-    turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
 
 
 class ServiceSettings(BaseConfig):

@@ -11,18 +11,6 @@ from fedkd.scenario.base import BaseConfig, PositiveFloat, PositiveInt
 from fedkd.scenario.label_sets import LabelName, LabelSetConfig
 from fedkd.transport.ground_cost import Geometry
 
-InputType = Annotated[
-    str | None,
-    Field(
-        description="What a sample is: 'text', 'pair', 'table', 'image' or a plugin's type. The "
-        "default is 'text', except for arrays and image folders."
-    ),
-]
-InputColumns = Annotated[
-    tuple[str, ...],
-    Field(description="Columns that make up a sample, in order. The default depends on the type."),
-]
-
 
 class TransferConfig(BaseConfig):
     """The public, unlabeled transfer set on which teachers are queried."""
@@ -47,7 +35,34 @@ class TransferConfig(BaseConfig):
     )
 
 
-class DataConfig(BaseConfig):
+class ReaderConfig(BaseConfig):
+    """The columns and parsing options that a scenario and a ``client.toml`` have in common."""
+
+    input_type: str | None = Field(
+        None,
+        description="What a sample is: 'text', 'pair', 'table', 'image' or a plugin's type. The "
+        "default is 'text', except for arrays and image folders.",
+    )
+    input_columns: tuple[str, ...] = Field(
+        (), description="Columns that make up a sample, in order. The default depends on the type."
+    )
+    text_column: str = Field("text", description="Name of the text column.")
+    label_column: str = Field("label", description="Name of the label column.")
+    delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
+        None, description="CSV delimiter. Detected from the header by default."
+    )
+    on_bad_rows: Literal["error", "drop"] = Field(
+        "error",
+        description="Whether malformed, empty or unlabeled rows raise an error or are dropped.",
+    )
+    context_turns: Annotated[int, Field(ge=0)] = Field(
+        0, description="Number of previous dialogue turns appended to each text, most recent first."
+    )
+    dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
+    turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
+
+
+class DataConfig(ReaderConfig):
     """The dataset that supplies the private, transfer and test samples."""
 
     source: str | tuple[str, ...] | dict[str, str] = Field(
@@ -55,10 +70,6 @@ class DataConfig(BaseConfig):
         "directory, 'hub:owner/name[:configuration][@revision]', a list of these, or a table of "
         "files by split. `fedkd datasets` lists the datasets that are downloaded by name."
     )
-    input_type: InputType = None
-    input_columns: InputColumns = ()
-    text_column: str = Field("text", description="Name of the text column.")
-    label_column: str = Field("label", description="Name of the label column.")
     domain_column: str | None = Field(
         None,
         description="Column that assigns each sample to a domain, such as a site, for partitioning "
@@ -78,18 +89,6 @@ class DataConfig(BaseConfig):
     max_samples: PositiveInt | None = Field(
         None, description="Randomly subsample the training set to this size. Unlimited by default."
     )
-    delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
-        None, description="CSV delimiter. Detected from the header by default."
-    )
-    on_bad_rows: Literal["error", "drop"] = Field(
-        "error",
-        description="Whether malformed, empty or unlabeled rows raise an error or are dropped.",
-    )
-    context_turns: Annotated[int, Field(ge=0)] = Field(
-        0, description="Number of previous dialogue turns appended to each text, most recent first."
-    )
-    dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
-    turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
 
     @property
     def has_test_set(self) -> bool:

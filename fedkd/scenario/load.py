@@ -225,27 +225,18 @@ def _apply_override(values: dict[str, Any], override: str) -> None:
         value = tomllib.loads(f"v = {text}")["v"]
     except tomllib.TOMLDecodeError:
         value = text.strip()
-    *path, last = key.strip().split(".")
-    node: Any = values
-    for part in path:
-        node = _child(node, part, override)
-    if isinstance(node, list):
-        node[_list_index(node, last, override)] = value
-    else:
-        node[last] = value
+    parent, last = _find_parent(values, key.strip(), override)
+    parent[last] = value
 
 
 def set_value(values: dict[str, Any], key: str, value: Any) -> None:
     """Set a dotted key. Dicts other than a ``source`` are merged, and None removes a key."""
-    *path, last = key.split(".")
-    node: Any = values
     with rescope_error_key("--set", "overrides"):
-        for part in path:
-            node = _child(node, part, key)
-        if isinstance(node, list):
-            node[_list_index(node, last, key)] = value
-        else:
-            _merge_value(node, last, value)
+        parent, last = _find_parent(values, key, key)
+    if isinstance(parent, list):
+        parent[last] = value
+    else:
+        _merge_value(parent, last, value)
 
 
 def _merge_value(table: dict[str, Any], key: str, value: Any) -> None:
@@ -258,23 +249,19 @@ def _merge_value(table: dict[str, Any], key: str, value: Any) -> None:
         table[key] = value
 
 
-def _child(node: Any, part: str, override: str) -> Any:
-    if isinstance(node, list):
-        return node[_list_index(node, part, override)]
-    child = node.setdefault(part, {})
+def _find_parent(node: Any, key: str, override: str) -> tuple[Any, Any]:
+    """Return the table or list that holds a dotted key, and the name or index in it."""
+    part, dot, rest = key.partition(".")
+    prefix, is_list = f"Cannot apply $key $value because `{part}` is not", isinstance(node, list)
+    if is_list and not (part.isdecimal() and int(part) < len(node)):
+        message, hint = f"{prefix} a list index below {len(node)}.", "Example: method.0.name=knot."
+        raise ScenarioError(message, key="--set", value=override, hint=hint)
+    if not dot:
+        return node, int(part) if is_list else part
+    child = node[int(part)] if is_list else node.setdefault(part, {})
     if not isinstance(child, dict | list):
-        message = f"Cannot apply $key $value because `{part}` is not a table."
-        raise ScenarioError(message, key="--set", value=override)
-    return child
-
-
-def _list_index(node: list[Any], part: str, override: str) -> int:
-    if part.isdecimal() and int(part) < len(node):
-        return int(part)
-    message = f"Cannot apply $key $value because `{part}` is not a list index below {len(node)}."
-    raise ScenarioError(
-        message, key="--set", value=override, hint="Example: method.0.weights=size."
-    )
+        raise ScenarioError(f"{prefix} a table.", key="--set", value=override)
+    return _find_parent(child, rest, override)
 
 
 def validate_file(

@@ -19,23 +19,10 @@ from fedkd.scenario.base import (
     PositiveInt,
     apply_overrides,
 )
-from fedkd.validation import suggest
 
 PrivacyUnit = Literal["record", "client"]
 ConsentKey = Literal["allow_codistillation", "allow_pretraining", "allow_student_evaluation"]
 MECHANISMS_PACKAGE = "fedkd.privacy.mechanisms"
-
-
-def _reject_removed(name: str, key: str) -> None:
-    removed = name in ("gaussian", "laplace", "randomized-response")
-    if removed and get_registry(MECHANISMS_PACKAGE).find(name) is None:
-        raise ScenarioError(
-            "The mechanism $value in $key was removed: its students were no better than chance.",
-            key=key,
-            value=name,
-            code="removed_mechanism",
-            hint="Set only `epsilon` and `unit`, and fedkd selects a mechanism.",
-        )
 
 
 class MechanismSpec(ExtensibleConfig):
@@ -47,7 +34,6 @@ class MechanismSpec(ExtensibleConfig):
 
     @model_validator(mode="after")
     def _check_settings(self) -> Self:
-        _reject_removed(self.name, "mechanism.name")
         self.resolve()
         return self
 
@@ -149,18 +135,8 @@ class PrivacyPolicy(BaseConfig):
     @field_validator("allowed_mechanisms")
     @classmethod
     def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
-        registry = get_registry(MECHANISMS_PACKAGE)
         for name in names:
-            _reject_removed(name, "allowed_mechanisms")
-            if registry.find(name) is None:
-                raise ScenarioError(
-                    "Unknown mechanism $value in $key.",
-                    key="allowed_mechanisms",
-                    value=name,
-                    code="unknown_name",
-                    suggestion=suggest(name, registry.names()),
-                    hint=f"Available mechanisms: {', '.join(registry.names())}.",
-                )
+            get_registry(MECHANISMS_PACKAGE).require(name, "allowed_mechanisms")
         return names
 
     @model_validator(mode="after")

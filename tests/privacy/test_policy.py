@@ -20,7 +20,6 @@ INVALID_POLICIES = {
     "epsilon zero": ("epsilon = 0\nmechanism = { name = 'dp-sgd' }\n", {"line": 1}),
     "epsilon negative": ("mechanism = { name = 'dp-sgd' }\nepsilon = -2\n", {"line": 2}),
     "delta one": ("delta = 1\n", {"line": 1}),
-    "removed": ("mechanism = { name = 'laplace' }\n", {"code": "removed_mechanism", "line": 1}),
     "other unit": ("unit = 'client'\nmechanism = { name = 'dp-sgd' }\n", {"key": "unit"}),
     "no such mechanism": ("mechanism = { name = 'magic' }\n", {"line": 1}),
     "parameter": (

@@ -48,17 +48,14 @@ def clean_tables(
         for split, table in raw.items()
         if "label" in table.values
     }
-    names = match_class_names({label for column in labels.values() for label in column}, declared)
+    names = match_class_names(set[str]().union(*labels.values()), declared)
     if not columns.label_required:
         names[""] = ""
     tables, problems, warnings = {}, [], []
     for split, raw_table in raw.items():
+        built = _with_inputs(raw_table, origins[split], columns)
         tables[split], invalid = _clean(
-            _with_inputs(raw_table, origins[split], columns),
-            origins[split],
-            labels.get(split),
-            names,
-            declared or (),
+            built, origins[split], labels.get(split), names, declared or ()
         )
         for reason, rows in invalid.items():
             noun, numbers = "row" if len(rows) == 1 else "rows", format_truncated(rows)
@@ -143,19 +140,15 @@ def _clean(
     """Return the valid rows of a split, and the one-based numbers of invalid rows by reason."""
     assert raw.inputs is not None
     errors = {**raw.inputs.invalid_samples(), **raw.row_errors}
-    valid: list[int] = []
-    invalid: dict[str, list[int]] = defaultdict(list)
-    for row in range(len(raw)):
-        reason = errors.get(row)
-        if reason is None and labels is not None and labels[row] not in names:
-            unknown = f"the label {labels[row]!r}, which is not one of {format_truncated(declared)}"
-            reason = unknown if labels[row] else "no label"
+    for row, label in enumerate(labels or ()):
+        if label not in names and row not in errors:
+            unknown = f"the label {label!r}, which is not one of {format_truncated(declared)}"
+            errors[row] = unknown if label else "no label"
             if isinstance(cell := raw.values["label"][row], list) and len(cell) > 1:
-                reason = "several labels"
-        if reason is None:
-            valid.append(row)
-        else:
-            invalid[reason].append(row + 1)
+                errors[row] = "several labels"
+    valid, invalid = [row for row in range(len(raw)) if row not in errors], defaultdict(list)
+    for row in sorted(errors):
+        invalid[errors[row]].append(row + 1)
     domains = _column(raw.values.get("domain", ()), "domain", origin, to_class_name)
     table = Table(
         origin=origin,

@@ -79,20 +79,6 @@ def read_dataset(dataset: Any, origin: str, columns: ColumnNames) -> RawTable:
     )
 
 
-@contextmanager
-def quiet_datasets() -> Iterator[None]:
-    """Hide the progress bars of `datasets` inside the ``with`` block."""
-    import datasets  # noqa: PLC0415  # slow import
-
-    hidden = datasets.are_progress_bars_disabled()
-    datasets.disable_progress_bars()
-    try:
-        yield
-    finally:
-        if not hidden:
-            datasets.enable_progress_bars()
-
-
 def read_csv_cells(path: Path) -> list[list[str]]:
     """Return the non-empty rows of a CSV file that may lack a header, or raise ``DataError``."""
     with _checked(path, path.name), path.open(encoding=_encoding(path), newline="") as lines:
@@ -105,7 +91,9 @@ def _read_file(path: Path, origin: str, columns: ColumnNames) -> RawTable:
         if suffix == NPZ_SUFFIX:
             return read_vectors(path, origin, columns)
         if (path / "state.json").is_file():
-            return _read_saved(path, origin, columns)
+            from datasets import Dataset  # noqa: PLC0415  # slow import
+
+            return read_dataset(Dataset.load_from_disk(str(path)), origin, columns)
         if path.is_dir():
             found = [path / name for name in METADATA_FILES if (path / name).is_file()]
             metadata = _read_file(found[0], origin, AllColumns()).values if found else {}
@@ -132,7 +120,9 @@ def _checked(path: Path, origin: str) -> Iterator[None]:
             _check_file_type(path, origin)
         yield
     except UnicodeDecodeError as error:
-        message = f"Line {_first_undecodable_line(path)} is not valid UTF-8."
+        with path.open("rb") as lines:
+            bad = (n for n, x in enumerate(lines, 1) if x.decode(errors="ignore").encode() != x)
+            message = f"Line {next(bad, 0)} is not valid UTF-8."
         hint = "Save the file as UTF-8 (in Excel: CSV UTF-8)."
         raise DataError(message, file=origin, code="bad_encoding", hint=hint) from error
     except (OSError, ValueError, csv.Error, pa.ArrowException) as error:
@@ -154,13 +144,6 @@ def _encoding(path: Path) -> str:
     """Detect the encoding from the first bytes, since Excel's "Unicode text" is UTF-16."""
     with path.open("rb") as file:
         return json.detect_encoding(file.read(4))
-
-
-def _read_saved(path: Path, origin: str, columns: ColumnNames) -> RawTable:
-    import datasets  # noqa: PLC0415  # slow import
-
-    with quiet_datasets():
-        return read_dataset(datasets.Dataset.load_from_disk(str(path)), origin, columns)
 
 
 def _read_arrow(
@@ -366,13 +349,3 @@ def _parse_record(line: str) -> dict[str, Any] | None:
     except ValueError:
         return None
     return record if isinstance(record, dict) else None
-
-
-def _first_undecodable_line(path: Path) -> int:
-    with path.open("rb") as lines:
-        for number, line in enumerate(lines, start=1):
-            try:
-                line.decode()
-            except UnicodeDecodeError:
-                return number
-    return 0

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import datasets
 
-from fedkd.data.readers.files import quiet_datasets, read_dataset
+from fedkd.data.readers.files import read_dataset
 from fedkd.data.readers.tables import ColumnNames, RawTable
 from fedkd.errors import DataError
 
@@ -27,19 +27,18 @@ def read_hub(
     Raises:
         DataError: If a column or the "train" split is missing, or if loading fails.
     """
-    with quiet_datasets():
-        loaded = _load(spec)
-        if "train" not in loaded:
-            message = f"The dataset $value in $key has no 'train' split, only {', '.join(loaded)}."
-            raise DataError(message, key="data.source", value=spec)
-        test = loaded.get("test")
-        if test and columns.label in test.features and all(y == -1 for y in test[columns.label]):
-            loaded["unlabeled_test"] = loaded.pop("test")  # GLUE hides its test labels
-        tables = {
-            split: read_dataset(loaded[split], f"{spec}:{split}", columns)
-            for split in loaded
-            if split in splits
-        }
+    loaded = _load(spec)
+    if "train" not in loaded:
+        message = f"The dataset $value in $key has no 'train' split, only {', '.join(loaded)}."
+        raise DataError(message, key="data.source", value=spec)
+    test = loaded.get("test")
+    if test and columns.label in test.features and all(y == -1 for y in test[columns.label]):
+        loaded["unlabeled_test"] = loaded.pop("test")  # GLUE hides its test labels
+    tables = {
+        split: read_dataset(loaded[split], f"{spec}:{split}", columns)
+        for split in loaded
+        if split in splits
+    }
     return tables, tuple(loaded)
 
 

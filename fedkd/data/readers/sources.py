@@ -94,6 +94,7 @@ class Source:
         coordinates: Coordinates of each class, if declared.
         warnings: Warnings raised while reading, such as for dropped rows.
         splits: Names of all splits, including those that were not read.
+        classes: Declared or observed classes, which ``rename_classes`` fills in.
     """
 
     name: str
@@ -103,6 +104,7 @@ class Source:
     coordinates: Points | None
     warnings: tuple[str, ...]
     splits: tuple[str, ...]
+    classes: tuple[str, ...] = ()
 
 
 def resolve_sources(source: str | Sequence[str] | dict[str, str]) -> tuple[ResolvedSource, ...]:
@@ -175,14 +177,18 @@ def read_source(
         from fedkd.data.readers.hub import read_hub  # noqa: PLC0415  # imports datasets
 
         raw, available = read_hub(resolved.spec, columns, splits)
-        return _as_source(resolved, columns, raw, None, available)
-    raw = {
-        split: _read_split(split, paths, resolved.origin(split), columns)
-        for split, paths in resolved.files.items()
-        if split in splits
-    }
-    names = _read_label_names(resolved, columns, raw["train"])
-    return _as_source(resolved, columns, raw, names, tuple(resolved.files))
+        origins, names = {split: f"{resolved.spec}:{split}" for split in raw}, None
+    else:
+        origins = {split: resolved.origin(split) for split in resolved.files if split in splits}
+        raw = {s: _read_split(s, resolved.files[s], origins[s], columns) for s in origins}
+        names, available = _read_label_names(resolved, columns, raw["train"]), tuple(resolved.files)
+    recipe, classes = resolved.entry if columns.label == "label" else None, raw["train"].classes
+    names = names or (recipe.labels if recipe else None)
+    if names and classes and len(names) == len(classes):  # the same classes, spelled differently
+        raw = {split: replace(table, classes=names) for split, table in raw.items()}
+    tables, warnings = clean_tables(raw, origins, columns, names or classes)
+    values, points = (recipe.points, recipe.coordinates) if recipe else (None, None)
+    return Source(resolved.name, tables, names or classes, values, points, warnings, available)
 
 
 def read_table(
@@ -350,27 +356,3 @@ def read_class_names(path: Path) -> tuple[str, ...]:
         message = f'{path} must be a list of distinct class names, such as ["bad", "good"].'
         raise DataError(message, code="bad_label_file")
     return labels
-
-
-def _as_source(
-    resolved: ResolvedSource,
-    columns: ColumnNames,
-    raw: dict[str, RawTable],
-    class_names: tuple[str, ...] | None,
-    splits: tuple[str, ...],
-) -> Source:
-    """Clean the raw splits and attach the class metadata from the catalog."""
-    metadata = resolved.entry if columns.label == "label" else None
-    class_names = class_names or (metadata.labels if metadata else None)
-    classes = raw["train"].classes
-    if class_names is not None and classes is not None and len(class_names) == len(classes):
-        # A file may spell the same classes differently.
-        raw = {split: replace(table, classes=class_names) for split, table in raw.items()}
-    class_names = class_names or classes
-    origins = {
-        split: resolved.origin(split) if resolved.files else f"{resolved.spec}:{split}"
-        for split in raw
-    }
-    tables, warnings = clean_tables(raw, origins, columns, class_names)
-    values, coordinates = (metadata.points, metadata.coordinates) if metadata else (None, None)
-    return Source(resolved.name, tables, class_names, values, coordinates, warnings, splits)

@@ -15,8 +15,7 @@ from fedkd.data.samples import unknown_name_error
 from fedkd.errors import DataError
 from fedkd.inputs import get_input_type
 from fedkd.inputs.base import Inputs
-from fedkd.scenario.client import ClientDataConfig
-from fedkd.scenario.data import DataConfig
+from fedkd.scenario.data import ReaderConfig
 
 INPUT_ROLE = "input:"  # precedes a column's name, which could itself be "label" or "domain"
 NPZ_SUFFIX = ".npz"
@@ -64,7 +63,7 @@ class ColumnNames:
     ignored: Sequence[str | None] = ()
 
     @classmethod
-    def of(cls, data: DataConfig | ClientDataConfig, **changes: Any) -> ColumnNames:
+    def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
         """Select the input and label columns of a ``[data]`` table, then apply ``changes``."""
         columns = cls(
             data.text_column,
