@@ -29,7 +29,7 @@ from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.mechanisms.base import TeacherSetup
 from fedkd.privacy.mechanisms.prototypes import uses_prototypes
-from fedkd.privacy.policy import check_accepts, permissive_policy, read_policy
+from fedkd.privacy.policy import check_accepts, read_policy
 from fedkd.protocol.client_config import ClientConfig, read_client_config
 from fedkd.protocol.messages import Scalar
 from fedkd.protocol.receipts import EntrySigner, receipt_signer
@@ -128,7 +128,7 @@ class Client:
     @property
     def policy(self) -> PrivacyPolicy:
         """The client's privacy policy, or the permissive default if it has no policy file."""
-        return read_policy(self.folder) or permissive_policy()
+        return read_policy(self.folder) or PrivacyPolicy()
 
     @property
     def sends_instance_weights(self) -> bool:

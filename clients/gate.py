@@ -24,7 +24,7 @@ from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.ledger import LedgerEntry, metrics_entry, release_entry
 from fedkd.privacy.mechanisms import Mechanism, get_mechanism
 from fedkd.privacy.mechanisms.prototypes import Prototypes
-from fedkd.privacy.policy import check_policy, permissive_policy, read_policy
+from fedkd.privacy.policy import check_policy, read_policy
 from fedkd.protocol.client_config import FORECAST_FILE
 from fedkd.protocol.encoding import describe_encoding, encode, prediction_mask
 from fedkd.protocol.messages import (
@@ -125,7 +125,7 @@ class Gate:
 
     def apply_mechanism(self, release: Release) -> Release:
         """Apply the privacy mechanism to outgoing probabilities, bias estimates and class sums."""
-        mechanism = get_mechanism(self.policy or permissive_policy())
+        mechanism = get_mechanism(self.policy or PrivacyPolicy())
         if not mechanism.perturbs_predictions:
             origin = release.origin or _teacher_origin(self.client.last_trained)
             return replace(release, origin=origin)

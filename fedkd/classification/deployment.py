@@ -72,7 +72,7 @@ class ClassifierClientSetup:
         if data.context_turns != (turns := self.scenario.data.context_turns):
             message = "The job needs $key = $value in client.toml."
             raise DataError(message, key="data.context_turns", value=turns)
-        columns = ColumnNames.of(data)
+        columns = ColumnNames.of(data, infer_types=False)
         declared = data.class_names or tuple(classes)
         table, warnings = read_table(file.path, file.raw_path, columns, declared)
         label = np.array([classes[name] for name in table.label or ()], np.int64)

@@ -16,7 +16,7 @@ from fedkd.scenario.client import ClientSettings, Port, ServiceSettings
 from fedkd.scenario.load import validate_file
 
 # Increase it when machines with the old and the new code can no longer work together.
-PROTOCOL_VERSION, PROTOCOL_HEADER = 1, "fedkd-protocol"
+PROTOCOL_VERSION, PROTOCOL_HEADER = 2, "fedkd-protocol"
 JOBS_PATH, MEMBER_PATH = "/fedkd/jobs", "/fedkd/member"  # For submitters and for clients.
 SERVER_FILE = "server.toml"
 CLIENT_FILE = "client.toml"

@@ -48,15 +48,17 @@ class TableRows(Inputs):
     categories: AnyArray
 
     @classmethod
-    def from_columns(cls, columns: Mapping[str, Any], origin: str, root: Path | None) -> Self:
-        """Infer the type of each column. A sole column of vectors is read as an array."""
+    def from_columns(
+        cls, columns: Mapping[str, Any], origin: str, root: Path | None, *, infer: bool = True
+    ) -> Self:
+        """Read cells with :func:`parse_column`. A sole column of vectors is read as an array."""
         first, *others = columns.values()
         if not others and np.asarray(first, object).ndim == 2:
             return cls.from_python(first, origin)
         arrays = {}
         for name, cells in columns.items():
             try:
-                arrays[name] = parse_column(cells)
+                arrays[name] = parse_column(cells, infer=infer)
             except TypeError as error:
                 message = f"The column $value of {origin} has {error}. Omit it from $key."
                 raise DataError(message, key="data.input_columns", value=name) from error
@@ -119,6 +121,15 @@ class TableRows(Inputs):
             raise DataError(message, key=key, value=min(extra), hint=hint)
         return self._from_arrays({name: arrays[name] for name in schema["columns"]})
 
+    def with_numeric(self, names: Sequence[str]) -> tuple[Self, list[str]]:
+        """Make columns numeric, with NaN for invalid cells, and list the columns that had any."""
+        arrays, invalid = self._arrays(), []
+        for name in filter(set(names).__contains__, self.categorical):
+            cells = [math.inf if n is None else n for n in map(_parse_number, arrays[name])]
+            arrays[name] = np.where(np.isinf(cells), np.nan, cells)
+            invalid += [name] if np.isinf(cells).any() else []
+        return self._from_arrays(arrays), invalid
+
     def invalid_samples(self) -> Mapping[int, str]:
         """Report rows with text or infinity in a numeric column."""
         names, cells = self.numeric, np.argwhere(np.isinf(self.numbers)).tolist()
@@ -177,17 +188,20 @@ class TableRows(Inputs):
         return self._from_arrays({n: rng.choice(a, count) for n, a in self._arrays().items()})
 
 
-def parse_column(cells: Any) -> AnyArray:
-    """Convert cells to float64, with infinity for invalid ones, or else to category strings."""
+def parse_column(cells: Any, *, infer: bool = True) -> AnyArray:
+    """Convert cells to float64, with infinity for invalid ones, or else to category strings.
+
+    Without ``infer``, no cell affects how another is read, so lists always become strings.
+    """
     if isinstance(cells, np.ndarray) and cells.ndim == 1 and cells.dtype.kind in "biuf":
         return cells.astype(np.float64)
     if any(issubclass(kind, list | tuple | dict | np.ndarray) for kind in set(map(type, cells))):
         raise TypeError("nested values")
     texts = [str(cell).strip() for cell in cells]
     distinct = set(texts)
-    comma = "." if any(map(_DECIMAL_COMMA.fullmatch, distinct)) else ","
+    comma = "." if infer and any(map(_DECIMAL_COMMA.fullmatch, distinct)) else ","
     numbers = {t: n for t in distinct if (n := _parse_number(t.replace(",", comma))) is not None}
-    if len(numbers) >= MIN_NUMERIC_FRACTION * len(distinct):
+    if infer and len(numbers) >= MIN_NUMERIC_FRACTION * len(distinct):
         return np.array([numbers.get(text, math.inf) for text in texts], np.float64)
     return np.array([_category(numbers[t]) if t in numbers else t for t in texts], object)
 

@@ -156,7 +156,7 @@ def _gaussian_epsilon(counts: tuple[tuple[PrivacyEvent, int], ...], delta: float
     import dp_accounting as dp  # noqa: PLC0415  # slow import
 
     if all(event.name == "gaussian" for event, _ in counts):
-        precision = math.fsum(count / event.noise**2 for event, count in counts)
+        precision = math.fsum(count / event.noise / event.noise for event, count in counts)
         return float(dp.get_epsilon_gaussian(precision**-0.5, delta))
     accountant = dp.rdp.RdpAccountant(_INTEGER_ORDERS)
     for event, count in counts:

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedkd.privacy import laplace_threshold
-from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism
+from fedkd.privacy.mechanisms import MECHANISMS, get_mechanism
 from fedkd.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
 from fedkd.requests import REQUESTS
-from fedkd.scenario.privacy import MechanismSpec, PrivacyConfig, PrivacyPolicy
+from fedkd.scenario.privacy import PrivacyConfig, PrivacyPolicy
 
 _KINDS: dict[str, str] = {
     **{kind: spec.reply_description for kind, spec in REQUESTS.items() if spec.reply_description},
@@ -51,7 +51,9 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
         trust = ", if at most {num_colluding:d} clients collude in a sum of {min_survivors:d}+"
     if parameters.get("epsilon_unmasked"):
         trust += "; epsilon {epsilon_unmasked:.4g} if the server unmasks this client's replies"
-    processing = _describe_mechanism(str(entry["mechanism"]))
+    processing = getattr(MECHANISMS.find(entry["mechanism"]), "description", entry["mechanism"])
+    if processing == laplace_threshold.NAME:
+        processing = "thresholded after adding Laplace noise"
     if entry["epsilon_spent"] is None:
         return f"{subject} ({count}), {processing}; no privacy guarantee"
     cost = "no additional privacy cost" if entry["event"] is None else "spends privacy budget"
@@ -63,10 +65,8 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
 
 def mechanism_label(name: str) -> str:
     """Return a privacy mechanism's display name, flagging post-processing without DP."""
-    kind = MECHANISMS.find(name)
-    if kind is not None and kind.protection == "heuristic":
-        return f"none (post-processing: {name})"
-    return name
+    is_heuristic = getattr(MECHANISMS.find(name), "protection", None) == "heuristic"
+    return f"none (post-processing: {name})" if is_heuristic else name
 
 
 def describe_guarantee(policy: PrivacyPolicy) -> str:
@@ -94,12 +94,9 @@ def describe_trust(policy: PrivacyPolicy) -> str:
 def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
     """Return the limitations of a privacy configuration, for display in reports."""
     lines = ["A client's participation, name, sample count and teacher type are not protected."]
-    specs: list[MechanismSpec | None] = []
-    if privacy is not None:
-        specs = [privacy.mechanism, *(override.mechanism for override in privacy.override)]
-        lines += [describe_trust(privacy)] if privacy.secure_aggregation else []
-    mechanisms: list[Mechanism] = [spec.resolve() for spec in specs if spec is not None]
-    units = {mechanism.unit for mechanism in mechanisms} or {None}
+    specs = [privacy.mechanism, *(table.mechanism for table in privacy.override)] if privacy else []
+    lines += [describe_trust(privacy)] if privacy and privacy.secure_aggregation else []
+    units = {spec.resolve().unit for spec in specs if spec is not None} or {None}
     if None in units:
         lines.append(
             "Without a privacy guarantee, a teacher's predictions can reveal its class "
@@ -118,10 +115,3 @@ def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
     if "record" in units:
         lines.append("The guarantee is weaker for a person who contributes several records.")
     return tuple(lines)
-
-
-def _describe_mechanism(name: str) -> str:
-    if name == laplace_threshold.NAME:
-        return "thresholded after adding Laplace noise"
-    mechanism = MECHANISMS.find(name)
-    return name if mechanism is None else mechanism.description

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from functools import partial
 
 import numpy as np
 
 from fedkd.errors import BudgetError, Notice
-from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise, compute_epsilon
+from fedkd.privacy.accountant import calibrate_noise, compute_epsilon
 from fedkd.privacy.keystream import NoiseKey
 from fedkd.privacy.ledger import Ledger
 from fedkd.privacy.mechanisms import get_mechanism
@@ -70,10 +71,7 @@ def expected_vote_accuracy(
     probs, total = np.eye(num_classes)[y_true], np.zeros((num_samples, num_classes))
     for client in range(num_clients):
         total += mechanism.apply(probs, NoiseKey(0, str(client)).stream("forecast", "signal"))
-    # Score ties as a random guess among the tied classes.
-    best = total.max(axis=1, keepdims=True)
-    ties = (total == best).sum(axis=1)
-    return float(np.mean((total[np.arange(num_samples), y_true] == best[:, 0]) / ties))
+    return float(np.mean(total.argmax(axis=1) == y_true))  # Balanced labels make ties fair.
 
 
 def plan_spending(
@@ -93,15 +91,11 @@ def plan_spending(
     if not num_trainings:
         return mechanism, spent
 
-    def event(noise: float) -> PrivacyEvent:
-        if isinstance(mechanism, DPSGD):
-            return mechanism.steps_event(mechanism.noise_multiplier or noise, num_trainings)
-        cost = mechanism.with_noise(noise).event(num_queries, num_classes)
-        assert cost is not None
-        return cost
-
+    event = partial(mechanism.planned_event, num_queries, num_classes)
+    if isinstance(mechanism, DPSGD):
+        event = partial(mechanism.steps_event, num_trainings=num_trainings)
     noise, exhausted = 1.0, False
-    if mechanism.with_noise(noise).parameters != mechanism.parameters:
+    if not mechanism.is_calibrated:
         budget = require_epsilon(policy.epsilon, mechanism.name)
         if not (exhausted := spent > _EXHAUSTED_FRACTION * budget):
             noise = calibrate_noise(event, budget, policy.delta, ledger.events)

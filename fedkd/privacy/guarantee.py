@@ -61,10 +61,8 @@ def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
     # Each epsilon is a running total, but vocabulary releases are totaled separately.
     words = [entry for entry in releases if entry["mechanism"] == laplace_threshold.NAME]
     others = [entry for entry in releases if entry["mechanism"] != laplace_threshold.NAME]
-    delta, epsilon = (
-        _largest(words, name) + _largest(others, name) for name in ("delta", "epsilon_spent")
-    )
-    return Guarantee(unit, delta, epsilon)
+    totals = (_largest(words, name) + _largest(others, name) for name in ("delta", "epsilon_spent"))
+    return Guarantee(unit, *totals)
 
 
 def guarantees_by_client(entries: Iterable[Mapping[str, Any]]) -> dict[str, Guarantee]:
@@ -81,8 +79,7 @@ def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
     unit = weakest_unit(value["unit"] or UNPROTECTED for value in values)
     if unit is None:
         return Guarantee()
-    delta, epsilon = (_largest(values, name) for name in ("delta", "epsilon"))
-    return Guarantee(unit, delta, epsilon)
+    return Guarantee(unit, _largest(values, "delta"), _largest(values, "epsilon"))
 
 
 def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
@@ -90,11 +87,8 @@ def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
     if entry["row_range"] is not None:
         bounded = entry["epsilon_spent"] is not None and entry["unit"] in PRIVACY_UNITS
         return str(entry["unit"]) if bounded else UNPROTECTED
-    metrics = set(entry["metric_names"])
-    leaks = entry["kind"] == "evaluate" or (
-        entry["kind"] in _TRAINING_KINDS and metrics - _PUBLIC_FIELDS
-    )
-    return UNPROTECTED if leaks else None
+    leaks = entry["kind"] in _TRAINING_KINDS and set(entry["metric_names"]) - _PUBLIC_FIELDS
+    return UNPROTECTED if leaks or entry["kind"] == "evaluate" else None
 
 
 def weakest_unit(units: Iterable[str | None]) -> str | None:

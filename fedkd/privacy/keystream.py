@@ -63,9 +63,8 @@ class NoiseStream:
 
     def uniform(self, shape: tuple[int, ...]) -> Float64Array:
         """Sample uniformly from the open interval (0, 1), on a grid with spacing 2^-53."""
-        count = int(np.prod(shape))
         encryptor = Cipher(ChaCha20(self.key, bytes(16)), mode=None).encryptor()
-        bits = np.frombuffer(encryptor.update(bytes(8 * count)), dtype="<u8")
+        bits = np.frombuffer(encryptor.update(bytes(8 * math.prod(shape))), dtype="<u8")
         return bits_to_uniform(bits).reshape(shape)
 
     def normal(self, shape: tuple[int, ...]) -> Float64Array:
@@ -75,8 +74,7 @@ class NoiseStream:
     def laplace(self, shape: tuple[int, ...]) -> Float64Array:
         """Sample Laplace noise with scale 1 by inverse transform sampling."""
         centered = self.uniform(shape) - 0.5
-        values: Float64Array = -np.sign(centered) * np.log1p(-2 * np.abs(centered))
-        return values
+        return np.asarray(-np.sign(centered) * np.log1p(-2 * np.abs(centered)))
 
     def discrete_gaussian(self, shape: tuple[int, ...], stddev: float) -> Int64Array:
         """Sample integers x with probability proportional to exp(−x² / 2 stddev²), by rejection.
@@ -84,6 +82,7 @@ class NoiseStream:
         Proposals are exactly uniform, so there are no floating-point gaps. Only the acceptance
         probability is rounded, which costs less than 2^-47 per value in total variation.
         """
+        check_stddev(stddev)
         encryptor = Cipher(ChaCha20(self.key, bytes(16)), mode=None).encryptor()
         shift = 63 - math.ceil(TAIL_STDDEVS * stddev).bit_length()
         values, filled = np.empty(math.prod(shape), np.int64), 0
@@ -96,6 +95,13 @@ class NoiseStream:
             values[filled : filled + len(accepted)] = accepted
             filled += len(accepted)
         return values.reshape(shape)
+
+
+def check_stddev(stddev: float) -> None:
+    """Raise ``PolicyError`` for integer noise so large that it would overflow and vanish."""
+    if not 0 < TAIL_STDDEVS * stddev < 2**53:
+        message = "Noise of scale $value cannot be sampled. Lower `mechanism.noise_multiplier`."
+        raise PolicyError(message, value=stddev, code="overflow")
 
 
 def bits_to_uniform(bits: UInt64Array) -> Float64Array:

@@ -17,7 +17,6 @@ from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, NotRequired, cast
 
-import numpy as np
 from annotated_types import Len
 from pydantic import AfterValidator, Field, TypeAdapter
 from typing_extensions import TypedDict  # Required by pydantic before Python 3.12.
@@ -115,21 +114,12 @@ def release_entry(client: str, request: str, release: Release, size: int) -> Led
         name: {"shape": list(array.shape), "dtype": array.dtype.name}
         for name, array in release.arrays.items()
     }
+    entry = metrics_entry(client, request, release.kind, [], b"")
     return _with_description(
-        {
-            "client": client,
-            "request": request,
-            "kind": release.kind,
-            "arrays": arrays,
-            "metric_names": [],
-            "set": release.transfer_id,
-            "row_range": list(release.row_range),
-            "payload_bytes": release.payload_bytes,
-            "wire_bytes": size,
-            "sha256": hash_release(release),
-            "processing": release.mechanism,
-            **release.privacy_cost.to_dict(),
-        }
+        {**entry, **release.privacy_cost.to_dict(), "processing": release.mechanism}
+        | {"arrays": arrays, "set": release.transfer_id, "row_range": list(release.row_range)}
+        | {"payload_bytes": release.payload_bytes, "wire_bytes": size}
+        | {"sha256": hash_release(release)}
     )
 
 
@@ -169,11 +159,8 @@ def _with_description(entry: dict[str, Any]) -> LedgerEntry:
 
 def hash_release(release: Release) -> str:
     """Return the SHA-256 hash of a release's array names and contents, sorted by name."""
-    hasher = hashlib.sha256()
-    for name in sorted(release.arrays):
-        hasher.update(name.encode() + b"\0")
-        hasher.update(np.ascontiguousarray(release.arrays[name]).tobytes())
-    return hasher.hexdigest()
+    parts = (f"{name}\0".encode() + a.tobytes() for name, a in sorted(release.arrays.items()))
+    return hashlib.sha256(b"".join(parts)).hexdigest()
 
 
 def comparable_fields(entry: Mapping[str, Any]) -> dict[str, Any]:
@@ -228,16 +215,14 @@ class Ledger:
     def refresh(self) -> Ledger:
         """Read newly appended entries, raising :class:`LedgerError` if the hash chain is broken."""
         stat = self.path.stat() if self.path.is_file() else None
-        if self._offset and (
-            stat is None or stat.st_size < self._offset or stat.st_ino != self._inode
-        ):
+        size, inode = (stat.st_size, stat.st_ino) if stat else (0, 0)
+        if self._offset and (size < self._offset or inode != self._inode):
             vars(self).update(vars(Ledger(self.path)))  # The file was replaced, so start over.
-        self._inode = 0 if stat is None else stat.st_ino
-        if stat is None or stat.st_size == self._offset:
-            return self
-        for entry, offset in _read(self.path, self._offset, *self.head):
-            self._add(entry)
-            self._offset = offset
+        self._inode = inode
+        if size > self._offset:
+            for entry, offset in _read(self.path, self._offset, *self.head):
+                self._add(entry)
+                self._offset = offset
         return self
 
     @property
@@ -256,21 +241,15 @@ class Ledger:
         if existing is None:
             number, previous = self.head
             # A new-budget entry overrides the number in order to skip past lost entries.
-            chained = {
-                "number": number + 1,
-                VERSION_KEY: FORMAT_VERSION,
-                **entry,
-                "previous": previous,
-            }
+            chained: dict[str, Any] = {"number": number + 1, VERSION_KEY: FORMAT_VERSION, **entry}
+            chained["previous"] = previous
             if sign is not None or "run" in entry:
                 chained["time"] = datetime.now(UTC).isoformat(timespec="seconds")
             line = chained | {"hash": _hash(chained)}
         else:
             line = dict(existing)
         if sign is not None and RECEIPT not in line:
-            line[RECEIPT] = sign(
-                comparable_fields(line), int(str(line["number"])), str(line["hash"])
-            )
+            line[RECEIPT] = sign(comparable_fields(line), line["number"], line["hash"])
         if existing is None:
             self._truncate_partial_line()
             append_jsonl(self.path, line)
@@ -385,10 +364,8 @@ def _follows(entry: LedgerEntry, number: int, previous: str) -> bool:
     """Return whether an entry has a valid hash and links to the given predecessor."""
     body = {key: value for key, value in entry.items() if key not in ("hash", RECEIPT)}
     gap = entry.get("number", -1) - number
-    linked = entry.get("previous") == previous and (
-        gap == 1 or (gap > 1 and "opening_totals" in entry)
-    )
-    return linked and entry.get("hash") == _hash(body)
+    is_next = gap == 1 or (gap > 1 and "opening_totals" in entry)
+    return is_next and entry.get("previous") == previous and entry.get("hash") == _hash(body)
 
 
 def _identity(entry: LedgerEntry) -> Hashable:

@@ -89,10 +89,7 @@ def compare_ledgers(run: Path, extra_paths: Sequence[Path] = ()) -> LedgerCompar
     """
     all_runs = (run / SPENT_FILE).is_file()
     is_client = all_runs or (run / "client.json").is_file()
-    files = (
-        [get_ledger_path(run)] if is_client else sorted((run / "clients").glob(f"*/{LEDGER_FILE}"))
-    )
-    simulated = bool(files)
+    files = [get_ledger_path(run)] if is_client else sorted(run.glob(f"clients/*/{LEDGER_FILE}"))
     name = run_name(run)
     lines = [line for file in files for line in read_ledger(file)]
     lines += [line for path in extra_paths for line in _read_extra_ledger(path)]
@@ -108,21 +105,16 @@ def compare_ledgers(run: Path, extra_paths: Sequence[Path] = ()) -> LedgerCompar
             hint="Pass the run directory of a single seed.",
         )
     # In a deployment, client ledgers are only available if the user supplies them.
-    available = {line["client"] for line in (server if simulated else lines)}
+    available = {line["client"] for line in (server if files else lines)}
     server_only = [entry for entry in server if entry["client"] not in available]
     comparable = [entry for entry in server if entry["client"] in available]
     lost, differences = _differences(run, comparable, clients) if server and lines else (0, ())
     entries = [*clients, *server_only] if clients else server
-    by_client: dict[str, list[LedgerEntry]] = {}
-    for entry in (*clients, *server):
-        by_client.setdefault(entry["client"], [])
+    by_client: dict[str, list[LedgerEntry]] = {e["client"]: [] for e in (*clients, *server)}
     for entry in entries:
         by_client[entry["client"]].append(entry)
     guarantees = guarantees_by_client([*lines, *server_only] or server)  # Includes other runs.
-    totals = tuple(
-        _total(client, client_entries, guarantees.get(client, Guarantee()))
-        for client, client_entries in by_client.items()
-    )
+    totals = tuple(_total(c, own, guarantees.get(c, Guarantee())) for c, own in by_client.items())
     absent = tuple(dict.fromkeys(entry["client"] for entry in server_only))
     return LedgerComparison(names, totals, tuple(entries), absent, lost, differences)
 
@@ -141,8 +133,7 @@ def _read_extra_ledger(path: Path) -> list[LedgerEntry]:
 
 def check_ledgers_match(comparison: LedgerComparison) -> None:
     """Raise a :class:`LedgerError` listing any mismatches between client and server ledgers."""
-    differences = comparison.differences
-    if differences:
+    if differences := comparison.differences:
         more = len(differences) - _MAX_SHOWN
         lines = [*differences[:_MAX_SHOWN], *([f"… and {more} more"] if more > 0 else [])]
         message = "\n  ".join(("The client and server ledgers differ:", *lines))
@@ -189,14 +180,11 @@ def _differences(
     run: Path, server: Sequence[LedgerEntry], clients: Sequence[LedgerEntry]
 ) -> tuple[int, tuple[str, ...]]:
     """Count lost replies and describe other mismatches between client and server ledgers."""
-    failed = {
-        str(event.get("request"))
-        for event in read_jsonl(run / "events.jsonl")
-        if event.get("event") == "unusable reply"
-    }
+    events = read_jsonl(run / "events.jsonl")
+    failed = {str(e.get("request")) for e in events if e.get("event") == "unusable reply"}
     client_entries = {entry_key(entry): entry for entry in clients}
     server_entries = {entry_key(entry): entry for entry in server}
-    lines, lost = [], 0
+    lines = []
     for key, entry in server_entries.items():
         if key not in client_entries:
             text = f"{_name(entry)}: recorded by the server but not by the client"
@@ -208,15 +196,12 @@ def _differences(
             text = f"{_name(entry)}: the entries differ in {', '.join(names)}"
             lines.append(Notice(text, "entries_differ", request=entry["request"], fields=names))
     finished = (run / "DONE").is_file()
-    for key, entry in client_entries.items():
-        if key in server_entries:
-            continue
-        if not finished or entry["request"] in failed:
-            lost += 1
-        else:
-            text = f"{_name(entry)}: recorded by the client but not by the server"
-            lines.append(Notice(text, "missing_at_server", request=entry["request"]))
-    return lost, tuple(lines)
+    missing = [entry for key, entry in client_entries.items() if key not in server_entries]
+    unexplained = [entry for entry in missing if finished and entry["request"] not in failed]
+    for entry in unexplained:
+        text = f"{_name(entry)}: recorded by the client but not by the server"
+        lines.append(Notice(text, "missing_at_server", request=entry["request"]))
+    return len(missing) - len(unexplained), tuple(lines)
 
 
 def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) -> ClientTotals:

@@ -6,7 +6,7 @@ import json
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache
+from functools import partial
 from pathlib import Path
 from typing import Any, get_args
 
@@ -15,6 +15,7 @@ import tomli_w
 from fedkd._utils.files import write_text
 from fedkd.errors import PolicyError
 from fedkd.models import is_trainable
+from fedkd.privacy.accountant import calibrate_noise
 from fedkd.privacy.mechanisms import get_mechanism
 from fedkd.privacy.mechanisms.base import require_epsilon
 from fedkd.requests import RequestKind
@@ -30,21 +31,10 @@ from fedkd.scenario.privacy import (
 )
 
 POLICY_FILE = "policy.toml"
-_CONSENT_SUBJECTS: Mapping[ConsentKey, str] = {
-    "allow_codistillation": "co-distillation",
-    "allow_student_evaluation": "evaluating the student",
-}
 _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
-    "epsilon": min,
-    "delta": min,
-    "vocabulary_epsilon": min,
-    "max_queries": min,
-    "max_bytes": min,
-    "min_train_samples": max,
-    "min_clients": max,
-    "max_colluding": max,
-    "max_dropout": min,
-    "allow_instance_weights": min,
+    **dict.fromkeys(("epsilon", "delta", "vocabulary_epsilon", "allow_instance_weights"), min),
+    **dict.fromkeys(("max_queries", "max_bytes", "max_dropout"), min),
+    **dict.fromkeys(("min_train_samples", "min_clients", "max_colluding"), max),
 }
 
 
@@ -65,12 +55,6 @@ def read_policy(folder: Path) -> PrivacyPolicy | None:
 def read_client_policy(folder: Path) -> ClientPolicy:
     """Read a deployed client's own policy, including its conditions for approving jobs."""
     return ClientPolicy(**(read_policy(folder) or PrivacyPolicy()).model_dump(exclude_unset=True))
-
-
-@cache
-def permissive_policy() -> PrivacyPolicy:
-    """Return the default policy, which applies if a client has no policy file."""
-    return PrivacyPolicy()
 
 
 def parse_policy(values: dict[str, Any], text: str = "") -> PrivacyPolicy:
@@ -98,10 +82,11 @@ def calibrate_policy(policy: PrivacyPolicy, num_samples: int, num_classes: int) 
     DP-SGD is calibrated later, when training starts.
     """
     mechanism = get_mechanism(policy)
-    if mechanism.is_calibrated:
+    if mechanism.is_calibrated or not mechanism.spends_per_release:
         return policy
     epsilon = require_epsilon(policy.epsilon, mechanism.name)
-    mechanism = mechanism.calibrate(num_samples, num_classes, epsilon, policy.delta)
+    event = partial(mechanism.planned_event, num_samples, num_classes)
+    mechanism = mechanism.with_noise(calibrate_noise(event, epsilon, policy.delta))
     return policy.model_copy(update={"mechanism": mechanism.spec})
 
 
@@ -214,11 +199,10 @@ def restrict_requests(policy: PrivacyPolicy, requested: Collection[RequestKind])
     the client can decline it without dropping out of the round.
     """
     kinds = tuple(kind for kind in policy.effective_requests if kind in requested)
+    update: dict[str, Any] = {"allowed_requests": kinds}
     if "codistill" in requested and "codistill" not in kinds:
-        return policy.model_copy(
-            update={"allowed_requests": (*kinds, "codistill"), "allow_codistillation": False}
-        )
-    return policy.model_copy(update={"allowed_requests": kinds})
+        update = {"allowed_requests": (*kinds, "codistill"), "allow_codistillation": False}
+    return policy.model_copy(update=update)
 
 
 def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> None:
@@ -226,13 +210,8 @@ def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> 
 
     An unset value counts as disabled in deployments and as enabled in simulations.
     """
-    allowed: bool | None = getattr(policy, key)
-    if allowed is False or (allowed is None and deployed):
-        raise PolicyError(
-            f"This client has not enabled $key, so it declines {_CONSENT_SUBJECTS[key]}.",
-            key=key,
-            value=allowed,
-        )
+    if (allowed := getattr(policy, key)) is False or (allowed is None and deployed):
+        raise PolicyError("This client declines because $key is off.", key=key, value=allowed)
 
 
 def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:

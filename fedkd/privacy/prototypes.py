@@ -17,7 +17,7 @@ from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 SENSITIVITY = 2**12  # L2 norm of one contribution, in fixed point
 COUNT_FEATURE = 0.2  # A constant first feature, whose sum estimates the class sizes.
 MIN_DIM, DIM_PER_SNR = 32, 8
-WHITENING = 0.25
+WHITENING, MIN_RELATIVE_NORM = 0.25, 1e-3
 MAX_SHRINKAGE, SHRINKAGE_POWER, SINKHORN_STEPS = 0.9, 4, 15
 
 
@@ -74,7 +74,11 @@ def class_sums(
         # One product per sample: in a batched one, rounding depends on the other samples, and a
         # hostile projection could amplify that.
         projected = ((features - projection.mean)[:, None] @ projection.matrix)[:, 0]
-        directions = np.nan_to_num(_normalize(projected)) * math.sqrt(1 - COUNT_FEATURE**2)
+        # An encoder's rounding errors also depend on the batch, so they must not be scaled up.
+        gain = np.linalg.norm(projection.matrix, axis=0).max()
+        floor = MIN_RELATIVE_NORM * gain * np.linalg.norm(features, axis=1, keepdims=True)
+        norms = np.maximum(np.linalg.norm(projected, axis=1, keepdims=True), floor).clip(1e-100)
+        directions = np.nan_to_num(projected / norms) * math.sqrt(1 - COUNT_FEATURE**2)
     rows = _quantize(np.insert(directions, 0, COUNT_FEATURE, axis=1))
     sums = np.zeros((num_classes, rows.shape[1]), np.int64)
     np.add.at(sums, labels, rows)

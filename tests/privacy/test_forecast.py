@@ -7,7 +7,7 @@ import pytest
 from fedkd.privacy.forecast import (
     expected_vote_accuracy,
 )
-from fedkd.privacy.mechanisms.none import Unprotected
+from fedkd.privacy.mechanisms.heuristics import Unprotected
 from fedkd.privacy.mechanisms.pate import PATE
 
 

@@ -20,8 +20,7 @@ from fedkd.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret
 from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism, pate
 from fedkd.privacy.mechanisms.base import TeacherSetup
 from fedkd.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.privacy.mechanisms.heuristics import Argmax, Rounding, Temperature, TopK
-from fedkd.privacy.mechanisms.none import Unprotected
+from fedkd.privacy.mechanisms.heuristics import Argmax, Rounding, Temperature, TopK, Unprotected
 from fedkd.privacy.mechanisms.pate import PATE
 from fedkd.privacy.policy import calibrate_policy
 from fedkd.scenario.config import ModelSpec

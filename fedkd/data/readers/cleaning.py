@@ -14,6 +14,7 @@ from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
 from fedkd.errors import DataError, Notice
 from fedkd.inputs import get_input_type
+from fedkd.inputs.table import TableRows
 from fedkd.inputs.text import Texts
 
 HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = { train = '…' }`."
@@ -170,6 +171,8 @@ def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:
         cells = {role.removeprefix(INPUT_ROLE): raw.values[role] for role in roles}
         kind = get_input_type(columns.input_type or "text")
         try:
+            if kind is TableRows and not columns.infer_types:
+                return replace(raw, inputs=TableRows.from_columns(cells, origin, None, infer=False))
             return replace(raw, inputs=kind.from_columns(cells, origin, raw.root))
         except TypeError as error:
             message = f"The columns $value of {origin} are not {kind.name!r} inputs ({error})."

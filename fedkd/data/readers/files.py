@@ -294,7 +294,7 @@ def _find_delimiter(header: str, columns: ColumnNames) -> str:
         for delimiter in "\t;,|"  # on a tie, commas are more likely part of a value
     }
     for delimiter, found in names.items():
-        if columns.required <= set(map(str.strip, found)):
+        if columns.required and columns.required <= set(map(str.strip, found)):
             return delimiter
     return max(names, key=lambda delimiter: len(names[delimiter]))
 

@@ -47,6 +47,7 @@ class ColumnNames:
         input_type: Name of the input type, or None for the reader's choice.
         inputs: Names of the input columns. By default, ``text`` or the input type's choice.
         ignored: Columns that are never inputs by default, such as labels that are not read.
+        infer_types: Whether to infer a table's column types, which lets one row affect the others.
     """
 
     text: str = "text"
@@ -61,6 +62,7 @@ class ColumnNames:
     input_type: str | None = None
     inputs: Sequence[str] = ()
     ignored: Sequence[str | None] = ()
+    infer_types: bool = True
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
@@ -148,8 +150,8 @@ class AllColumns(ColumnNames):
 
     @property
     def required(self) -> frozenset[str]:
-        """A dummy required column that makes the CSV reader pick the delimiter by column count."""
-        return frozenset("\0")
+        """No column is required, so the CSV reader picks the delimiter by column count."""
+        return frozenset()
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,7 @@ from fedkd.errors import DataError, DeployError, Notice, PolicyError
 from fedkd.experiment.prepare import build_client_config, needs_ground_cost
 from fedkd.inputs.spec import InputSpec
 from fedkd.inputs.storage import write_dataset
+from fedkd.inputs.table import TableRows
 from fedkd.inputs.text import Texts
 from fedkd.models import is_pretrained
 from fedkd.models.base import TrainableModel
@@ -205,8 +206,16 @@ class JobPlan:
         self.notes += notes
         # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
         self._keys[name] = samples.inputs.content_keys()
-        spec = InputSpec.of(self.job.public[self.scenario.seeds[0]].transfer)
-        return replace(samples, inputs=spec.conform(samples.inputs, file.raw_path))
+        inputs, public = samples.inputs, self.job.public[self.scenario.seeds[0]].transfer
+        if isinstance(inputs, TableRows) and isinstance(public, TableRows):
+            inputs, invalid = inputs.with_numeric(public.numeric)
+            for column in invalid:  # Under DP, a refusal would reveal a single cell.
+                if not get_mechanism(self.policy).unit and self.settings.data.on_bad_rows != "drop":
+                    message = f"The column $value of {file.raw_path} must hold numbers or be empty."
+                    raise DataError(message, key="data.input_columns", value=column)
+                text = f"Invalid numbers in column {column!r} of {file.raw_path} count as missing."
+                self.notes.append(Notice(text, code="invalid_numbers"))
+        return replace(samples, inputs=InputSpec.of(public).conform(inputs, file.raw_path))
 
     def _link_dataset(self, link: Path, dataset: Samples) -> None:
         """Point ``link`` to the client's single copy of a private dataset."""

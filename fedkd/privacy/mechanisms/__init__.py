@@ -15,7 +15,7 @@ MECHANISMS = Registry(
         "argmax": "fedkd.privacy.mechanisms.heuristics:Argmax",
         "client-prototypes": "fedkd.privacy.mechanisms.prototypes:ClientPrototypes",
         "dp-sgd": "fedkd.privacy.mechanisms.dp_sgd:DPSGD",
-        "none": "fedkd.privacy.mechanisms.none:Unprotected",
+        "none": "fedkd.privacy.mechanisms.heuristics:Unprotected",
         "pate": "fedkd.privacy.mechanisms.pate:PATE",
         "prototypes": "fedkd.privacy.mechanisms.prototypes:Prototypes",
         "rounding": "fedkd.privacy.mechanisms.heuristics:Rounding",

@@ -49,7 +49,7 @@ from pydantic import Field
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.errors import PolicyError
 from fedkd.models import Classifier, is_trainable, parse_model
-from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
+from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.requests import Protection
 from fedkd.scenario.base import BaseConfig, PositiveFloat
@@ -111,7 +111,8 @@ class Mechanism(BaseConfig):
             :data:`fedkd.requests.REQUESTS` lists the requests that each type does not cover.
         description: Ledger phrase that follows "class probabilities for public samples".
         rationale: One-line explanation of the guarantee, shown by ``fedkd check``.
-        stricter_if_larger: Settings for which a larger value is more private.
+        noise_setting: Name of the noise level, which is calibrated to epsilon if unset.
+        stricter_if_larger: Other settings for which a larger value is more private.
         stricter_if_smaller: Settings for which a smaller value is more private.
         needs_linear_layers: Whether the teacher must be a ``DenseClassifier``.
     """
@@ -120,6 +121,7 @@ class Mechanism(BaseConfig):
     protection: ClassVar[Protection | None] = None
     description: ClassVar[str] = ""
     rationale: ClassVar[str] = ""
+    noise_setting: ClassVar[str] = ""
     stricter_if_larger: ClassVar[tuple[str, ...]] = ()
     stricter_if_smaller: ClassVar[tuple[str, ...]] = ()
     needs_linear_layers: ClassVar[bool] = False
@@ -158,24 +160,25 @@ class Mechanism(BaseConfig):
 
     @property
     def is_calibrated(self) -> bool:
-        """Whether the noise level for predictions is set, or none is needed."""
-        return True
+        """Whether the noise level is set, or none is needed."""
+        return not self.noise_setting or getattr(self, self.noise_setting) is not None
+
+    @property
+    def scale(self) -> float:
+        """The noise level. Raises :class:`PolicyError` if it is not calibrated yet."""
+        if not self.is_calibrated:
+            raise PolicyError("$key is not calibrated yet.", key=f"mechanism.{self.noise_setting}")
+        return float(getattr(self, self.noise_setting))
 
     def with_noise(self, noise: float) -> Self:
         """Return a copy with this noise level, unless one is set. Larger is more private."""
-        return self
+        return self if self.is_calibrated else self.model_copy(update={self.noise_setting: noise})
 
-    def calibrate(self, num_samples: int, num_classes: int, epsilon: float, delta: float) -> Self:
-        """Return a copy with the least noise that makes ``num_samples`` predictions (ε, δ)-DP."""
-
-        def event(noise: float) -> PrivacyEvent:
-            cost = self.with_noise(noise).event(num_samples, num_classes)
-            assert cost is not None, "only mechanisms with a cost per prediction are uncalibrated"
-            return cost
-
-        return (
-            self if self.is_calibrated else self.with_noise(calibrate_noise(event, epsilon, delta))
-        )
+    def planned_event(self, num_samples: int, num_classes: int, noise: float) -> PrivacyEvent:
+        """Return the cost of ``num_samples`` predictions after :meth:`with_noise`."""
+        cost = self.with_noise(noise).event(num_samples, num_classes)
+        assert cost is not None, "the mechanism must have a cost per prediction"
+        return cost
 
     def merge(self, other: Self) -> Self:
         """Merge two configurations of this mechanism, keeping the stricter value of each setting.
@@ -183,7 +186,8 @@ class Mechanism(BaseConfig):
         Unset values count as their defaults, so ``other`` cannot weaken a default.
         """
         values = other.parameters | self.parameters
-        for keys, choose in ((self.stricter_if_larger, max), (self.stricter_if_smaller, min)):
+        larger = (self.noise_setting, *self.stricter_if_larger)
+        for keys, choose in ((larger, max), (self.stricter_if_smaller, min)):
             for key in set(keys) & set(values):
                 choices = getattr(self, key), getattr(other, key)
                 values[key] = choose(value for value in choices if value is not None)
@@ -229,27 +233,11 @@ class Mechanism(BaseConfig):
 class OutputPerturbation(Mechanism):
     """Base class for DP mechanisms that add calibrated noise to every prediction."""
 
-    stricter_if_larger = ("noise_scale",)
+    noise_setting = "noise_scale"
 
     noise_scale: PositiveFloat | None = Field(
         None, description="Scale of the noise on each prediction. If unset, calibrated to epsilon."
     )
-
-    @property
-    def is_calibrated(self) -> bool:
-        """Whether ``noise_scale`` is set."""
-        return self.noise_scale is not None
-
-    @property
-    def scale(self) -> float:
-        """The noise scale. Raises :class:`PolicyError` if it is not calibrated yet."""
-        if self.noise_scale is None:
-            raise PolicyError("$key must be set or calibrated first.", key="mechanism.noise_scale")
-        return self.noise_scale
-
-    def with_noise(self, noise: float) -> Self:
-        """Return a copy with this noise scale, unless one is set."""
-        return self.model_copy(update={"noise_scale": self.noise_scale or noise})
 
     @abstractmethod
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:

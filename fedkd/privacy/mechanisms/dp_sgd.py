@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal, Self
+from typing import Literal
 
 import numpy as np
 from pydantic import Field
@@ -37,7 +37,8 @@ class DPSGD(Mechanism):
     noise_multiplier: PositiveFloat | None = Field(
         None, description="DP-SGD noise multiplier. If unset, it is calibrated to epsilon."
     )
-    max_grad_norm: PositiveFloat = Field(0.5, description="Maximum per-sample gradient L2 norm.")
+    # With a tiny norm, float32 underflow would let gradients exceed it.
+    max_grad_norm: float = Field(0.5, ge=1e-3, description="Maximum per-sample gradient L2 norm.")
     steps: PositiveInt = Field(30, description="Number of full-batch DP-SGD steps.")
     learning_rate: PositiveFloat | None = Field(
         None, description="DP-SGD learning rate. The default shrinks as the noise grows."
@@ -47,13 +48,9 @@ class DPSGD(Mechanism):
     protection = "dp-training"
     description = "from a teacher trained with DP-SGD"
     rationale = "trains on clipped, noisy gradients; all predictions are post-processing"
-    stricter_if_larger = ("noise_multiplier",)
+    noise_setting = "noise_multiplier"
     stricter_if_smaller = ("steps",)
     needs_linear_layers = True
-
-    def with_noise(self, noise: float) -> Self:
-        """Return a copy with this noise multiplier, unless one is set."""
-        return self.model_copy(update={"noise_multiplier": self.noise_multiplier or noise})
 
     def training_event(self, setup: TeacherSetup) -> PrivacyEvent:
         """Return the privacy event of the saved teacher's training, or else of the planned one.
@@ -70,13 +67,11 @@ class DPSGD(Mechanism):
                     hint="Delete teacher/ and teacher.json to retrain, which consumes budget.",
                 )
             return PrivacyEvent.from_dict(read_json(cost_file))
-        noise = self.noise_multiplier
-        if noise is None:
-            noise = calibrate_noise(
-                lambda noise: self.steps_event(noise, setup.num_trainings),
-                require_epsilon(setup.epsilon, self.name),
-                setup.delta,
-            )
+        noise = self.noise_multiplier or calibrate_noise(
+            lambda noise: self.steps_event(noise, setup.num_trainings),
+            require_epsilon(setup.epsilon, self.name),
+            setup.delta,
+        )
         return self.steps_event(noise)
 
     def fit_teacher(
@@ -119,5 +114,5 @@ class DPSGD(Mechanism):
         return np.empty(0, np.int64)
 
     def steps_event(self, noise: float, num_trainings: int = 1) -> PrivacyEvent:
-        """Return the privacy event of ``num_trainings`` trainings with this noise multiplier."""
-        return PrivacyEvent("gaussian", noise, self.steps * num_trainings)
+        """Return the privacy event of ``num_trainings`` trainings after :meth:`with_noise`."""
+        return PrivacyEvent("gaussian", self.with_noise(noise).scale, self.steps * num_trainings)

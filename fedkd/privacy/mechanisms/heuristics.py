@@ -17,6 +17,14 @@ from fedkd.privacy.mechanisms.base import Mechanism
 from fedkd.scenario.base import PositiveInt
 
 
+class Unprotected(Mechanism):
+    """Release predictions unmodified, without a privacy guarantee."""
+
+    name: Literal["none"] = "none"
+
+    description = "unmodified"
+
+
 class Temperature(Mechanism):
     """Soften predictions by temperature scaling: softmax(logits / T)."""
 
@@ -51,8 +59,7 @@ class TopK(Mechanism):
         order = np.argsort(-probs, axis=1, kind="stable")[:, : self.k]
         largest = np.zeros_like(probs)
         np.put_along_axis(largest, order, np.take_along_axis(probs, order, axis=1), axis=1)
-        renormalized: Float64Array = largest / largest.sum(axis=1, keepdims=True)
-        return renormalized
+        return np.asarray(largest / largest.sum(axis=1, keepdims=True))
 
 
 class Rounding(Mechanism):
@@ -72,8 +79,7 @@ class Rounding(Mechanism):
         floor = np.floor(scaled)
         missing_steps = np.rint(steps - floor.sum(axis=1)).astype(np.int64)
         rank = np.argsort(np.argsort(floor - scaled, axis=1, kind="stable"), axis=1, kind="stable")
-        rounded: Float64Array = (floor + (rank < missing_steps[:, None])) / steps
-        return rounded
+        return np.asarray((floor + (rank < missing_steps[:, None])) / steps)
 
 
 class Argmax(Mechanism):
@@ -86,5 +92,4 @@ class Argmax(Mechanism):
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return one-hot predictions, shape (num_samples, num_classes)."""
-        labels: Float64Array = np.eye(probs.shape[1])[probs.argmax(axis=1)]
-        return labels
+        return np.asarray(np.eye(probs.shape[1])[probs.argmax(axis=1)])

@@ -25,7 +25,6 @@ from fedkd.models.determinism import single_thread
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.keystream import NoiseStream
 from fedkd.privacy.mechanisms.base import OutputPerturbation, TeacherSetup
-from fedkd.scenario.base import PositiveFloat
 from fedkd.training import trainer
 
 
@@ -33,9 +32,6 @@ class PATE(OutputPerturbation):
     """Release the noisy plurality vote of sub-teachers trained on disjoint shards (GNMax)."""
 
     name: Literal["pate"] = "pate"
-    noise_scale: PositiveFloat | None = Field(
-        None, description="Standard deviation of the vote noise. If unset, calibrated to epsilon."
-    )
     num_teachers: Annotated[int, Field(ge=2)] = Field(
         50, description="Number of sub-teachers, each trained on one shard of the client's data."
     )
@@ -57,8 +53,7 @@ class PATE(OutputPerturbation):
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
         """Return the one-hot noisy argmax of vote fractions, shape (num_samples, num_classes)."""
         counts = np.rint(probs * self.num_teachers) + self.scale * stream.normal(probs.shape)
-        winners: Float64Array = np.eye(probs.shape[1])[counts.argmax(axis=1)]
-        return winners
+        return np.asarray(np.eye(probs.shape[1])[counts.argmax(axis=1)])
 
     def fit_teacher(
         self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]

@@ -6,7 +6,7 @@ and every value gets discrete Gaussian noise, also for absent classes. This is o
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal, Self
+from typing import ClassVar, Literal
 
 from pydantic import Field
 
@@ -14,7 +14,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.errors import PolicyError
 from fedkd.privacy.accountant import PrivacyEvent
 from fedkd.privacy.discrete_gaussian import NoiseShare
-from fedkd.privacy.keystream import NoiseStream
+from fedkd.privacy.keystream import NoiseStream, check_stddev
 from fedkd.privacy.mechanisms.base import Mechanism
 from fedkd.privacy.prototypes import SENSITIVITY
 from fedkd.scenario.base import PositiveFloat
@@ -33,22 +33,12 @@ class Prototypes(Mechanism):
     protection = "noisy-sums"
     description = "with discrete Gaussian noise"
     rationale = "releases noisy class sums of frozen features once; no teacher is trained"
-    stricter_if_larger = ("noise_multiplier",)
-
-    @property
-    def is_calibrated(self) -> bool:
-        """Whether ``noise_multiplier`` is set."""
-        return self.noise_multiplier is not None
-
-    def with_noise(self, noise: float) -> Self:
-        """Return a copy with this noise multiplier, unless one is set."""
-        return self.model_copy(update={"noise_multiplier": self.noise_multiplier or noise})
+    noise_setting = "noise_multiplier"
 
     def noise_share(self, num_honest: int = 1) -> NoiseShare:
         """Return the noise that each client adds to a sum with ``num_honest`` honest clients."""
-        if self.noise_multiplier is None:
-            raise PolicyError("$key must be set or calibrated.", key="mechanism.noise_multiplier")
-        return NoiseShare(self.noise_multiplier, SENSITIVITY, num_honest)
+        check_stddev(self.scale * SENSITIVITY)
+        return NoiseShare(self.scale, SENSITIVITY, num_honest)
 
     def event(self, num_samples: int, num_classes: int) -> PrivacyEvent:
         """Return the privacy event of releasing the sums ``num_samples`` times."""
