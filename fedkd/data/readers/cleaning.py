@@ -74,7 +74,7 @@ def clean_tables(
             message = f"There are no valid rows: {'; '.join(problems) or 'the file is empty'}."
             hint = HOLD_OUT_HINT if split == "test" else None
             if declared and problems:
-                hint = "Classes come from `labels.names`, or else a labels.json beside the data."
+                hint = "Check the declared classes, such as in a labels.json beside the data."
             raise DataError(message, file=origins[split], code="empty_file", hint=hint)
     return tables, tuple(warnings)
 
