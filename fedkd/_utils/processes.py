@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 
 import psutil
@@ -15,12 +15,14 @@ _POLL_INTERVAL = 0.02
 def terminate_tree(process: psutil.Process) -> None:
     """Terminate a process and then its descendants, including those in other sessions."""
     tree = {process, *_descendants(process)}
-    _ignore_if_exited(process.terminate)
+    with suppress(psutil.NoSuchProcess):
+        process.terminate()
     wait_for_exit([process])
     # Surviving descendants may have spawned new processes in the meantime.
     tree |= {child for member in tree for child in _descendants(member)}
     for member in tree - {process}:
-        _ignore_if_exited(member.terminate)
+        with suppress(psutil.NoSuchProcess):
+            member.terminate()
     wait_or_kill(tree)
 
 
@@ -28,7 +30,8 @@ def wait_or_kill(processes: Collection[psutil.Process], timeout: float = STOP_TI
     """Wait up to ``timeout`` seconds for processes to exit, then kill those still running."""
     survivors = wait_for_exit(processes, timeout)
     for member in survivors:
-        _ignore_if_exited(member.kill)
+        with suppress(psutil.NoSuchProcess):
+            member.kill()
     wait_for_exit(survivors, timeout)
 
 
@@ -57,8 +60,3 @@ def _descendants(process: psutil.Process) -> list[psutil.Process]:
     with suppress(psutil.NoSuchProcess):
         return process.children(recursive=True)
     return []
-
-
-def _ignore_if_exited(action: Callable[[], None]) -> None:
-    with suppress(psutil.NoSuchProcess):
-        action()

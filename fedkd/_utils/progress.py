@@ -11,13 +11,13 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager, suppress
 from time import monotonic
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import Self, TypeVar
+
+from rich.console import Console
+from rich.progress import Progress as RichProgress
+from rich.progress import TaskID
 
 from fedkd._utils.heartbeat import ACTIVITY
-
-if TYPE_CHECKING:
-    from rich.progress import Progress as RichProgress
-    from rich.progress import TaskID
 
 T = TypeVar("T")
 LogFunction = Callable[[str], None]  # receives progress messages for the user
@@ -38,9 +38,6 @@ class ProgressDisplay:
     def draw_bar(self, bar: TaskID | None, text: str, completed: int, total: int | None) -> TaskID:
         """Update a progress bar, or create one if ``bar`` is None, and return its ID."""
         if self._bars is None:
-            from rich.console import Console  # noqa: PLC0415  # short tasks never need it
-            from rich.progress import Progress as RichProgress  # noqa: PLC0415
-
             console = Console(file=sys.stderr)
             self._bars = RichProgress(console=console, transient=True, refresh_per_second=4)
             self._bars.start()
@@ -60,24 +57,20 @@ class ProgressDisplay:
     def write_throttled(self, text: str) -> None:
         """Write a line unless one was written in the last ``LOG_INTERVAL_SECONDS``."""
         if monotonic() - self._last_line >= LOG_INTERVAL_SECONDS:
-            self._last_line = monotonic()
-            self._print(text)
+            self.write_persistent(text)
 
     def write_persistent(self, text: str) -> None:
         """Write a permanent line above any progress bars."""
         self._last_line = monotonic()
         if self._bars is None:
-            self._print(text)
+            with suppress(OSError):  # logging to a full disk must not abort training
+                print(text, file=sys.stderr, flush=True)
         else:
             self._bars.console.print(text, markup=False, highlight=False)
 
     def is_terminal(self) -> bool:
         """Return whether standard error is a terminal, which Rich hides while it draws bars."""
         return self._bars is not None or sys.stderr.isatty()
-
-    def _print(self, text: str) -> None:
-        with suppress(OSError):  # logging to a full disk must not abort training
-            print(text, file=sys.stderr, flush=True)
 
 
 _DISPLAY = ProgressDisplay()

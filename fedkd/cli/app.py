@@ -19,6 +19,7 @@ import typer.main
 
 from fedkd import __version__
 from fedkd._utils.garbage_collection import tune_gc
+from fedkd._utils.progress import LogFunction, disable_progress, spinner
 from fedkd.cli.arguments import MethodName, Overrides, Quiet, RunPath, ScenarioFile, StudentPath
 from fedkd.cli.cache import cache
 from fedkd.cli.calibrate import calibrate
@@ -103,7 +104,7 @@ def run(
 
     changes = [*(overrides or []), *([] if backend is None else [f"run.backend={backend}"])]
     scenario = load_scenario(file, changes)
-    log = _discard if quiet else typer.echo
+    log: LogFunction = (lambda line: None) if quiet else typer.echo
     log(f"running {scenario.name}")  # Give feedback before the slow imports.
     if scenario.run.backend == "remote":
         from fedkd.deploy.submit import run_remote
@@ -118,7 +119,6 @@ def run(
             submitted = run_remote(scenario, server, ca, token, log=log)
         typer.echo("\n".join(f"result   {path} (in the server directory)" for path in submitted))
         return
-    from fedkd._utils.progress import disable_progress
     from fedkd.experiment.integrity import report_corruption
     from fedkd.experiment.results import run_warnings
     from fedkd.experiment.reuse import describe_reuse
@@ -168,7 +168,6 @@ def distill(
 @app.command()
 def check(file: ScenarioFile, overrides: Overrides = None) -> None:
     """Validate a scenario and print its execution plan without running it."""
-    from fedkd._utils.progress import spinner
     from fedkd.scenario.load import add_error_locations, load_scenario
 
     scenario = load_scenario(file, overrides or [])
@@ -199,7 +198,6 @@ def predict(
     column: Annotated[str | None, typer.Option("--text", help="Text column of data files.")] = None,
 ) -> None:
     """Predict the classes or topics of new samples with a trained student."""
-    from fedkd._utils.progress import spinner
 
     with spinner("loading the student"):
         from fedkd.experiment.integrity import report_corruption
@@ -216,18 +214,13 @@ def predict(
 @app.command()
 def report(run_folder: RunPath) -> None:
     """Regenerate summary.json and report.html, and print the results table."""
-    from fedkd._utils.progress import spinner
 
-    with spinner("writing the report"):
-        from fedkd.experiment.integrity import report_corruption
-        from fedkd.experiment.results import find_config_dir
-        from fedkd.task import task_from_results
+    with spinner("reading the results"):
+        from fedkd.experiment.results import open_results
 
-        with report_corruption(run_folder):
-            folder = find_config_dir(run_folder)
-            task = task_from_results(folder)
+    with open_results(run_folder) as (task, folder):
+        with spinner("writing the report"):
             page = task.write_report(folder)
-    with report_corruption(run_folder):
         task.print_table(folder)
     typer.echo(f"report   {page}")
 
@@ -320,10 +313,6 @@ app.command()(export)
 app.command()(push)
 app.command()(sweep)
 app.command()(cache)
-
-
-def _discard(line: str) -> None:
-    """Discard a log line."""
 
 
 def main() -> None:

@@ -64,11 +64,19 @@ def _export_student(folder: Path, file: Path | None, method: str | None) -> str:
 
 def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> str:
     from fedkd._utils.files import check_writable
-    from fedkd.experiment.integrity import report_corruption
+    from fedkd.experiment.listing import is_running
+    from fedkd.experiment.results import open_results
     from fedkd.experiment.trackers import TRACKERS, student_records
 
-    with report_corruption(run_folder):
-        folder, metrics = _read_metrics(run_folder)
+    if (run_folder / "fedkd.json").is_file():
+        message = "$value is a student directory, which has no metrics to export."
+        hint = "Pass the run directory, or use --onnx to export the student."
+        raise DataError(message, key="folder", value=str(run_folder), hint=hint)
+    with open_results(run_folder) as (task, folder):
+        if is_running(folder):
+            message, hint = "The run $value is still in progress.", "Wait for it to finish."
+            raise DataError(message, key="run", value=str(run_folder), hint=hint)
+        metrics = task.load_metrics(folder)
         records = student_records(folder, metrics) if to in TRACKERS else ()
     if to in TRACKERS:
         path = file or folder / to
@@ -78,23 +86,6 @@ def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> st
     check_writable(target)
     _write_metrics(metrics, target, to)
     return f"metrics  {target}"
-
-
-def _read_metrics(run_folder: Path) -> tuple[Path, Summary]:
-    from fedkd.experiment.listing import read_run
-    from fedkd.experiment.results import find_config_dir
-    from fedkd.task import task_from_results
-
-    if (run_folder / "fedkd.json").is_file():
-        message = "$value is a student directory, which has no metrics to export."
-        hint = "Pass the run directory, or use --onnx to export the student."
-        raise DataError(message, key="folder", value=str(run_folder), hint=hint)
-    folder = find_config_dir(run_folder)
-    run = read_run(folder)
-    if run is not None and run.state == "running":
-        message = f"The run $value is still in progress ({len(run.completed_seeds)} seeds done)."
-        raise DataError(message, key="run", value=str(run_folder), hint="Wait for it to finish.")
-    return folder, task_from_results(folder).load_metrics(folder)
 
 
 def _write_metrics(metrics: Summary, target: Path, to: ExportFormat) -> None:

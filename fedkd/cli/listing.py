@@ -40,12 +40,10 @@ def list_results(
 
 def show(run_folder: RunPath) -> None:
     """Print a run's status, summary and all metrics of all models."""
-    from fedkd.experiment.integrity import report_corruption
     from fedkd.experiment.listing import list_runs, read_run
-    from fedkd.experiment.results import find_config_dir
+    from fedkd.experiment.results import open_results
     from fedkd.report.summary_text import print_metrics
     from fedkd.report.terminal.table import print_text
-    from fedkd.task import task_from_results
 
     runs = list_runs(run_folder) if run_folder.is_dir() else ()
     started = [run for run in runs if run.state != "incompatible"]
@@ -53,10 +51,8 @@ def show(run_folder: RunPath) -> None:
         print_text(started[-1].describe())
         typer.echo(f"\nresults  {started[-1].folder}")
         return
-    with report_corruption(run_folder):
-        folder = find_config_dir(run_folder)
-        task, run = task_from_results(folder), read_run(folder)
-        if run is not None:
+    with open_results(run_folder) as (task, folder):
+        if run := read_run(folder):
             print_text(run.describe())
         summary = task.load_metrics(folder)
         for sentence in task.headline(summary):

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from fedkd._utils.progress import LogFunction, disable_progress
 from fedkd.cli.arguments import Overrides, Quiet, ScenarioFile
 
 
@@ -25,23 +26,14 @@ def sweep(
     quiet: Quiet = False,
 ) -> None:
     """Run a hyperparameter sweep and report the best configuration."""
-    from fedkd.scenario.load import load_scenario
-
-    def log(line: str) -> None:
-        if not quiet:
-            typer.echo(line)
-
-    changes = overrides or []
-    worker_override = [] if workers is None else [f"run.num_workers={workers}"]
-    scenario = load_scenario(file, [*changes, *worker_override])
-    log(f"sweeping {scenario.name}")  # Give feedback before the slow imports.
-    from fedkd._utils.progress import disable_progress
+    log: LogFunction = (lambda line: None) if quiet else typer.echo
+    log(f"sweeping {file}")  # Give feedback before the slow imports.
     from fedkd.experiment.results import run_warnings
     from fedkd.sweep.plan import plan_sweep
     from fedkd.sweep.runner import run_sweep
     from fedkd.sweep.summary import print_sweep_table
 
-    plan = plan_sweep(file, changes, grid=grid or [], workers=workers, allow_large=yes)
+    plan = plan_sweep(file, overrides or [], grid=grid or [], workers=workers, allow_large=yes)
     with disable_progress() if quiet else nullcontext():
         results = run_sweep(plan, log=log)
     print_sweep_table(results, plan.source)

@@ -57,7 +57,6 @@ class InlineGrid(Grid):
         self._task_options = task_options
         self._app = app
         self._on_message = on_message
-        self._replies: dict[str, Message] = {}
         self._num_sent = 0
         set_identity(_SERVER_NODE, _RUN_ID)
         self._contexts = {
@@ -98,27 +97,21 @@ class InlineGrid(Grid):
         return list(self._contexts)
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Deliver the messages and store the replies for :meth:`pull_messages`."""
-        message_ids = []
-        for message, reply in self._deliver(list(messages), math.inf):
-            message_ids.append(message.metadata.message_id)
-            self._replies[message_ids[-1]] = reply
-        return message_ids
+        """Not supported: simulated clients reply within :meth:`send_and_receive`."""
+        raise NotImplementedError
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Return the replies to these messages."""
-        return [self._replies.pop(i) for i in list(message_ids) if i in self._replies]
+        """Not supported, like :meth:`push_messages`."""
+        raise NotImplementedError
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> Iterable[Message]:
         """Send messages and return the replies of clients that never idled for ``timeout``."""
-        return [reply for _, reply in self._deliver(list(messages), timeout or math.inf)]
+        return list(self._deliver(list(messages), timeout or math.inf))
 
-    def _deliver(
-        self, messages: list[Message], timeout: float
-    ) -> Iterator[tuple[Message, Message]]:
-        """Yield each message whose reply arrives in time, with that reply, in order."""
+    def _deliver(self, messages: list[Message], timeout: float) -> Iterator[Message]:
+        """Yield the replies that arrive in time, in order."""
         light = all(message.metadata.message_type in _LIGHT_REQUESTS for message in messages)
         options = None if light else self._task_options
 
@@ -140,7 +133,7 @@ class InlineGrid(Grid):
                 if reply.has_content():
                     reply.content = self._transmit("up", reply)
                 set_message_id(reply, f"{message.metadata.message_id}-reply")
-                yield message, reply
+                yield reply
 
     def _transmit(self, direction: str, message: Message) -> RecordDict:
         data = encode_content(message.content)

@@ -7,12 +7,11 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fedkd.errors import DataError
-from fedkd.experiment.results import find_config_dir
+from fedkd.experiment.results import open_results
 from fedkd.experiment.settings import diff_settings, flatten_settings, read_scenario_values
 from fedkd.inputs.storage import read_keys
 from fedkd.report.comparison import ComparedRun
 from fedkd.report.results import SeedResult, load_results
-from fedkd.task import task_from_results
 
 
 def load_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
@@ -29,9 +28,8 @@ def load_runs(folders: Sequence[Path]) -> tuple[ComparedRun, ...]:
     names = string.ascii_uppercase if len(folders) <= 26 else range(1, len(folders) + 1)
     runs = []
     for name, path in zip(names, folders, strict=False):
-        folder = find_config_dir(path)
-        metrics = task_from_results(folder).load_metrics(folder)
-        runs.append(ComparedRun(str(name), metrics, load_results(folder)))
+        with open_results(path) as (task, folder):
+            runs.append(ComparedRun(str(name), task.load_metrics(folder), load_results(folder)))
     for run, path in zip(runs[1:], folders[1:], strict=True):
         _check_same_data(runs[0], run, (str(folders[0]), str(path)))
     return tuple(runs)

@@ -6,14 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
-from fedkd._utils.files import file_lock, read_json_or_none, suggest_path
+from fedkd._utils.files import file_lock, suggest_path
 from fedkd.errors import DataError
 from fedkd.experiment.settings import diff_settings, flatten_settings, read_scenario_values
 from fedkd.format_version import FORMAT_VERSION, read_marker
-from fedkd.report.formatting import MINUS, format_number, join_words
-from fedkd.report.summary import best_to_dict
+from fedkd.report.formatting import format_interval, join_words
 from fedkd.run_directory import RunDirectory, lock_file, started_seeds
 from fedkd.task import task_from_results
 
@@ -50,26 +49,13 @@ class RunInfo:
 
     def best(self) -> tuple[str, str] | None:
         """Return the best method and its formatted metric, or None if unavailable."""
-        if not self.completed_seeds:
-            return None
-        summary = read_json_or_none(self.folder / "summary.json")
-        with suppress(KeyError, TypeError, ValueError, AttributeError):  # Corrupt or stale summary.
-            if summary["seeds"] == list(self.completed_seeds):
-                return _best_text(summary["best"])
-        with suppress(Exception):  # `fedkd show` reports corrupt results.
-            metrics = task_from_results(self.folder).load_metrics(self.folder)
-            return _best_text(best_to_dict(metrics))
+        with suppress(Exception):  # `fedkd show` explains missing or corrupt results.
+            summary = task_from_results(self.folder).load_metrics(self.folder)
+            if best := summary.best:
+                metric = summary.titles[summary.primary_metric]
+                value = format_interval(best.metrics[summary.primary_metric].interval)
+                return best.name, f"{metric.short_name or metric.title} {value}"
         return None
-
-
-def _best_text(best: Mapping[str, Any] | None) -> tuple[str, str] | None:
-    """Format a summary's best entry as a method name and text such as "SemD 0.025 ± 0.003"."""
-    if best is None:
-        return None
-    low, high = best["interval"] or (best["mean"],) * 2
-    spread = f" ± {format_number((high - low) / 2)}" if best["interval"] else ""
-    metric = f"{best['title']} {format_number(best['mean'])}{spread}"
-    return str(best["method"]), metric.replace(MINUS, "-")
 
 
 def list_runs(folder: Path) -> tuple[RunInfo, ...]:

@@ -52,31 +52,24 @@ class ColumnRoles:
     input_type: str = "table"
 
 
-@dataclass(frozen=True)
-class DataProfile:
-    """Summary statistics of a dataset.
+@dataclass(frozen=True, kw_only=True)
+class DataProfile(ColumnRoles):
+    """The column roles and summary statistics of a dataset.
 
     Attributes:
         num_samples: Number of valid training samples.
-        text: Name of the text column, or "" for other input types.
-        label: Name of the label column.
         class_counts: Number of samples per class, in order of first occurrence.
-        domain: Name of the column that assigns samples to clients, if any.
         domain_counts: Number of samples per domain.
         columns: All column names.
         inputs: The training samples of all sources.
-        features: Names of the input columns, unless there is a text column.
     """
 
     num_samples: int
-    text: str
     label: str
     class_counts: Mapping[str, int]
-    domain: str | None
     domain_counts: Mapping[str, int]
     columns: tuple[str, ...]
     inputs: Inputs
-    features: tuple[str, ...]
 
     @property
     def unused(self) -> list[str]:
@@ -236,15 +229,12 @@ def profile_sources(
         raise DataError(message, key="--label", value=roles.label, hint=hint if others else None)
     spec = InputSpec.of(tables[0].inputs)
     return DataProfile(
+        **vars(roles),
         num_samples=sum(len(table.inputs) for table in tables),
-        text=roles.text,
-        label=roles.label,
         class_counts=labels,
-        domain=roles.domain,
         domain_counts={} if roles.domain is None else Counter(d for t in tables for d in t.domain),
         columns=tuple(columns),
         inputs=concat_inputs(spec.conform(table.inputs, table.origin) for table in tables),
-        features=roles.features,
     )
 
 

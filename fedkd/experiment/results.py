@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property
 from html import escape
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+import pandas as pd
 
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.cache.keys import code_hash
@@ -17,6 +19,7 @@ from fedkd.cache.stages import read_stamps
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.errors import DataError, ModelError, Notice, closest, rescope_error_key
+from fedkd.experiment.integrity import report_corruption
 from fedkd.inputs import concat_inputs, get_input_type
 from fedkd.inputs.base import Inputs
 from fedkd.inputs.spec import InputSpec
@@ -24,10 +27,7 @@ from fedkd.inputs.text import Texts
 from fedkd.models.serialization import check_model_format
 from fedkd.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.student import Student
-from fedkd.task import task_from_results, task_from_student
-
-if TYPE_CHECKING:
-    import pandas as pd
+from fedkd.task import Task, task_from_results, task_from_student
 
 MAX_WARNINGS = 20
 
@@ -58,8 +58,6 @@ class RunResults:
     @property
     def seed_metrics(self) -> pd.DataFrame:
         """A DataFrame with one row per (model, seed) and one column per metric."""
-        import pandas as pd  # noqa: PLC0415  # the CLI does not need it
-
         summary = task_from_results(self.folder).load_metrics(self.folder)
         seeds = {int(seed.root.name) for seed in self.seeds}  # the directory may contain others
         rows = {
@@ -140,9 +138,12 @@ def find_student_dir(run: Path, method: str | None) -> Path:
     )
 
 
-def find_config_dir(run: Path) -> Path:
-    """Resolve a results path to the parent of its seed directories, preferring the newest run."""
-    return completed_seeds(run)[0].root.parent
+@contextmanager
+def open_results(run: Path) -> Iterator[tuple[Task, Path]]:
+    """Yield the task and configuration directory of the newest run, reporting corrupt files."""
+    with report_corruption(run):
+        folder = completed_seeds(run)[0].root.parent
+        yield task_from_results(folder), folder
 
 
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:

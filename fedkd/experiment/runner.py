@@ -59,12 +59,9 @@ def run_scenario(
         check_resumable(scenario)
         folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
         reused = tuple(int(folder.root.name) for folder in folders if folder.done)
-        pending = []
-        for seed, folder in zip(scenario.seeds, folders, strict=True):
-            if folder.done and (not scenario.run.baselines or task.has_baselines(scenario, folder)):
-                log(f"seed {seed}: already complete")
-            else:
-                pending.append(seed)
+        pending = pending_seeds(scenario)
+        for seed in sorted(set(reused) - set(pending)):
+            log(f"seed {seed}: already complete")
         if pending:
             # A worker pool is better spent on the tasks of one seed at a time.
             map_seeds = coordinate if scenario.run.backend == "ray" else starmap
@@ -73,6 +70,17 @@ def run_scenario(
         report = task.write_report(base)
         upload_results(base, scenario.run.output_dir, fresh=fresh)
         return RunResults(base, tuple(folders), report, reused)
+
+
+def pending_seeds(scenario: Scenario) -> list[int]:
+    """Return the seeds that lack their students or any requested baselines."""
+    task, baselines = get_task(scenario), scenario.run.baselines
+    folders = {seed: RunDirectory(scenario.folder(seed)) for seed in scenario.seeds}
+    return [
+        seed
+        for seed, folder in folders.items()
+        if not folder.done or (baselines and not task.has_baselines(scenario, folder))
+    ]
 
 
 def _finish_seed(scenario: Scenario, seed: int, grid_for: GridFactory, log: LogFunction) -> None:
@@ -105,10 +113,8 @@ def open_engine(
     def grid_for(folder: RunDirectory, config: UserConfig) -> InlineGrid:
         options = None
         if run.backend == "ray" or (run.num_workers > 1 and client_app is None):
-            names, folder = (
-                tuple(folder.read_manifest().clients),
-                RunDirectory(folder.root.resolve()),
-            )
+            names = tuple(folder.read_manifest().clients)
+            folder = RunDirectory(folder.root.resolve())
             options = partial(client_task_options, scenario, folder, names)
         return InlineGrid(client_app, scenario.clients.count, config, on_message, options)
 

@@ -12,7 +12,7 @@ from fedkd._utils.progress import disable_progress
 from fedkd.cache.stages import read_stamps
 from fedkd.errors import FedkdError
 from fedkd.experiment.integrity import describe_crash, report_corruption
-from fedkd.experiment.runner import run_scenario
+from fedkd.experiment.runner import pending_seeds, run_scenario
 from fedkd.registry import load_plugins
 from fedkd.report.metrics import Metric
 from fedkd.report.results import mean_bytes_sent, read_result, seed_guarantee
@@ -43,15 +43,6 @@ class TrialResult:
         return students[method].get(name) if method < len(students) else None
 
 
-def is_complete(trial: Trial) -> bool:
-    """Return whether all seeds of a trial have completed, including any requested baselines."""
-    scenario, task = trial.scenario, get_task(trial.scenario)
-    return all(
-        folder.done and (not scenario.run.baselines or task.has_baselines(scenario, folder))
-        for folder in trial.folders
-    )
-
-
 def run_trial(trial: Trial, metric_names: Collection[str]) -> TrialResult:
     """Run a trial as ``fedkd run`` would, unless it is already complete, and evaluate it.
 
@@ -74,7 +65,7 @@ def _run_if_incomplete(trial: Trial) -> None:
     scenario = trial.scenario
     load_plugins(scenario.plugins)
     check_resumable(scenario)
-    if not is_complete(trial):
+    if pending_seeds(scenario):
         # The workers already run trials in parallel, so each trial runs its clients serially.
         run = scenario.run.model_copy(update={"num_workers": 1})
         # On Ray, trials are threads, so muting them would mute the sweep too.

@@ -71,12 +71,7 @@ def _row(results: SweepResults, index: int) -> list[str]:
     name = str(index + 1)
     if page.is_file():
         name = Markup('<a href="../{}/report.html">{}</a>').format(page.parent.name, name)
-    cells = [
-        format_interval(results.get_stats(index, name).interval, metric.decimals)
-        for name, metric in results.shown_metrics.items()
-    ]
-    values = [to_toml(trial.params[key]) for key in results.keys]
-    return [name, *values, *cells, f"{len(result.seeds)} of {len(results.seeds)}"]
+    return [name, *results.cells(index), f"{len(result.seeds)} of {len(results.seeds)}"]
 
 
 def _needs_scatter(results: SweepResults, key: str) -> bool:

@@ -5,16 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from fedkd._utils.files import read_json_or_none, write_json
+from fedkd._utils.imports import import_optional
 from fedkd._utils.uploads import local_output_dir
 from fedkd.errors import ScenarioError, closest
-from fedkd.experiment.settings import flatten_keys
 from fedkd.report.metrics import Metric
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import load_scenario
-from fedkd.scenario.paths import unresolve_paths
 from fedkd.scenario.sweep import SweepConfig
 from fedkd.sweep.evaluation import COST_METRICS
 from fedkd.sweep.points import (
@@ -29,9 +26,6 @@ from fedkd.sweep.points import (
 from fedkd.task import get_task
 
 MAX_RUNS = 500  # Larger sweeps require --yes.
-MANIFEST_FILE = "manifest.json"
-# Changing these keys does not invalidate the completed trials of a search.
-_RESUMABLE_KEYS = {"num_trials", "tradeoff_metric", "name", "grid"}
 
 
 @dataclass(frozen=True)
@@ -63,32 +57,6 @@ class SweepPlan:
     def size(self) -> str:
         """A description of the number of trials, seeds and runs."""
         return describe_size(self.settings, len(self.scenario.seeds))
-
-    def write_manifest(self) -> list[str]:
-        """Save the sweep's configuration and return the keys changed since the previous sweep.
-
-        Grid values, seeds and display options are ignored, since existing runs remain valid.
-        """
-        current = self._signature()
-        previous = read_json_or_none(self.folder / MANIFEST_FILE) or current
-        write_json(self.folder / MANIFEST_FILE, current)
-        return sorted(key for key in previous | current if previous.get(key) != current.get(key))
-
-    def _signature(self) -> dict[str, Any]:
-        """Return the flattened configuration that determines the sweep's runs."""
-        values = self.scenario.model_dump(
-            mode="json", by_alias=True, exclude_unset=True, exclude={"seeds", "run", "sweep"}
-        )
-        keys = dict(flatten_keys(unresolve_paths(values, self.scenario.run.input_dir)))
-        keys |= {
-            "sweep.objective": next(iter(self.metrics)),
-            "sweep.method_index": self.settings.method_index,
-        }
-        if self.settings.space:
-            search = self.settings.model_dump(mode="json", exclude=_RESUMABLE_KEYS)
-            keys |= flatten_keys({"sweep": search})
-        swept = tuple(f"{key}." for key in self.settings.axes)
-        return {key: value for key, value in keys.items() if not f"{key}.".startswith(swept)}
 
 
 def plan_sweep(
@@ -158,6 +126,8 @@ def check_sweep(
             value="remote",
             hint="Tune in simulation, for example with backend = 'inline'.",
         )
+    if settings.space:
+        import_optional("optuna", "search")
     trials = source.check(iter_boundary_params(settings), data=True)
     if not settings.space and (max_runs is None or count_trials(settings) <= max_runs):
         trials = source.check(iter_grid(settings.grid))

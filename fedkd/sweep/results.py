@@ -10,9 +10,10 @@ from typing import Any
 
 from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.metrics.intervals import holm_correction
+from fedkd.report.formatting import format_interval
 from fedkd.report.metrics import Metric, MetricStats, aggregate_seeds, compare_to_baseline
 from fedkd.sweep.evaluation import TrialResult
-from fedkd.sweep.points import Trial
+from fedkd.sweep.points import Trial, to_toml
 
 SIGNIFICANCE_LEVEL = 0.05
 TIE_TOLERANCE = 0.01  # Smaller relative differences in cost are ignored.
@@ -95,6 +96,14 @@ class SweepResults:
         result = self.trials[trial_index].result
         return aggregate_seeds([result.score(seed, self.method, name) for seed in self.seeds])
 
+    def cells(self, trial_index: int) -> list[str]:
+        """Format a trial's parameters and shown metrics as table cells."""
+        params = self.trials[trial_index].trial.params
+        return [to_toml(params[key]) for key in self.keys] + [
+            format_interval(self.get_stats(trial_index, name).interval, metric.decimals)
+            for name, metric in self.shown_metrics.items()
+        ]
+
     def mean(self, trial_index: int, name: str) -> float | None:
         """Return the mean of a metric over seeds, or None if any seed lacks it."""
         stats = self.get_stats(trial_index, name)
@@ -105,9 +114,7 @@ class SweepResults:
     @cached_property
     def ranking(self) -> list[int]:
         """Indices of the trials that completed all seeds, from best to worst."""
-        sign = -1 if self.metrics[self.objective].higher_is_better else 1
-        means = {index: self.mean(index, self.objective) for index in range(len(self.trials))}
-        losses = {index: sign * mean for index, mean in means.items() if mean is not None}
+        losses = self._losses(self.objective)
         return sorted(losses, key=lambda index: (losses[index], index))
 
     @cached_property
@@ -122,20 +129,18 @@ class SweepResults:
     @cached_property
     def pareto_front(self) -> list[int]:
         """Indices of the Pareto-optimal trials, ordered by increasing cost."""
-        cost_sign, score_sign = (
-            -1 if self.metrics[name].higher_is_better else 1
-            for name in (self.cost_metric, self.objective)
-        )
-        points = {}
-        for index in self.ranking:
-            cost, score = self.mean(index, self.cost_metric), self.mean(index, self.objective)
-            if cost is not None and score is not None:
-                points[index] = cost_sign * cost, score_sign * score
+        costs, losses = self._losses(self.cost_metric), self._losses(self.objective)
         front: list[int] = []
-        for index in sorted(points, key=lambda n: (*points[n], n)):
-            if not front or points[index][1] < points[front[-1]][1]:
+        for index in sorted(costs.keys() & losses.keys(), key=lambda n: (costs[n], losses[n], n)):
+            if not front or losses[index] < losses[front[-1]]:
                 front.append(index)
         return front
+
+    def _losses(self, name: str) -> dict[int, float]:
+        """Return a metric's mean by trial index, negated if higher is better."""
+        sign = -1 if self.metrics[name].higher_is_better else 1
+        means = {index: self.mean(index, name) for index in range(len(self.trials))}
+        return {index: sign * mean for index, mean in means.items() if mean is not None}
 
     @cached_property
     def method_name(self) -> str:

@@ -3,60 +3,55 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from fedkd._utils.files import write_json
 from fedkd._utils.progress import LogFunction, Progress
 from fedkd._utils.uploads import upload_results
-from fedkd.data.samples import format_truncated
 from fedkd.engines.tasks import coordinate
 from fedkd.errors import DataError
 from fedkd.experiment.reuse import describe_reuse
 from fedkd.experiment.runner import start_workers
 from fedkd.run_directory import lock_run_directory
-from fedkd.sweep.evaluation import TrialResult, run_trial
+from fedkd.sweep.evaluation import run_trial
 from fedkd.sweep.page import write_sweep_page
 from fedkd.sweep.plan import SweepPlan
 from fedkd.sweep.points import Trial, TrialParams
 from fedkd.sweep.results import TEST_ACCURACY, EvaluatedTrial, SweepResults, size_metric
-from fedkd.sweep.search import OptunaSearch, mean_score, require_optuna
 
 
-@dataclass
-class SweepRunner:
-    """Run and evaluate the trials of a plan, in parallel on Ray or in a worker pool."""
+def _run_trials(
+    plan: SweepPlan, trials: Sequence[Trial], progress: Progress
+) -> list[EvaluatedTrial]:
+    """Run trials and return their results in order. Duplicate trials are run only once."""
+    unique = {trial.scenario.folder(): trial for trial in trials}
+    names = (*plan.metrics, TEST_ACCURACY, size_metric(next(iter(plan.metrics))))
+    jobs = [(trial, names) for trial in unique.values()]
+    results = {}
+    for folder, result in zip(unique, coordinate(run_trial, jobs), strict=True):
+        progress.advance(postfix=unique[folder].name)
+        results[folder] = result
+    return [EvaluatedTrial(trial, results[trial.scenario.folder()]) for trial in trials]
 
-    plan: SweepPlan
-    progress: Progress
 
-    def run(self, trials: Sequence[Trial]) -> list[TrialResult]:
-        """Run trials and return their results in order. Duplicate trials are run only once."""
-        unique = {trial.scenario.folder(): trial for trial in trials}
-        names = (*self.plan.metrics, TEST_ACCURACY, size_metric(next(iter(self.plan.metrics))))
-        jobs = [(trial, names) for trial in unique.values()]
-        results = {}
-        for folder, result in zip(unique, coordinate(run_trial, jobs), strict=True):
-            self.progress.advance(postfix=unique[folder].name)
-            results[folder] = result
-        return [results[trial.scenario.folder()] for trial in trials]
+def _search(plan: SweepPlan, progress: Progress) -> list[EvaluatedTrial]:
+    """Run an Optuna search and return its trials in sampling order."""
+    from fedkd.sweep.search import run_search  # noqa: PLC0415  # Optuna is optional
 
-    def search(self) -> list[EvaluatedTrial]:
-        """Run an Optuna search and return its trials in sampling order."""
-        plan, evaluated = self.plan, dict[int, EvaluatedTrial]()
-        seeds, (objective, *_) = plan.scenario.seeds, plan.metrics
+    evaluated: dict[int, EvaluatedTrial] = {}
+    seeds, (objective, *_) = plan.scenario.seeds, plan.metrics
 
-        def evaluate(params: Mapping[int, TrialParams], count: int) -> dict[int, float | None]:
-            trials = [plan.source.make_trial(p).with_seeds(seeds[:count]) for p in params.values()]
-            scores, method = {}, plan.settings.method_index
-            for number, trial, result in zip(params, trials, self.run(trials), strict=True):
-                evaluated[number] = EvaluatedTrial(trial, result)
-                values = [result.score(seed, method, objective) for seed in seeds[:count]]
-                scores[number] = mean_score(values)
-            return scores
+    def evaluate(params: Mapping[int, TrialParams], count: int) -> dict[int, float | None]:
+        trials = [plan.source.make_trial(p).with_seeds(seeds[:count]) for p in params.values()]
+        scores, method = {}, plan.settings.method_index
+        for number, outcome in zip(params, _run_trials(plan, trials, progress), strict=True):
+            evaluated[number] = outcome
+            values = [outcome.result.score(seed, method, objective) for seed in seeds[:count]]
+            scores[number] = None if None in values else sum(filter(None, values)) / count
+        return scores
 
-        maximize = plan.metrics[objective].higher_is_better is not False
-        OptunaSearch(plan.settings, len(seeds), seeds[0], maximize, plan.folder).run(evaluate)
-        return [evaluated[number] for number in sorted(evaluated)]
+    maximize = plan.metrics[objective].higher_is_better is not False
+    run_search(plan.settings, seeds, evaluate, plan.folder, maximize=maximize)
+    return [evaluated[number] for number in sorted(evaluated)]
 
 
 def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> SweepResults:
@@ -68,25 +63,18 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
         FedkdError: If no trial produces a value for the objective.
     """
     settings = plan.settings
-    if settings.space:
-        require_optuna()
     with lock_run_directory(plan.folder):
-        changed = plan.write_manifest()
         log(f"sweep    {plan.size}")
-        if changed:
-            log(f"         changed since the last sweep: {format_truncated(changed)}")
         done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)
         if done and not settings.space:
             log(f"         {done} of {len(plan.trials)} trials already completed")
         total = None if settings.space else len(plan.trials)
         num_workers = min(plan.scenario.run.num_workers, total or settings.parallel_trials)
         with start_workers(plan.scenario, num_workers), Progress("Sweep", total) as progress:
-            runner = SweepRunner(plan, progress)
-            evaluated = (
-                runner.search()
-                if settings.space
-                else list(map(EvaluatedTrial, plan.trials, runner.run(plan.trials)))
-            )
+            if settings.space:
+                evaluated = _search(plan, progress)
+            else:
+                evaluated = _run_trials(plan, plan.trials, progress)
         if reused := describe_reuse({f for item in evaluated for f in item.trial.folders}):
             log(f"reused   {reused}")
         results = SweepResults(

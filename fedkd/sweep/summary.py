@@ -10,7 +10,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.report.formatting import format_interval
 from fedkd.report.terminal.table import print_notes, print_table, print_text
-from fedkd.sweep.points import SweepFile, short_keys, to_toml
+from fedkd.sweep.points import SweepFile, short_keys
 from fedkd.sweep.results import TEST_ACCURACY, SweepResults, size_metric
 
 MAX_TABLE_ROWS = 20
@@ -22,10 +22,8 @@ def describe_best(results: SweepResults) -> str:
     best = results.ranking[0]
     metric = results.metrics[results.objective]
     interval = results.get_stats(best, results.objective).interval
-    value, size = (
-        format_interval(interval, metric.decimals),
-        results.mean(best, size_metric(results.objective)),
-    )
+    value = format_interval(interval, metric.decimals)
+    size = results.mean(best, size_metric(results.objective))
     if interval and size and results.objective.endswith(("/agreement", "/accuracy")):
         # A few seeds can tie on a small validation set, so their interval would be too narrow.
         low, high = binomtest(round(interval.mean * round(size)), round(size)).proportion_ci()
@@ -86,14 +84,7 @@ def print_sweep_table(results: SweepResults, source: SweepFile) -> None:
     titles = short_keys(results.keys)
     metrics = results.shown_metrics
     header = ["", *titles.values(), *(m.short_name or m.title for m in metrics.values())]
-    rows = []
-    for index in results.ranking[:MAX_TABLE_ROWS]:
-        values = results.trials[index].trial.params
-        scores = (
-            format_interval(results.get_stats(index, name).interval, metric.decimals)
-            for name, metric in metrics.items()
-        )
-        rows.append([str(index + 1), *map(to_toml, values.values()), *scores])
+    rows = [[str(index + 1), *results.cells(index)] for index in results.ranking[:MAX_TABLE_ROWS]]
     print_table(header, rows, left=1 + len(titles))
     if len(results.ranking) > MAX_TABLE_ROWS:
         print_notes(f"… and {len(results.ranking) - MAX_TABLE_ROWS} more in the report")

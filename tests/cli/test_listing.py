@@ -25,13 +25,11 @@ def test_run_state_reflects_completed_seeds_and_the_lock(tmp_path):
     assert list_runs(done)[0].state == "done"
 
 
-def test_best_method_is_the_same_with_and_without_a_summary_file(tmp_path):
+def test_best_method_is_that_of_the_summary(tmp_path):
     folder = write_fake_run(tmp_path / "runs/a/1", rows=60)
     (run,) = list_runs(tmp_path / "runs")
     best = run.best()
     assert best is not None
-    task_from_results(folder).write_report(folder)
-    assert run.best() == best
     assert best[0] == task_from_results(folder).load_metrics(folder).best.name
 
 

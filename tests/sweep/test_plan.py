@@ -10,20 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.errors import ScenarioError
+from fedkd.errors import FedkdError, ScenarioError
 from fedkd.scenario.load import load_scenario
 from fedkd.scenario.sweep import SweepConfig
-from fedkd.sweep.plan import SweepPlan, plan_sweep
+from fedkd.sweep.plan import plan_sweep
 from fedkd.sweep.points import (
     SweepFile,
-    Trial,
     describe_size,
     format_params,
     iter_boundary_params,
     iter_grid,
     to_toml,
 )
-from fedkd.sweep.search import require_optuna
 from tests.errors import raises
 from tests.system.small import small, write_scenario
 
@@ -161,24 +159,7 @@ def test_nested_and_dotted_grid_keys_are_equivalent() -> None:
     assert SweepConfig(grid={"student": {"hidden_size": [1]}}, objective="test/accuracy") == quoted
 
 
-def test_search_reports_missing_optuna(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_reports_missing_optuna(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "optuna", None)
-    with raises(ScenarioError, code="missing_package", value="optuna"):
-        require_optuna()
-
-
-def plan(file: Path, overrides: tuple[str, ...], grid: dict[str, list[object]]) -> SweepPlan:
-    """Build a sweep plan without loading the data."""
-    source, settings = SweepFile(file, overrides), SweepConfig(grid=grid)
-    scenario = load_scenario(file, overrides)
-    trials: tuple[Trial, ...] = source.check(iter_grid(grid))
-    return SweepPlan(source, scenario, settings, trials, {"transfer/agreement": None})  # type: ignore[dict-item]
-
-
-def test_sweep_manifest_reports_changed_keys_except_seeds_and_swept_keys(file: Path) -> None:
-    assert plan(file, (), {"student.hidden_size": [8]}).write_manifest() == []
-    more = ("seeds=[0,1]", "student.hidden_size=3")
-    assert plan(file, more, {"student.hidden_size": [8, 16]}).write_manifest() == []
-    other = plan(file, ("teacher.epochs=5",), {"student.hidden_size": [8]})
-    assert other.write_manifest() == ["teacher.epochs"]
-    assert other.write_manifest() == []
+    with raises(FedkdError, code="missing_package", value="optuna"):
+        plan_sweep(file, ["sweep.space.student.hidden_size=[8,16]"])

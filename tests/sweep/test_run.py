@@ -15,12 +15,11 @@ import pytest
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
 from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset
+from fedkd.experiment.runner import pending_seeds
 from fedkd.run_directory import RunDirectory
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.load import load_scenario
-from fedkd.sweep.evaluation import is_complete
 from fedkd.sweep.plan import plan_sweep
-from fedkd.sweep.points import Trial
 from fedkd.sweep.runner import run_sweep
 from fedkd.task import get_task
 from tests.system.small import COMMAND, same_result, small, write_scenario
@@ -110,7 +109,7 @@ def test_resumed_parallel_sweep_matches_sequential_sweep(
     assert one == two
     for hidden in (0, 8):
         single = load_scenario(tmp_path / "1" / "small.toml", [f"student.hidden_size={hidden}"])
-        assert is_complete(Trial({}, single)), "`fedkd run` must be able to reuse the trial"
+        assert not pending_seeds(single), "`fedkd run` must be able to reuse the trial"
         other = load_scenario(tmp_path / "2" / "small.toml", [f"student.hidden_size={hidden}"])
         assert same_result(RunDirectory(single.folder(0)), RunDirectory(other.folder(0)))
 

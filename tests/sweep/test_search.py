@@ -10,7 +10,7 @@ import pytest
 
 from fedkd.scenario.sweep import SweepConfig
 from fedkd.sweep.points import TrialParams
-from fedkd.sweep.search import OptunaSearch
+from fedkd.sweep.search import run_search
 
 SPACE = {
     "student.learning_rate": {"low": 1e-4, "high": 1.0, "log": True},
@@ -41,7 +41,7 @@ def search(folder: Path, table: SweepConfig, evaluations: Evaluations, calls: in
         return {number: loss(values, seeds) for number, values in sampled.items()}
 
     folder.mkdir(exist_ok=True)
-    OptunaSearch(table, 3, seed=0, maximize=False, folder=folder).run(evaluate)
+    run_search(table, range(3), evaluate, folder, maximize=False)
 
 
 def test_resumed_search_samples_same_trials(tmp_path: Path) -> None:
@@ -87,5 +87,5 @@ def test_search_continues_after_failed_trials(tmp_path: Path) -> None:
         sampled.extend(values)
         return dict.fromkeys(values)
 
-    OptunaSearch(settings(num_trials=5), 1, seed=0, maximize=True, folder=tmp_path).run(evaluate)
+    run_search(settings(num_trials=5), [0], evaluate, tmp_path, maximize=True)
     assert sampled == list(range(5))
