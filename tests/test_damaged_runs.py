@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from fedkd.report.charts import clients, methods
-from fedkd.report.sections import audit, sharpness, subclasses
+from fedkd.report.sections import audit, scores, subclasses
 from fedkd.run_directory import RunDirectory
 from tests.test_cli import SCENARIO, CliResult, fedkd
 
