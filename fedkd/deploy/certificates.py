@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Sequence
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from fedkd._utils.files import write_secret, write_text
 from fedkd.errors import DeployError, Notice
@@ -26,25 +25,19 @@ CA_VALIDITY_DAYS, SERVER_VALIDITY_DAYS, EXPIRY_WARNING_DAYS = 1825, 397, 30
 # Processes on the server's machine connect through these names.
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _CLOCK_SKEW = timedelta(hours=1)
+_CA_NAME = x509.Name.from_rfc4514_string("CN=fedkd certificate authority")
 
 
-@dataclass(frozen=True)
-class CertificateAuthority:
-    """The private key and self-signed certificate of a certificate authority."""
-
-    key: ec.EllipticCurvePrivateKey
-    certificate: x509.Certificate
-
-
-def make_authority(folder: Path, days: int = CA_VALIDITY_DAYS) -> CertificateAuthority:
-    """Create a P-384 CA and write ``ca.key`` (mode 0600) and ``ca.crt`` to ``folder``."""
+def make_authority(folder: Path, days: int = CA_VALIDITY_DAYS) -> ec.EllipticCurvePrivateKey:
+    """Write a P-384 CA's ``ca.key`` (mode 0600) and ``ca.crt``, and return the key."""
     key = _generate_key(folder / "ca.key", serialization.PrivateFormat.PKCS8)
-    return _certify_authority(folder, key, days)
+    _certify_authority(folder, key, days)
+    return key
 
 
 def make_server_certificate(
     folder: Path,
-    authority: CertificateAuthority,
+    authority: ec.EllipticCurvePrivateKey,
     hosts: Sequence[str],
     days: int = SERVER_VALIDITY_DAYS,
 ) -> None:
@@ -66,10 +59,10 @@ def renew_certificates(folder: Path) -> list[str]:
             signed ``server.crt``.
     """
     key = _read_authority_key(folder / "ca.key")
-    authority = CertificateAuthority(key, read_certificate(folder / "ca.crt"))
+    authority = read_certificate(folder / "ca.crt")
     server = read_certificate(folder / "server.crt")
     try:
-        server.verify_directly_issued_by(authority.certificate)
+        server.verify_directly_issued_by(authority)
     except (ValueError, TypeError, InvalidSignature) as error:
         raise DeployError(
             "The certificate $value was signed by a different CA.",
@@ -78,17 +71,17 @@ def renew_certificates(folder: Path) -> list[str]:
             hint="Replace it with the server.crt of this deployment's server.",
         ) from error
     instructions = []
-    if days_until_expiry(authority.certificate) < SERVER_VALIDITY_DAYS:
-        old_end = _expiry(authority.certificate)
+    if days_until_expiry(authority) < SERVER_VALIDITY_DAYS:
+        old_end = _expiry(authority)
         authority = _certify_authority(folder, key, CA_VALIDITY_DAYS)
         instructions.append(
-            f"Renewed {folder / 'ca.crt'} until {_expiry(authority.certificate)}. By {old_end}, "
+            f"Renewed {folder / 'ca.crt'} until {_expiry(authority)}. By {old_end}, "
             "copy it to the server, every client and every machine that submits runs."
         )
     public = server.public_key()
     assert isinstance(public, ec.EllipticCurvePublicKey)
     names = server.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    server = _certify_server(folder, authority, public, names, SERVER_VALIDITY_DAYS)
+    server = _certify_server(folder, key, public, names, SERVER_VALIDITY_DAYS)
     instructions.append(
         f"Renewed {folder / 'server.crt'} until {_expiry(server)}. Copy it to the server "
         "and restart the service there. Clients do not need it."
@@ -145,8 +138,7 @@ def to_pem(text: str) -> bytes:
 
 def _certify_authority(
     folder: Path, key: ec.EllipticCurvePrivateKey, days: int
-) -> CertificateAuthority:
-    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fedkd certificate authority")])
+) -> x509.Certificate:
     usage = x509.KeyUsage(
         digital_signature=False,
         content_commitment=False,
@@ -158,36 +150,36 @@ def _certify_authority(
         encipher_only=False,
         decipher_only=False,
     )
-    certificate = (
-        _builder(name, name, key.public_key(), days)
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(_CA_NAME)
+        .public_key(key.public_key())
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-        .sign(key, hashes.SHA384())
     )
-    _write_certificate(folder / "ca.crt", certificate)
-    return CertificateAuthority(key, certificate)
+    return _issue(folder / "ca.crt", builder, key, days)
 
 
 def _certify_server(
     folder: Path,
-    authority: CertificateAuthority,
+    authority: ec.EllipticCurvePrivateKey,
     key: ec.EllipticCurvePublicKey,
     names: x509.SubjectAlternativeName,
     days: int,
 ) -> x509.Certificate:
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "fedkd server")])
-    issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
-    certificate = (
-        _builder(subject, authority.certificate.subject, key, days)
+    subject = x509.Name.from_rfc4514_string("CN=fedkd server")
+    issuer_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key())
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .public_key(key)
         .add_extension(names, critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
         .add_extension(issuer_key, critical=False)
-        .sign(authority.key, hashes.SHA384())
     )
-    _write_certificate(folder / "server.crt", certificate)
-    return certificate
+    return _issue(folder / "server.crt", builder, authority, days)
 
 
 def _read_authority_key(file: Path) -> ec.EllipticCurvePrivateKey:
@@ -206,25 +198,16 @@ def _expiry(certificate: x509.Certificate) -> str:
     return certificate.not_valid_after_utc.date().isoformat()
 
 
-def _write_certificate(file: Path, certificate: x509.Certificate) -> None:
-    write_text(file, certificate.public_bytes(serialization.Encoding.PEM).decode())
-
-
-def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int
-) -> x509.CertificateBuilder:
+def _issue(
+    file: Path, builder: x509.CertificateBuilder, authority: ec.EllipticCurvePrivateKey, days: int
+) -> x509.Certificate:
     end = datetime.now(UTC) + timedelta(days=days)
     # Backdate for clock skew. The `min` lets tests create certificates that have already expired.
     start = min(datetime.now(UTC), end) - _CLOCK_SKEW
-    return (
-        x509.CertificateBuilder()
-        .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(key)
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(start)
-        .not_valid_after(end)
-    )
+    builder = builder.issuer_name(_CA_NAME).serial_number(x509.random_serial_number())
+    signed = builder.not_valid_before(start).not_valid_after(end).sign(authority, hashes.SHA384())
+    write_text(file, signed.public_bytes(serialization.Encoding.PEM).decode())
+    return signed
 
 
 def _general_name(host: str) -> x509.GeneralName:

@@ -14,7 +14,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from fedkd._utils.array_checks import as_non_negative, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
-from fedkd.distillation.inputs import read_inputs
+from fedkd.distillation.inputs import default_columns, read_inputs
 from fedkd.distillation.teachers import align_classes, as_names, predict_teacher
 from fedkd.errors import ArgumentError, ReleaseError, StructuredError
 from fedkd.inputs import to_inputs
@@ -65,7 +65,7 @@ def reply_with_predictions(
         ...     )
     """
     try:
-        inputs = read_inputs(transfer, input_column, "transfer")
+        inputs = read_inputs(transfer, default_columns(transfer, input_column), "transfer")
         classes = as_names(class_names, "class_names")
         task = describe_task(inputs, classes)
         _check_task(message, task)

@@ -18,7 +18,7 @@ from torch import nn
 
 from fedkd._utils.array_checks import as_array
 from fedkd.distillation.api import DistillResult, distill
-from fedkd.distillation.inputs import read_inputs
+from fedkd.distillation.inputs import default_columns, read_inputs
 from fedkd.distillation.students import parse_student
 from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredError
@@ -39,7 +39,7 @@ class DistillationStrategy(Strategy):
         class_names: Classes in the order of the student's outputs.
         min_replies: Minimum number of valid replies per round.
         min_available_nodes: Number of nodes to wait for, if more than ``min_replies``.
-        input_column: The input column of a DataFrame or Dataset, or a list of numeric columns.
+        input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         options: Further arguments of ``distill``, such as ``method``, ``cost`` and ``epochs``.
 
     Attributes:
@@ -77,6 +77,7 @@ class DistillationStrategy(Strategy):
         self.min_available_nodes = check_count("min_available_nodes", min_available_nodes)
         self.distilled: DistillResult | None = None
         self.failures: dict[int, StructuredError] = {}
+        input_column = default_columns(transfer, input_column)
         inputs = read_inputs(transfer, input_column, "transfer")
         classes = as_names(class_names, "class_names")
         self._task, self._shape = describe_task(inputs, classes), (len(inputs), len(classes))

@@ -137,7 +137,7 @@ class ModelConfig(BaseConfig):
         """Return the files and directories whose content the model depends on, for cache keys."""
         return ()
 
-    def check_inputs(self, inputs: Inputs, key: str) -> None:
+    def check_inputs(self, inputs: Inputs | type[Inputs], key: str) -> None:
         """Raise :class:`ModelError` for the setting ``key`` if the input type is not accepted."""
         if self.input_types is not None and inputs.name not in self.input_types:
             message = f"$key is $value, which does not accept {inputs.name!r} inputs."

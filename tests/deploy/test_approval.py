@@ -56,7 +56,11 @@ def test_review_lists_releases_and_changes_and_only_approval_enables_a_job(root,
     job = submit(root, "method=[{name='knot', weights='bias'}]")
     assert not receive_job(client, job.to_bytes()) and pending_jobs(client) == [job.id]
     before, lines = hash_directory(client, "state"), review_job(client, job.id)
-    assert details(lines, "change", "key") == {"method", "seed 0 transfer"}
+    assert details(lines, "change", "key") == {
+        "method.0.name",
+        "method.0.weights",
+        "seed 0 transfer",
+    }
     assert {"bias", "predict_transfer", "instance_weights"} <= details(lines, "release", "kind")
     run_cli("deploy", "review", client)
     check_client(client)
@@ -162,3 +166,10 @@ def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
     assert (root / "clients/b/state" / job.id / "0/personal").is_dir()
     with raises(DeployError, code="malformed_job"):
         receive_job(client, job.to_bytes().replace(b'"labels": [\n    ', b'"labels": [7'))
+
+
+def test_check_refuses_a_teacher_for_another_input_type(root):
+    write_csv((client := deploy_reviews(root)) / "table.csv", reviews(10, "own"))
+    configure(client, data={"path": "table.csv", "input_type": "table"})
+    with raises(ModelError, key="teacher.model", code="wrong_input_type"):
+        check_client(client)

@@ -20,7 +20,6 @@ from flwr.app import Message
 from fedkd._flower.runtime import set_identity
 from fedkd._flower.serde import encode_content
 from fedkd._utils.processes import wait_for_exit
-from fedkd.deploy import worker
 from fedkd.deploy.worker import Worker
 from fedkd.protocol.client_config import write_agreement
 from fedkd.protocol.messages import parse_description, request_content
@@ -96,16 +95,9 @@ def test_unknown_request_returns_error_without_restarting_worker(
 
 
 @pytest.mark.slow
-def test_worker_restarts_only_on_memory_growth_after_first_reply(
-    worker_client: WorkerClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    worker_client.send(make_request("evaluate.teacher"))
+def test_worker_restarts_after_its_lifetime(worker_client: WorkerClient) -> None:
     pid = worker_client.process.pid
-    monkeypatch.setattr(worker, "MAX_MEMORY_GROWTH", 0.01)  # Below the worker's total usage.
-    assert worker_client.process.memory_percent() > 1
-    worker_client.send(make_request("evaluate.teacher"))
-    assert worker_client.process.pid == pid
-    monkeypatch.setattr(worker, "MAX_MEMORY_GROWTH", -1)
+    worker_client.worker._expires = time.monotonic() - 1
     worker_client.send(make_request("query.describe"))
     assert worker_client.process.pid != pid
 

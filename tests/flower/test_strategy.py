@@ -105,6 +105,17 @@ def test_flower_strategy_student_matches_distill():
     assert not torch.equal(weights["weight"], linear().weight)
 
 
+def test_strategy_reads_all_columns_of_a_table_by_default():
+    table = pd.DataFrame(FEATURES, columns=list("abcd")).assign(sex=["f", "m"] * 20)
+    strategy = make_strategy(transfer=table, student="mlp")
+    strategy.start(make_grid([client(probs, transfer=table) for probs in PROBS]))
+    predict = strategy.distilled.predict
+    np.testing.assert_array_equal(
+        predict(table).probabilities, predict(table.iloc[:, ::-1]).probabilities
+    )
+    assert not strategy.failures
+
+
 def test_result_is_independent_of_reply_order_and_node_ids():
     results = set()
     for grid in (make_grid(edit=reversed), *map(make_grid, permutations(CLIENTS))):

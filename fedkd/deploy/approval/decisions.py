@@ -19,6 +19,7 @@ from fedkd.deploy.approval.plan import JobPlan, parse_job
 from fedkd.deploy.approval.review import describe_changes, describe_plan
 from fedkd.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
 from fedkd.errors import DeployError, Notice, PolicyError, closest
+from fedkd.inputs import get_input_type
 from fedkd.models import is_pretrained, parse_teacher
 from fedkd.privacy import budget
 from fedkd.privacy.description import describe_guarantee
@@ -113,7 +114,10 @@ def check_client(folder: Path) -> list[str]:
     settings, policy = load_settings(folder), read_client_policy(folder)
     if settings.data.path or not is_pretrained(settings.teacher.model):
         PrivateFile.find(folder, "data.path", settings.data.path)
-    parse_teacher(settings.teacher, "teacher").check_files()
+    teacher = parse_teacher(settings.teacher, "teacher")
+    teacher.check_files()
+    if settings.data.input_type:
+        teacher.check_inputs(get_input_type(settings.data.input_type), "teacher.model")
     (folder / STATE_DIR / REFUSALS_FILE).unlink(missing_ok=True)
     return [
         f"client {settings.name}, data version {current_version(folder, settings)[0]}",

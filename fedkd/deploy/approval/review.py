@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 from fedkd.cache.keys import digest
 from fedkd.deploy.approval.plan import JobPlan
 from fedkd.errors import Notice
+from fedkd.experiment.settings import flatten_keys
 from fedkd.privacy.budget import describe_budget
 from fedkd.privacy.description import describe_guarantee, describe_trust
 from fedkd.protocol.job import Job
@@ -74,7 +74,8 @@ def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:
 
 
 def _terms(job: Job) -> dict[str, str]:
-    terms = dict(_flatten(job.scenario)) | {"participants": ", ".join(job.clients)}
+    terms = {k: json.dumps(value, ensure_ascii=False) for k, value in flatten_keys(job.scenario)}
+    terms["participants"] = ", ".join(job.clients)
     for seed, public in job.public.items():
         if schema := public.transfer.schema:
             terms["input schema"] = json.dumps(schema, ensure_ascii=False)
@@ -86,11 +87,3 @@ def _terms(job: Job) -> dict[str, str]:
                 else json.dumps(value, ensure_ascii=False)
             )
     return terms
-
-
-def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
-    for key, value in table.items():
-        if isinstance(value, dict) and value:
-            yield from _flatten(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", json.dumps(value, ensure_ascii=False)
