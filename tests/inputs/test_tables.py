@@ -14,6 +14,8 @@ from sklearn.svm import SVC
 
 import fedkd
 from fedkd.audit.run import audit_run
+from fedkd.data.readers.files import read_files
+from fedkd.data.readers.tables import ColumnNames
 from fedkd.errors import DataError, StructuredError
 from fedkd.experiment.profile import ColumnRoles, infer_column_roles
 from fedkd.experiment.results import find_student_dir, predict_arguments
@@ -239,3 +241,10 @@ def test_default_model_follows_the_input_type(kind, model):
     assert scenario.teacher.model == model
     assert scenario.student.settings == {"model": model, "epochs": 2}
     assert parse_scenario(config | {"teacher": {"model": "sklearn"}}).teacher.model == "sklearn"
+
+
+@pytest.mark.parametrize("delimiter", ",;\t")
+def test_delimiter_of_an_unlabeled_table_is_detected(delimiter, tmp_path):
+    customers(5)[FEATURES].to_csv(file := tmp_path / "public.csv", sep=delimiter, index=False)
+    table = read_files([file], file.name, ColumnNames(input_type="table"))
+    assert len(table.values) == len(FEATURES)

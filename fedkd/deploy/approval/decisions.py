@@ -71,7 +71,7 @@ def review_job(folder: Path, job_id: str) -> list[str]:
     job = _read_job(folder, job_id)
     earlier = [other for other, yes in _decisions(folder).items() if yes and other != job_id]
     lines = [f"Job {job_id}, submitted {job.submitted}"]
-    lines += [f"  Its public texts are in {STATE_DIR}/{job_id}/{JOB_FILE}."]
+    lines += [f"  Its public data is in {STATE_DIR}/{job_id}/{JOB_FILE}."]
     lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
     try:
         return [*lines, *describe_plan(JobPlan(folder, job))]
