@@ -184,7 +184,9 @@ def _find_unassigned(
         ("private", private, [part.train for part in partitions]),
         ("test", test, [part.test for part in partitions]),
     ):
-        unassigned = np.setdiff1d(np.arange(len(dataset)), np.concatenate(assigned))
+        unassigned = np.setdiff1d(
+            np.arange(len(dataset)), np.concatenate(assigned), assume_unique=True
+        )
         if len(unassigned):
             counts = Counter(dataset.domain[index] for index in unassigned)
             by_domain = format_truncated([f"{n} in {d!r}" for d, n in sorted(counts.items()) if d])

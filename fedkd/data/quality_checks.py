@@ -59,7 +59,7 @@ def find_missing_value_markers(sources: Sequence[Source]) -> list[str]:
                 hint = "clear them and set `data.on_bad_rows = 'drop'`"
                 if key == "domain":
                     hint = "replace them with a name such as 'other'"
-                for marker, count in Counter(v for v in column if v in NA_MARKERS).items():
+                for marker, count in Counter(filter(NA_MARKERS.__contains__, column)).items():
                     message = (
                         f"The {key} {marker!r} in {count} row(s) of {table.origin} is treated as "
                         f"regular data. If these are missing values, {hint}."

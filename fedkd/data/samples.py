@@ -86,6 +86,9 @@ def hash_order(dataset: Samples, seed: int, purpose: str) -> Int64Array:
     broken by label and domain. Each ``purpose`` gives a different permutation.
     """
     hashes = hash_texts(dataset.inputs.content_keys(), seed, purpose)
+    order = np.argsort(hashes)
+    if np.diff(hashes[order]).all():  # no ties
+        return order
     ranks = {name: rank for rank, name in enumerate(sorted(set(dataset.domain)))}
     domain = np.array([ranks[name] for name in dataset.domain], np.int64)
     return np.lexsort((domain, dataset.label, hashes))

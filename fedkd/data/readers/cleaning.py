@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from decimal import Decimal
+from functools import cache
 
 from fedkd._utils.text import to_text
 from fedkd.data.readers.dialogues import join_context
@@ -201,6 +202,8 @@ def _labels(raw: RawTable, origin: str) -> list[str]:
     if raw.classes is not None:  # integers are class indices, and -1 means unlabeled
         numbers = dict(enumerate(raw.classes)) | {-1: None}
         values = [numbers.get(v, v) if isinstance(v, int) else v for v in values]
+    if set(map(type, values)) == {int}:  # Equal labels share one string, which is hashed once.
+        return list(map(cache(to_label), values))
     names = _column(values, "label", origin, to_label)
     spellings = {value.strip() for value in values if isinstance(value, str)}
     for spelling in sorted(spellings):
