@@ -16,6 +16,7 @@ import numpy as np
 
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import FedkdError, PolicyError, ReleaseError
+from fedkd.inputs.spec import InputSpec
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights
@@ -117,6 +118,7 @@ def _build_student(client: Client, model: TrainableModel, data: bytes, fields: F
                     "The student's architecture was not approved by the client.", key="structure"
                 )
             load_untrusted_weights(staging, data, model.vocab_weight_names)
+        InputSpec.of(client.public_inputs("transfer")).save(staging)
         shutil.rmtree(client.folder / STUDENT_DIR, ignore_errors=True)
         staging.rename(client.folder / STUDENT_DIR)
     finally:

@@ -168,6 +168,8 @@ class ClassifierServerSetup:
         student.check_inputs(self.public.transfer.inputs, "student.model")
         student.check_files()
         if uses_prototypes(self.scenario.privacy):
+            teacher = parse_teacher(self.scenario.teacher.for_client(-1, ""), "teacher")
+            teacher.check_inputs(self.public.transfer.inputs, "teacher.model")
             count_features(self.scenario, self.public.transfer.inputs)
         methods = parse_methods(self.scenario.method)
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)

@@ -73,7 +73,9 @@ class ClassificationServer:
         trainer = replace(trainer, samples=samples, code_version=scenario.run.code_version)
         if held_out := samples.held_out:
             train = transfer[[i for i in range(len(transfer)) if i not in held_out]]
-            trainer = replace(trainer, test=transfer[held_out], fit_inputs=train)
+            # Clients rebuild the preprocessing of tables and images from the whole transfer set.
+            fit_inputs = transfer if transfer.schema else train
+            trainer = replace(trainer, test=transfer[held_out], fit_inputs=fit_inputs)
         self.trainer = trainer
         self.teacher: ServerTeacher | None = None
         if scenario.server is not None:

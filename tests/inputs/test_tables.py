@@ -32,6 +32,7 @@ from fedkd.teachers.frozen import FrozenTeacher
 from fedkd.training.trainer import predict_proba
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, run_job, submit
+from tests.deploy.reviews import configure
 from tests.errors import raises, run_cli
 
 FEATURES = ["income", "plan", "age"]
@@ -248,3 +249,21 @@ def test_delimiter_of_an_unlabeled_table_is_detected(delimiter, tmp_path):
     customers(5)[FEATURES].to_csv(file := tmp_path / "public.csv", sep=delimiter, index=False)
     table = read_files([file], file.name, ColumnNames(input_type="table"))
     assert len(table.values) == len(FEATURES)
+
+
+@pytest.mark.slow
+def test_clients_receive_the_student_of_an_unlabeled_table(scenario, tmp_path):
+    customers(200)[FEATURES].to_csv(source := tmp_path / "public.csv", index=False)
+    scenario["data"] = {"source": str(source), "input_type": "table", "labeled": False}
+    scenario |= {"labels": {"keep": ["no", "yes"]}, "run": {"backend": "remote"}}
+    (tmp_path / "table.toml").write_text(tomli_w.dumps(scenario))
+    init_deployment(tmp_path, ["a", "b"], "localhost", 8443, tmp_path / "table.toml")
+    for seed, client in enumerate(sorted((tmp_path / "clients").iterdir()), 1):
+        customers(100, seed).to_csv(client / "data.csv")
+        data = {"path": "data.csv", "input_type": "table"}
+        configure(client, data=data, teacher=scenario["teacher"])
+        (client / "policy.toml").write_text("allow_student_evaluation = true")
+    run_job(tmp_path, job := submit(tmp_path))
+    assert accuracy(fedkd.load_student(client / "state" / job.id / "0/student")) > 0.9
+    with raises(StructuredError, key="teacher.model", code="wrong_input_type"):
+        submit(tmp_path, "privacy.epsilon=3", "teacher={model='bow'}")
