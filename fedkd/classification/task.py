@@ -115,11 +115,10 @@ class ClassificationTask:
         )
 
     def format_predictions(self, student: Path, inputs: Inputs) -> list[str]:
-        """Return ``label  probability  text`` for each sample, numbering those without text."""
+        """Return ``label  probability  text or name`` for each sample."""
         prediction = self.load_student(student).predict(inputs)
-        texts = inputs.as_text() or [f"sample {row + 1}" for row in range(len(inputs))]
         width = max(map(cell_len, prediction.labels))
-        rows = zip(prediction.labels, prediction.probabilities, texts, strict=True)
+        rows = zip(prediction.labels, prediction.probabilities, inputs.display_names(), strict=True)
         return [f"{pad(label, width)}  {p.max():.3f}  {sanitize(text)}" for label, p, text in rows]
 
     def export_student(self, student: Path, file: Path) -> str:

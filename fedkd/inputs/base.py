@@ -110,6 +110,10 @@ class Inputs(Sequence[Any]):
         """Return each sample as text for reports and text checks, or () if it is not language."""
         return ()
 
+    def display_names(self) -> Sequence[str]:
+        """Identify each sample in the output of ``fedkd predict``."""
+        return self.as_text() or [f"sample {row + 1}" for row in range(len(self))]
+
     @overload
     def __getitem__(self, index: int) -> Any: ...
     @overload

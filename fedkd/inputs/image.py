@@ -101,6 +101,11 @@ class Images(Inputs):
         """Return a view of these images followed by ``others``."""
         return type(self)([entry for part in (self, *others) for entry in part._entries])
 
+    def display_names(self) -> Sequence[str]:
+        """Name image files by their paths."""
+        pairs = zip(self._entries, super().display_names(), strict=True)
+        return [entry.source if isinstance(entry.source, str) else name for entry, name in pairs]
+
     def content_keys(self) -> list[str]:
         """Hash the stored bytes, since JPEG decoders differ between machines."""
         return [entry.key or entry.hashed(decode=False).key for entry in self._entries]
