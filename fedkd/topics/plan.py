@@ -25,7 +25,7 @@ from fedkd.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_c
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.rounds import RoundsConfig
 from fedkd.scenario.topics import TopicsConfig, VocabularyConfig
-from fedkd.topics.data.corpus import TopicCorpus, check_topic_count
+from fedkd.topics.data.corpus import TopicCorpus
 from fedkd.topics.method import TopicMethod, distinct_queries, parse_topic_methods
 from fedkd.topics.model.settings import (
     TopicModelSettings,
@@ -158,7 +158,8 @@ def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSpli
     split = split_corpus(scenario, corpus, seed)
     topics, public = scenario.topics or TopicsConfig(), len(split.public)
     student = student_settings(topics.student, topics.encoder)
-    check_topic_count(student.num_topics, corpus, "topics.student.num_topics")
+    sizes = {"words": len(corpus.vocabulary), "documents": len(corpus)}
+    check_num_topics(student.num_topics, sizes, "topics.student.num_topics")
     size = topics.vocabulary.max_size
     if size is not None and size < student.num_topics:
         raise ScenarioError(

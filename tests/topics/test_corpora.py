@@ -13,10 +13,11 @@ from fedkd.errors import DataError, ScenarioError
 from fedkd.scenario.load import parse_scenario
 from fedkd.scenario.topics import PreprocessingConfig
 from fedkd.task import make_plan
-from fedkd.topics.data.corpus import build_corpus, check_topic_count, load_corpus
+from fedkd.topics.data.corpus import build_corpus, load_corpus
 from fedkd.topics.data.documents import TokenizedDocuments
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.predict import filter_to_vocabulary
+from fedkd.topics.model.settings import check_num_topics
 from fedkd.topics.prepare import read_corpus, split_corpus
 from tests.errors import codes, raises
 from tests.topics.small_run import small_topics
@@ -164,8 +165,8 @@ def test_num_topics_is_bounded_by_corpus_size() -> None:
     two_words = build_corpus(replace(documents, tokens=(("cat", "dog"),) * 3), ("cat", "dog"))
     for num_topics, corpus in ((1, small), (4, small), (3, two_words)):
         with raises(DataError, key="num_topics", value=num_topics):
-            check_topic_count(num_topics, corpus)
-    check_topic_count(3, small)
+            check_num_topics(num_topics, {"words": len(corpus.vocabulary), "texts": len(corpus)})
+    check_num_topics(3, {"words": len(small.vocabulary), "texts": len(small)})
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,6 @@ from fedkd.scenario.topics import PreprocessingConfig
 from fedkd.topics.data.documents import TokenizedDocuments, encode_labels
 from fedkd.topics.data.generated import NAME, generate_topic_corpus
 from fedkd.topics.data.octis import CORPUS_FILE, VOCABULARY_FILE, is_octis, read_octis
-from fedkd.topics.model.settings import check_num_topics
 
 DEFAULT_LABEL_COLUMN = "label"
 _RAW_SPLITS = {"train": "train", "validation": "val", "test": "test"}
@@ -162,11 +161,6 @@ def build_corpus(
         warnings=tuple(warnings),
         dropped=1 - sum(len(tokens[i]) for i in indices) / sum(map(len, documents.tokens)),
     )
-
-
-def check_topic_count(num_topics: int, corpus: TopicCorpus, name: str = "num_topics") -> None:
-    """Raise :class:`DataError` if the corpus is too small for ``num_topics`` topics."""
-    check_num_topics(num_topics, {"words": len(corpus.vocabulary), "documents": len(corpus)}, name)
 
 
 def _octis_dir(source: str) -> Path | None:
