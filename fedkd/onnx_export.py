@@ -173,8 +173,7 @@ def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]
         names = [(name, name) for name in spec.example_inputs]
         graph = onnx.compose.merge_models(spec.preprocessor(), graph, names)
     onnx.helper.set_model_props(graph, metadata)
-    content: bytes = graph.SerializeToString()
-    return content
+    return bytes(graph.SerializeToString())
 
 
 def probe_texts() -> list[str]:

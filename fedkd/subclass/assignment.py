@@ -124,9 +124,8 @@ def subclass_scores(
     """Compute unscaled LELP pseudo-subclass logits from teacher embeddings, −∞ for unused ones."""
     features = project_embeddings(embeddings, head, split)
     if split.splitter != "k-means":
-        scores = [
-            basis.scores(features) for basis in fit_bases(features, membership, split, teacher)
-        ]
+        bases = fit_bases(features, membership, split, teacher)
+        scores = [basis.scores(features) for basis in bases]
     else:
         scores = [kmeans_scores(features, *args) for args in _per_class(membership, split, teacher)]
     return stack_scores(scores, split.subclasses)

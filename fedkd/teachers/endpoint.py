@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
 from threading import Lock
@@ -203,7 +204,9 @@ class EndpointTeacher(PromptedTeacher):
                 reason = f"{type(error).__name__}: {error}"
             else:
                 if reply.is_success:
-                    return _content(reply)
+                    with suppress(ValueError):
+                        return reply.json()
+                    return reply.text
                 status, retry_after = reply.status_code, reply.headers.get("retry-after", "")
                 reason = f"status {status}: {reply.text}"
                 if status < 500 and status not in RETRYABLE_STATUS_CODES:
@@ -267,13 +270,6 @@ def _is_loopback(url: str) -> bool:
         return ip_address(host).is_loopback or ip_address(host).is_unspecified
     except ValueError:
         return host.rstrip(".").rpartition(".")[2] == "localhost"
-
-
-def _content(reply: httpx.Response) -> Any:
-    try:
-        return reply.json()
-    except ValueError:
-        return reply.text
 
 
 def _token_count(response: Any) -> int:

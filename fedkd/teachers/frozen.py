@@ -91,10 +91,11 @@ def _open(path: Path, version: object, settings: str) -> PredictFunction:
         student, names = classifier.load_classifier(path), classifier.load_class_names(path)
         read, size = InputSpec.load(path).read, teacher.batch_size
         return lambda x: (names, trainer.predict_proba(student, read(x, "The dataset"), size))
-    return _open_transformer(path, teacher.name, teacher)
+    return _open_transformer(path, teacher)
 
 
-def _open_transformer(folder: Path, name: str, teacher: FrozenTeacher) -> PredictFunction:
+def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
+    name = teacher.name
     config, tokenizer = load_config(folder, name), load_tokenizer(folder, name)
     kinds = config.architectures or ["no architecture"]
     is_regression = config.num_labels < 2 or config.problem_type == "regression"
@@ -137,7 +138,4 @@ def _open_skops(file: Path, trusted: tuple[str, ...]) -> PredictFunction:
         message = "The model $value has no `predict_proba`. Wrap it in `CalibratedClassifierCV`."
         raise ModelError(message, key="teacher.name", value=str(file))
     names = tuple(str(name) for name in pipeline.classes_)
-    return lambda texts: (
-        names,
-        np.asarray(pipeline.predict_proba(to_inputs(texts).to_python()), np.float64),
-    )
+    return lambda x: (names, np.asarray(pipeline.predict_proba(to_inputs(x).to_python()), float))

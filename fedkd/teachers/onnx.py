@@ -52,10 +52,8 @@ class OnnxClassifier:
         self.batch_size = (self.shape and self.shape[0]) or batch_size
         self.output = _choose_output(self.session.get_outputs(), file)
         kinds = list(self.inputs.values())
-        if (
-            "input_ids" in self.inputs
-            and {n.removeprefix("pair_") for n in self.inputs} <= _TOKEN_INPUTS
-        ):
+        fields = {name.removeprefix("pair_") for name in self.inputs}
+        if "input_ids" in self.inputs and fields <= _TOKEN_INPUTS:
             self._load_tokenizer(file.parent, max_tokens)
         elif kinds not in (["string"], ["uint8"]) and SPEC_KEY not in self.metadata:
             message = f"The ONNX model $value must take text or input_ids, not {list(self.inputs)}."
@@ -103,11 +101,9 @@ class OnnxClassifier:
         if "pair_input_ids" in self.inputs:
             for row, pair in enumerate(texts):
                 tokens = tokenize(self.tokenizer, [prompt + text for text in pair], self.limit)
-                ids, mask = (x.numpy() for x in tokens.batch(np.arange(2)).values())
-                yield (
-                    [row],
-                    dict(zip(self.inputs, (ids[:1], mask[:1], ids[1:], mask[1:]), strict=True)),
-                )
+                fields = tokens.batch(np.arange(2)).values()
+                sides = (x.numpy()[[side]] for side in (0, 1) for x in fields)
+                yield [row], dict(zip(self.inputs, sides, strict=True))
             return
         if "input_ids" in self.inputs:
             texts = [prompt + text for text in texts] if prompt else texts

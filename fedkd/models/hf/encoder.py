@@ -98,10 +98,9 @@ class EncoderModel(TrainableModel):
         encoder = load_sentence_encoder(self.name, self.max_length)
         encoder = encoder.with_precision(self.dtype)
         pairs = isinstance(fit_inputs, TextPairs)
+        dim = encoder.embedding_dim * (4 if pairs else 1)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
-            head = Head(
-                encoder.embedding_dim * (4 if pairs else 1), [self.hidden_size], num_classes
-            )
+            head = Head(dim, [self.hidden_size], num_classes)
         return EncoderClassifier(head, encoder, cache_dir, pairs)
 
     @classmethod
@@ -114,9 +113,8 @@ class EncoderModel(TrainableModel):
         metadata, bundled = read_metadata(folder), folder / "encoder"
         name = str(bundled) if bundled.is_dir() else str(metadata.values.get("encoder"))
         if is_copy := metadata.values.get("encoder") == MODULES_DIR:
-            name = call_on_driver(
-                str, folder.resolve() / MODULES_DIR
-            )  # a warm start saves this name
+            # A warm start saves this name.
+            name = call_on_driver(str, folder.resolve() / MODULES_DIR)
         encoder = load_sentence_encoder(name, metadata.get_int("max_length"))
         encoder = encoder.with_precision(metadata.values.get("dtype"))
         if not is_copy and encoder.fingerprint != metadata.values.get("encoder_fingerprint"):

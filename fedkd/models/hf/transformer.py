@@ -155,8 +155,7 @@ class Transformer(TrainableModel):
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a file of the checkpoint is missing."""
-        if self.name is not None:
-            resolve_model_dir(self.name)
+        self.files()
 
     def open_set_model(self) -> None:
         """Use a bag of words, since a transformer would memorize the background."""
