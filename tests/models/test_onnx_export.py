@@ -12,6 +12,7 @@ from fedkd.errors import ModelError
 from fedkd.inputs import to_inputs
 from fedkd.models.base import Classifier
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.models.tabular.mlp import MLP
@@ -38,6 +39,7 @@ def random_student(kind: str, tiny_bert: str, layout: OutputLayout) -> tuple[Cla
     model = {
         "bow": lambda: BagOfWords(hidden_size=8),
         "mlp": lambda: MLP(hidden_sizes=(5,)),
+        "encoder": lambda: EncoderModel(name=tiny_bert, hidden_size=8, max_length=16),
         "transformer": lambda: Transformer(max_length=16, **small),
     }[kind]()
     texts = VECTORS if kind == "mlp" else [*TEXTS, *EDGE_CASES]
