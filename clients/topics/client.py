@@ -134,11 +134,10 @@ class TopicClient:
         return _release("topics", chunk, fields, (start, stop), mechanism)
 
     def evaluate(self, fields: Fields) -> Metrics:
-        """Report the topic model's upload compression error and test set log-likelihoods."""
+        """Report the topic model's test set log-likelihoods."""
         folder = self._round_folder(fields)
         network, words = _load_model(folder)
-        error = folder / "upload-error.json"
-        metrics: Metrics = read_json(error) if error.is_file() else {}
+        metrics: Metrics = {}
         for name, prefix in (("test", ""), ("own-test", "local_")):
             texts = self.client.texts(name)
             if texts:
@@ -246,7 +245,7 @@ class TopicClient:
         def predict() -> None:
             network, words = _load_model(folder)
             with single_thread():
-                summary, predictions, error = predict_for_query(
+                summary, predictions = predict_for_query(
                     network,
                     self._documents("transfer", public, Vocabulary(words)),
                     query,
@@ -256,13 +255,12 @@ class TopicClient:
                 )
             write_arrays(files[0], summary)
             write_arrays(files[1], predictions)
-            write_json(folder / "upload-error.json", {f"upload_{k}": v for k, v in error.items()})
 
         vectors = self.client.public_folder / embeddings_filename(
             "transfer", self._settings.encoder
         )
         key = [folder / "model", public, vectors, query, upload, config.seed, config.name]
-        outputs = [*(file.name for file in files), "upload-error.json"]
+        outputs = [file.name for file in files]
         self.client.cache.run("predictions", key, folder, outputs, predict)
         return read_arrays(files[0]), read_arrays(files[1])
 

@@ -216,19 +216,9 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
         VERSION_KEY: FORMAT_VERSION,
         "scenario": summary.scenario,
         "seeds": list(summary.seeds),
-        "best": best_to_dict(summary),
         **stats,
         "paired": {"baseline": summary.baseline, **paired},
     }
-
-
-def best_to_dict(summary: Summary) -> dict[str, Any] | None:
-    """Return the best method and its primary metric as a JSON-serializable dictionary."""
-    best, name = summary.best, summary.primary_metric
-    if best is None or (interval := best.metrics[name].interval) is None:
-        return None
-    title = summary.titles[name].short_name or summary.titles[name].title
-    return {"method": best.name, "metric": name, "title": title, **interval_to_dict(interval)}
 
 
 def _group_by_name(

@@ -171,13 +171,10 @@ class BaselineTrainer:
 
     def _evaluate(self, settings: TopicModelSettings, network: TopicNetwork) -> dict[str, Any]:
         likelihood = evaluate_likelihood(network, self._documents(settings, "test"))
-        parameters = {"built": sum(weights.numel() for weights in network.parameters())}
-        if type(network) is TopicNetwork:
-            parameters = count_parameters(settings, network.config, self.texts["transfer"])
         return {
             **self.evaluator.evaluate(top_words(topic_word_scores(network))),
             "perplexity": likelihood.perplexity(),
-            "parameters": parameters,
+            "parameters": count_parameters(settings, network, self.texts["transfer"]),
         }
 
     def _evaluate_lda(self) -> dict[str, Any]:

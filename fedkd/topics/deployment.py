@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import write_json
+from fedkd._utils.files import write_json, write_rows
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
@@ -26,7 +26,7 @@ from fedkd.scenario.client import ClientSettings, PrivateFile
 from fedkd.scenario.config import Scenario
 from fedkd.scenario.privacy import PrivacyPolicy
 from fedkd.scenario.topics import TopicModelConfig, TopicsConfig
-from fedkd.topics.data.corpus import TopicCorpus, build_corpus, build_vectorizer, is_pretokenized
+from fedkd.topics.data.corpus import build_corpus, build_vectorizer, is_pretokenized
 from fedkd.topics.data.octis import is_octis, read_octis
 from fedkd.topics.method import (
     check_topic_policy,
@@ -47,7 +47,6 @@ from fedkd.topics.prepare import (
     corpus_to_dataset,
     read_corpus,
     split_corpus,
-    write_evaluation_data,
 )
 from fedkd.topics.protocol.client_config import ALLOWED_QUERIES_FILE, topic_client_config
 
@@ -139,14 +138,10 @@ class TopicClientSetup:
 
 @dataclass(frozen=True)
 class TopicServerSetup:
-    """Implementation of :class:`fedkd.task.ServerSetup` for topic models.
-
-    The public documents are sampled from ``corpus``, and the remainder is unused.
-    """
+    """Implementation of :class:`fedkd.task.ServerSetup` for topic models."""
 
     topics: TopicsConfig
     public: PublicSets
-    corpus: TopicCorpus
     pretokenized: bool
 
     def public_data(self) -> PublicData:
@@ -168,7 +163,7 @@ class TopicServerSetup:
         _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
         _embed(student, folder.public, {"transfer": transfer.text, "test": test.text})
         documents = [*transfer.text, *test.text]
-        write_evaluation_data(folder, documents, self.corpus.vocabulary, self.corpus.topics)
+        write_rows(folder.root / "reference.jsonl", {"text": documents})
         losses = check_encoder(student.encoder, transfer.text)
         return [*baseline_warnings(self.topics), *(note for note in losses if note.code)]
 
@@ -192,7 +187,7 @@ def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
         test=dataset.select(split.test),
         warnings=(*corpus.warnings, *split.warnings),
     )
-    return TopicServerSetup(topics, public, corpus, is_pretokenized(str(scenario.data.source)))
+    return TopicServerSetup(topics, public, is_pretokenized(str(scenario.data.source)))
 
 
 def _check_topics(model: TopicModelSettings, texts: Sequence[str], noun: str, key: str) -> None:

@@ -8,12 +8,10 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float16Array, Float64Array, Int64Array
+from fedkd._utils.arrays import Float16Array, Int64Array
 from fedkd._utils.files import (
     hash_files,
-    read_arrays,
     write_array,
-    write_arrays,
     write_rows,
 )
 from fedkd._utils.seeds import make_rng
@@ -47,7 +45,6 @@ from fedkd.topics.model.settings import (
 from fedkd.topics.model.text_encoder import check_encoder, embed_documents
 from fedkd.topics.protocol.client_config import topic_client_config
 
-TRUE_TOPICS_FILE = "true-topics.npz"
 DEFAULT_CLASS_NAME = "document"
 _BASE_REQUESTS: tuple[RequestKind, ...] = ("describe", "predict_transfer", "train")
 
@@ -200,7 +197,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     for encoder, embeddings in vectors.items():
         _write_vectors(folder.public / embeddings_filename("transfer", encoder), embeddings, public)
         _write_vectors(folder.public / embeddings_filename("test", encoder), embeddings, test)
-    write_evaluation_data(folder, corpus.texts, corpus.vocabulary, corpus.topics)
+    write_rows(folder.root / "reference.jsonl", {"text": corpus.texts})
     return check_encoders(topics, federation)
 
 
@@ -271,34 +268,6 @@ def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:
     names = ", ".join(topics.baselines)
     message = f"Baselines ({names}) need pooled private data and are skipped in a deployment."
     return (Notice(message, code="baselines_skipped"),)
-
-
-def write_evaluation_data(
-    folder: RunDirectory,
-    reference: Sequence[str],
-    vocabulary: Sequence[str],
-    topics: Float64Array | None,
-) -> None:
-    """Write the reference corpus for coherence and, for a synthetic corpus, the true topics."""
-    write_rows(folder.root / "reference.jsonl", {"text": reference})
-    if topics is not None:
-        arrays = {"topics": topics, "words": np.array(vocabulary)}
-        write_arrays(folder.root / TRUE_TOPICS_FILE, arrays)
-
-
-def load_true_topics(folder: RunDirectory, words: tuple[str, ...]) -> Float64Array | None:
-    """Return a synthetic corpus's true topics renormalized over ``words``, or None if absent."""
-    file = folder.root / TRUE_TOPICS_FILE
-    if not file.is_file():
-        return None
-    arrays = read_arrays(file)
-    column_of = {word: column for column, word in enumerate(arrays["words"].tolist())}
-    topics = np.zeros((len(arrays["topics"]), len(words)))
-    for column, word in enumerate(words):
-        if word in column_of:
-            topics[:, column] = arrays["topics"][:, column_of[word]]
-    distributions: Float64Array = topics / topics.sum(axis=1, keepdims=True)
-    return distributions
 
 
 def resolve_teachers(topics: TopicsConfig, federation: Federation) -> list[TopicModelSettings]:

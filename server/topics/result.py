@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Int64Array, softmax
+from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
 from fedkd.errors import DataError
 from fedkd.report.results import SeedResult
@@ -19,7 +19,7 @@ from fedkd.topics.metrics.coherence import npmi
 from fedkd.topics.metrics.diversity import diversity, top_words
 from fedkd.topics.metrics.evaluation import TopicEvaluator
 from fedkd.topics.metrics.perplexity import perplexity
-from fedkd.topics.metrics.quality import downstream_accuracy, evaluate_recovery
+from fedkd.topics.metrics.quality import downstream_accuracy
 from fedkd.topics.model.factory import count_parameters
 from fedkd.topics.model.inference import (
     evaluate_likelihood,
@@ -27,7 +27,6 @@ from fedkd.topics.model.inference import (
     infer_proportions,
     word_distributions,
 )
-from fedkd.topics.prepare import load_true_topics
 from fedkd.topics.protocol.release import TRAINING_COUNTS
 
 from ..result import student_hash
@@ -64,14 +63,10 @@ def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) ->
         m.key: _evaluate_student(outcome, m, evaluator, context.clients) for m in outcome.methods
     }
     teachers = {f"teacher/{c}": _evaluate_teacher(outcome, c, evaluator) for c in store.clients}
-    clients = {}
-    for client, trained in store.clients.items():
-        reported = outcome.teacher_metrics.get(client, {})
-        clients[client] = {
-            **{key: trained[key] for key in TRAINING_COUNTS},
-            "teacher": "topics",
-            "upload_error": {k: v for k, v in reported.items() if k.startswith("upload_")},
-        }
+    clients = {
+        client: {key: trained[key] for key in TRAINING_COUNTS} | {"teacher": "topics"}
+        for client, trained in store.clients.items()
+    }
     metrics = {**students, **teachers}
     topics = {
         "vocabulary_id": store.vocabulary.id,
@@ -147,7 +142,7 @@ def _evaluate_student(
     history = read_json(student.folder / "history.json")
     metrics = evaluator.evaluate(top_words(student.topics)) | {
         "parameters": count_parameters(
-            trainer.settings(method), student.network.config, trainer.predictions.public.texts
+            trainer.settings(method), student.network, trainer.predictions.public.texts
         ),
         "loss": history[-1] if history else {},
     }
@@ -164,9 +159,6 @@ def _evaluate_student(
             },
             "accuracy": _accuracy(student, trainer, labels),
         }
-    true_topics = load_true_topics(outcome.folder, trainer.predictions.vocabulary.words)
-    if true_topics is not None:
-        metrics["true_topics"] = evaluate_recovery(softmax(student.topics), true_topics)
     return metrics
 
 

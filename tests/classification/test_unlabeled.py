@@ -130,7 +130,7 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     ("overrides", "key"),
     [
         ({"teacher": None}, "teacher.model"),
-        ({"teacher": {"model": "sklearn"}}, "teacher.model"),
+        ({"teacher.model": "sklearn", "teacher.path": None}, "teacher.model"),
         ({"rounds.count": 2}, "rounds"),
         ({"labels.keep": ["good", "good"]}, "labels.keep"),
         ({"labels.keep": ["yes", "no"]}, "teacher.label_map"),

@@ -70,7 +70,6 @@ def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     for path in paths:
         assert arrays(run.transfer_predictions / path) == arrays(inline.transfer_predictions / path)
     metrics, expected_metrics = (loaded["methods"]["topics/size"] for loaded in (result, expected))
-    assert metrics["true_topics"] == expected_metrics["true_topics"]
     # Perplexity uses random samples that depend on the order of the test documents.
     assert metrics["perplexity"] == pytest.approx(expected_metrics["perplexity"], rel=0.01)
     assert "lda" not in result["baselines"] and skipped in result["warnings"]

@@ -51,7 +51,6 @@ def test_summary_means_intervals_and_paired_differences_match_scipy(tmp_path: Pa
         "format_version",
         "scenario",
         "seeds",
-        "best",
         "methods",
         "baselines",
         "paired",

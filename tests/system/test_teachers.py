@@ -195,14 +195,14 @@ def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
     assert result["methods"]["knot/mixture/confidence"]["accuracy"] > chance
 
 
-@pytest.mark.parametrize("name", ["knot", "lelp", "topics"])
+@pytest.mark.parametrize("name", ["pretrained-knot", "topics-quickstart"])
 def test_bundled_pretrained_scenarios_accept_local_encoder(bert, name):
-    if name == "topics":
+    if name == "topics-quickstart":
         changes = ["data={ source = 'generated:topics' }", f"topics.encoder={bert}"]
     else:
         changes = [
             "data={source='generated:moods', domain_column='domain', transfer={max_samples=60}}"
         ]
         changes += ["labels.geometry=coordinates", f"teacher.name={bert}", f"student.name={bert}"]
-    plan = make_plan(load_scenario(f"pretrained-{name}", changes))
-    assert len(plan.clients) == (3 if name == "lelp" else 4)
+    plan = make_plan(load_scenario(name, changes))
+    assert len(plan.clients) == 4

@@ -7,11 +7,12 @@ import sys
 import numpy as np
 import pytest
 from scipy import sparse
+from scipy.optimize import linear_sum_assignment
 
 from fedkd.errors import ModelError
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.metrics.quality import downstream_accuracy, evaluate_recovery
+from fedkd.topics.metrics.quality import downstream_accuracy
 from fedkd.topics.model.inference import held_out_likelihood
 from fedkd.topics.model.lda import fit_lda, fold_in
 from tests.errors import raises
@@ -25,7 +26,8 @@ def test_lda_is_deterministic_and_recovers_true_topics() -> None:
     first, second = (fit_lda(bags[train], 10, seed=3, iterations=150) for _ in range(2))
     np.testing.assert_array_equal(first.topics, second.topics)
     np.testing.assert_allclose(first.topics.sum(axis=1), 1, atol=1e-12)
-    assert evaluate_recovery(first.topics, corpus.topics)["overlap"] > 0.7
+    overlap = np.minimum(first.topics[:, None], corpus.topics).sum(axis=2)
+    assert overlap[linear_sum_assignment(overlap, maximize=True)].mean() > 0.7
     theta = fold_in(bags, first.topics, first.alpha)
     fitted, chance = (
         held_out_likelihood(proportions @ first.topics, bags).perplexity(~train)

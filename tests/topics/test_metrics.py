@@ -11,7 +11,7 @@ from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import diversity, irbo, top_words
 from fedkd.topics.metrics.perplexity import perplexity
-from fedkd.topics.metrics.quality import downstream_accuracy, evaluate_recovery
+from fedkd.topics.metrics.quality import downstream_accuracy
 from fedkd.topics.model.inference import held_out_likelihood
 from tests.errors import raises
 
@@ -70,17 +70,6 @@ def test_sparse_log_likelihoods_match_dense_computation() -> None:
     expected = (counts * np.log(0.99 * words + 0.01 / 6)).sum(axis=1)
     likelihood = held_out_likelihood(words, csr_array(counts))
     np.testing.assert_allclose(likelihood.log_likelihood, expected, rtol=1e-12)
-
-
-def test_topic_recovery_ignores_order_and_penalizes_missing_topics() -> None:
-    true = np.random.default_rng(0).dirichlet(np.full(60, 0.1), size=8)
-    shuffled = np.random.default_rng(1).permutation(true)
-    recovery = evaluate_recovery(shuffled, true)
-    assert (recovery["overlap"], recovery["top_overlap"]) == (pytest.approx(1), 1)
-    assert evaluate_recovery(true[:6], true)["overlap"] == pytest.approx(6 / 8)
-    extra = np.vstack([np.full((3, 60), 1 / 60), shuffled])
-    assert evaluate_recovery(extra, true)["overlap"] == pytest.approx(1)
-    assert 0.6 < evaluate_recovery(0.6 * true + 0.4 / 60, true)["overlap"] < 1
 
 
 def test_downstream_accuracy_is_high_only_for_informative_proportions() -> None:

@@ -17,7 +17,6 @@ from fedkd.topics.model.inference import infer_posterior, topic_word_scores, wor
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import (
     build_network,
-    parameter_counts,
     reconstruction_loss,
     sparse_matmul,
 )
@@ -61,25 +60,16 @@ NARROW = [85, 139, 230, 68, 87, 144, 239]
 @pytest.mark.parametrize("index", range(len(PUBLISHED)))
 def test_parameter_counts_match_reference_implementation(index):
     words, topics, layers, teacher, student = PUBLISHED[index]
-    counts = parameter_counts(
-        TopicArchitecture("combined", words, topics, 768, (100,) * layers, project_embeddings=True)
-    )
-    assert counts["published"] == teacher
-    assert round(counts["collapsed"] / 1000) == COLLAPSED[index]
-    wide = parameter_counts(TopicArchitecture("zero-shot", words, topics, 384, (words,)))
-    assert wide["published"] == wide["built"] == student
-    narrow = parameter_counts(TopicArchitecture("zero-shot", words, topics, 384))
-    assert round(narrow["built"] / 1000) == NARROW[index]
 
+    def count(inputs, *sizes, **options):
+        network = build_network(TopicArchitecture(inputs, words, topics, *sizes, **options), 0)
+        return sum(weights.numel() for weights in network.parameters())
 
-@pytest.mark.parametrize(
-    ("inputs", "adapt"),
-    [("bow", False), ("combined", False), ("combined", True), ("zero-shot", False)],
-)
-def test_parameter_count_matches_built_network(inputs, adapt):
-    architecture = make_architecture(inputs, project_embeddings=adapt, hidden_sizes=(8, 7))
-    parameters = sum(p.numel() for p in build_network(architecture, 0).parameters())
-    assert parameters == parameter_counts(architecture)["built"]
+    hidden, unused = (100,) * layers, 100 * 100 + 100  # The authors' CombinedTM has a dead layer.
+    assert count("combined", 768, hidden, project_embeddings=True) + unused == teacher
+    assert round(count("combined", 768, hidden) / 1000) == COLLAPSED[index]
+    assert count("zero-shot", 384, (words,)) == student
+    assert round(count("zero-shot", 384) / 1000) == NARROW[index]
 
 
 def test_sparse_layer_and_likelihood_equal_dense_ones():

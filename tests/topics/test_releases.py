@@ -45,7 +45,7 @@ def releases() -> tuple[Release, Release]:
         build_network(make_architecture(), 0),
         TopicQuery(temperature=2.0, soft_label="bn"),
     )
-    summary, predictions, _ = predict_for_query(
+    summary, predictions = predict_for_query(
         network, make_documents(NUM_DOCS), query, samples=1, top_k=EXPECTED.top_k, seed=0
     )
     return tuple(

@@ -75,9 +75,11 @@ def test_student_name_is_html_escaped(write_run: WriteRun) -> None:
 
 
 def test_headline_shows_student_npmi_teacher_npmi_and_upload_size(write_run: WriteRun) -> None:
-    headline, leakage = re.findall(r'<p class="lead\b[^>]*>(.*?)</p>', render(write_run()))
+    headline, teachers, leakage = re.findall(
+        r'<p class="lead\b[^>]*>(.*?)</p>', render(write_run())
+    )
     assert "distilled" in headline and "0.060 ± 0.015" in headline
-    assert headline.count("−0.050") == 2, "mean and best teacher"
+    assert "−0.050" in teachers
     assert "2.0 kB" in leakage
 
 

@@ -86,8 +86,6 @@ def test_result_has_metrics_for_every_model(folder):
     for name, model in (result["methods"] | result["baselines"]).items():
         assert -1 <= model["npmi"] <= 1 and model["perplexity"] > 1, name
         assert len(model["topics"]) == len(model["npmi_by_topic"])
-    assert all(0 < p["upload_error"]["upload_kl"] < 1 for p in result["clients"].values())
-    assert "true_topics" in result["methods"]["topics/size"]
     assert len(set(result["hashes"]["student"].values())) == len(result["methods"])
     losses = result["methods"]["topics/size/unbalanced/w2-0.1"]["loss"]
     assert set(losses) == {"reconstruction", "kl", "cross_entropy", "transport"}

@@ -10,7 +10,6 @@ from fedkd.scenario.topics import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.protocol.encoding import (
     MAX_VOCAB_SIZE,
-    compression_error,
     decode_beta,
     decode_top_k,
     encode_beta,
@@ -140,10 +139,9 @@ def test_compression_error_decreases_with_top_k():
         decoded = decode_top_k(encode_top_k(q, background, top_k), background)
         np.testing.assert_allclose(decoded.sum(axis=1), 1, rtol=1e-5)
         assert (decoded >= 0).all()
-        errors.append(compression_error(q, decoded))
-    for metric in ("kl", "total_variation"):
-        assert errors[0][metric] > errors[1][metric] > errors[2][metric] > 0
-    assert errors[2]["total_variation"] < 0.02
+        errors.append(0.5 * np.abs(q - decoded).sum(axis=1).mean())  # total variation
+    assert errors[0] > errors[1] > errors[2] > 0
+    assert errors[2] < 0.02
 
 
 def test_top_k_decoding_keeps_zero_probability_words_at_zero():

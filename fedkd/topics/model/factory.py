@@ -11,9 +11,8 @@ import torch
 from fedkd._utils.arrays import BoolArray, FloatArray
 from fedkd.errors import DataError, ModelError
 from fedkd.topics.model.inputs import DocumentInputs
-from fedkd.topics.model.network import TopicNetwork, build_network, parameter_counts
+from fedkd.topics.model.network import TopicNetwork, build_network
 from fedkd.topics.model.settings import (
-    TopicArchitecture,
     TopicModelSettings,
     check_num_topics,
     embeddings_filename,
@@ -62,10 +61,10 @@ def load_embeddings(
 
 
 def count_parameters(
-    settings: TopicModelSettings, config: TopicArchitecture, public: Sequence[str]
+    settings: TopicModelSettings, network: TopicNetwork, public: Sequence[str]
 ) -> dict[str, int]:
     """Count a topic network's parameters without and, if available, with its text encoder."""
-    counts = parameter_counts(config)
+    counts = {"built": sum(weights.numel() for weights in network.parameters())}
     try:
         encoder = (
             0 if settings.inputs == "bow" else count_encoder_parameters(settings.encoder, public)

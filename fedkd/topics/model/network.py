@@ -23,8 +23,6 @@ from fedkd.models.runtime import default_device, use_hardware
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.settings import TopicArchitecture
 
-PUBLISHED_UNUSED_SIZE = 100  # Width of an unused layer in the original CombinedTM code.
-
 
 @dataclass(frozen=True)
 class ForwardOutput:
@@ -192,29 +190,6 @@ def reconstruction_loss(logits: Tensor, bags: SparseBowBatch) -> Tensor:
     log_probs = torch.log_softmax(logits, dim=1)
     indices = bags.row * bags.vocab_size + bags.word
     return -torch.dot(log_probs.flatten().index_select(0, indices), bags.count)
-
-
-def parameter_counts(config: TopicArchitecture) -> dict[str, int]:
-    """Count a neural topic model's parameters under three variants of its architecture.
-
-    ``built`` is the network as configured, ``collapsed`` merges consecutive linear layers, and
-    ``published`` is the original implementation, including an unused layer in CombinedTM.
-    """
-    first, last, topics = config.hidden_sizes[0], config.hidden_sizes[-1], config.num_topics
-    head = 2 * (last * topics + topics) + topics * config.vocab_size + 2 * topics
-    hidden = sum(a * b + b for a, b in pairwise(config.hidden_sizes))
-    input_width = {
-        "bow": config.vocab_size,
-        "combined": config.vocab_size + config.embedding_dim,
-        "zero-shot": config.embedding_dim,
-    }[config.inputs]
-    collapsed = input_width * first + first + hidden + head
-    projection = (config.embedding_dim + 1) * config.vocab_size
-    projected = projection + (2 * config.vocab_size + 1) * first + hidden + head
-    built = projected if config.project_embeddings else collapsed
-    unused = PUBLISHED_UNUSED_SIZE * PUBLISHED_UNUSED_SIZE + PUBLISHED_UNUSED_SIZE
-    published = projected + unused if config.inputs == "combined" else collapsed
-    return {"built": built, "collapsed": collapsed, "published": published}
 
 
 def _uniform(fan_in: int, *size: int) -> nn.Parameter:

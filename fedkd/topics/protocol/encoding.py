@@ -63,18 +63,6 @@ def decode_top_k(top: Mapping[str, AnyArray], background: Float32Array) -> Float
     return words.astype(np.float32)
 
 
-def compression_error(words: FloatArray, decoded: FloatArray) -> dict[str, float]:
-    """Return the mean and maximum total variation and mean KL (in nats) caused by compression."""
-    exact = np.asarray(words, np.float64)
-    variation = 0.5 * np.abs(exact - decoded).sum(axis=1)
-    logs = np.log(np.maximum(exact, EPS)) - np.log(np.maximum(decoded, EPS))
-    return {
-        "total_variation": float(variation.mean()),
-        "max_total_variation": float(variation.max()),
-        "kl": float((exact * logs).sum(axis=1).mean()),
-    }
-
-
 def encode_beta(beta: FloatArray) -> str:
     """Encode topic-word weights of shape (num_topics, vocab_size) as base64 float16."""
     return base64.b64encode(beta.astype(np.float16).tobytes()).decode()

@@ -12,12 +12,7 @@ from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.inference import infer_posterior, topic_word_scores, word_distributions
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
-from fedkd.topics.protocol.encoding import (
-    compression_error,
-    decode_top_k,
-    encode_top_k,
-    mean_distribution,
-)
+from fedkd.topics.protocol.encoding import decode_top_k, encode_top_k, mean_distribution
 from fedkd.topics.protocol.release import MAX_LOG_VARIANCE
 from fedkd.topics.protocol.vocabulary import TOP_WORDS
 
@@ -32,7 +27,7 @@ def predict_for_query(
     samples: int,
     top_k: int | None,
     seed: int,
-) -> tuple[NamedArrays, NamedArrays, dict[str, float]]:
+) -> tuple[NamedArrays, NamedArrays]:
     """Compute and encode a teacher's predictions on the public documents.
 
     Args:
@@ -44,8 +39,8 @@ def predict_for_query(
         seed: Random seed for sampling.
 
     Returns:
-        The summary (background distribution, top words and mean topic proportions), the posterior
-        and word distribution of each document, and the :func:`.compression_error`.
+        The summary (background distribution, top words and mean topic proportions), and the
+        posterior and word distribution of each document.
     """
     mean, log_variance = infer_posterior(network, documents)
     log_variance = np.clip(log_variance, -MAX_LOG_VARIANCE, MAX_LOG_VARIANCE)
@@ -72,7 +67,7 @@ def predict_for_query(
         arrays["words"] = words.astype(np.float16)
     else:
         arrays |= encode_top_k(words, background, top_k)
-    return summary, arrays, compression_error(words, decode_word_probs(arrays, background))
+    return summary, arrays
 
 
 def decode_word_probs(arrays: Mapping[str, GenericArray], background: Float32Array) -> Float32Array:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -38,7 +38,6 @@ def write_topic_report(config_folder: Path) -> Path:
     write_summary(config_folder, summary)
     write_model_cards(results, summary)
     student = load_student_topics(results[0], summary.baseline)
-    shown = student.clients[:MAX_COMPARED]
     page = render_page(
         "pages/topics.html",
         results,
@@ -48,8 +47,8 @@ def write_topic_report(config_folder: Path) -> Path:
         facts=_overview(results, student),
         scores=scores_section(summary),
         student=student,
-        clients=[client.name for client in shown],
-        topics=[_topic_row(student, int(topic), shown) for topic in student.order],
+        clients=student.clients[:MAX_COMPARED],
+        number=format_number,
         coherence=draw_coherence(student),
         alignment=draw_alignment(student),
         rounds=rounds_section(results, ("npmi", "perplexity")),
@@ -98,20 +97,3 @@ def _overview(results: Sequence[SeedResult], student: StudentTopics) -> list[tup
         ("Rounds", str(len(first.rounds) or 1)),
         ("Sent by clients", format_bytes(sum(sent for sent, _ in first.traffic.values()))),
     ]
-
-
-def _topic_row(
-    student: StudentTopics, topic: int, clients: Sequence[ClientTopics]
-) -> Mapping[str, object]:
-    """Return the table row that compares a student topic with each client's closest topic."""
-    matches = []
-    for client in clients:
-        best = int(client.similarity[topic].argmax())
-        words = [(word, word in student.words[topic]) for word in client.words[best]]
-        similarity = format_number(float(client.similarity[topic, best]), 2)
-        matches.append((words, f"topic {best + 1}, {similarity}"))
-    return {
-        "words": " ".join(student.words[topic]),
-        "note": f"topic {topic + 1}, {format_number(float(student.npmi[topic]))}",
-        "matches": matches,
-    }
