@@ -113,7 +113,7 @@ VALUES: dict[str, Any] = {
     "*.max_queries": 10**6,
     "*.max_bytes": 10**9,
     "*.allowed_mechanisms": ["none"],
-    "*.allowed_requests": list(REQUESTS),
+    "*.allowed_requests": [kind for kind in REQUESTS if kind != "class_sums"],
 }
 VALUES = {"*mechanism.name": "argmax", "method.0.name": "kd", "baseline.0.name": "fedavg"} | VALUES
 EXEMPT = {

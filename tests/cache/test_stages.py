@@ -106,9 +106,13 @@ def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
     tmp_path, monkeypatch, capsys
 ):
     titles, fit = Counter(), trainer.fit
-    monkeypatch.setattr(
-        trainer, "fit", lambda *a, **k: titles.update([str(k.get("progress"))]) or fit(*a, **k)
-    )
+
+    def counting_fit(model, inputs, loss, settings, **options):
+        # A teacher with a tiny validation set may continue for a fixed number of steps.
+        titles[str(options.get("progress"))] += settings.max_steps is None
+        return fit(model, inputs, loss, settings, **options)
+
+    monkeypatch.setattr(trainer, "fit", counting_fit)
     with serve(lambda prompt, number: listing(a=0.5, b=0.3, c=0.1)) as server:
         endpoint = {"clients": [4], "model": "endpoint", "url": server.url, "name": "any"}
         scenario = tiny(tmp_path, {"clients.count": 5, "teacher.override": [endpoint]})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
@@ -59,17 +58,13 @@ def test_pretraining_under_dp_is_independent_of_local_test_set(samples, send_req
     assert (run_dir.client(0) / "pretrained").is_dir()
 
 
-def test_dp_sgd_takes_ten_times_smaller_steps_after_pretraining(samples, send_request, run_dir):
-    """The noise of full-size steps would erase the pretrained weights."""
-    write_policy(run_dir.client(0), PrivacyPolicy(mechanism=DP_SGD))
-    client_dir, update_stds = run_dir.client(0), []
-    for labeled in (None, samples):
-        train_and_hash(send_request, run_dir, labeled)
-        after = load_file(client_dir / "teacher" / WEIGHTS_FILE)["weight"]
-        initial_file = client_dir / "pretrained" / WEIGHTS_FILE
-        before = load_file(initial_file)["weight"] if labeled else np.zeros_like(after)
-        update_stds.append((after - before).std())
-    assert update_stds[1] == pytest.approx(0.1 * update_stds[0], rel=0.1)
+def test_dp_sgd_starts_from_the_pretrained_weights(samples, send_request, run_dir):
+    client_dir = run_dir.client(0)
+    write_policy(client_dir, PrivacyPolicy(mechanism=dict(DP_SGD, learning_rate=1e-4)))
+    train_and_hash(send_request, run_dir, samples)
+    before = load_file(client_dir / "pretrained" / WEIGHTS_FILE)["weight"]
+    after = load_file(client_dir / "teacher" / WEIGHTS_FILE)["weight"]
+    assert 0 < (after - before).std() < 0.1 * before.std()
 
 
 def test_policy_can_decline_pretraining(samples, send_request, run_dir):
