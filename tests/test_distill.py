@@ -42,6 +42,7 @@ def network(width=3):
 
 
 @pytest.mark.parametrize("aggregation", [{}, {"robust": "median", "prior_strength": 0.5}])
+@pytest.mark.slow
 def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_path, monkeypatch):
     seen, build = [], KNOT.build_targets
 

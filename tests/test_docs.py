@@ -76,6 +76,7 @@ def test_generated_docs_page_is_up_to_date(generator: ModuleType) -> None:
     assert up_to_date, f"{generator.PAGE.name} is stale. Run `python -m docs`."
 
 
+@pytest.mark.slow
 def test_site_builds_without_warnings_or_remote_assets(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "-d", str(tmp_path)]
     env = os.environ | {"NO_MKDOCS_2_WARNING": "1"}
@@ -101,6 +102,7 @@ def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("name", ["distill", "losses", "merging-topics"])
+@pytest.mark.slow
 def test_standalone_api_examples_print_documented_output(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -170,6 +172,7 @@ def test_documented_example_scenarios_exist() -> None:
 
 
 @pytest.mark.parametrize("module", DOCTEST_MODULES)
+@pytest.mark.slow
 def test_doctests_pass(module: str) -> None:
     results = doctest.testmod(import_module(module.removesuffix(".__init__")))
     assert results.attempted > 0

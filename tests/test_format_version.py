@@ -49,6 +49,7 @@ def write_incompatible_run(folder: Path, version: dict[str, int]) -> Path:
 
 @pytest.mark.parametrize("finished", [True, False])
 @pytest.mark.parametrize("command", RUN_COMMANDS)
+@pytest.mark.slow
 def test_commands_refuse_runs_of_other_format_versions(command, finished, version, tmp_path):
     seed = write_incompatible_run(tmp_path / "name/hash/0", version)
     if finished:

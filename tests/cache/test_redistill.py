@@ -39,6 +39,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> RunDirectory:
         (TOPICS, {"topics.student.num_topics": 4, "method.0.alpha": 0.5}),
     ],
 )
+@pytest.mark.slow
 def test_student_equals_that_of_a_full_run_without_clients_or_data(task, changes, tmp_path):
     first, expected = complete(tiny(tmp_path, task)), complete(tiny(tmp_path, task, changes))
     ledger = outcome(first)["ledger"]
@@ -51,6 +52,7 @@ def test_student_equals_that_of_a_full_run_without_clients_or_data(task, changes
 
 
 @pytest.mark.parametrize("task", [{}, TOPICS])
+@pytest.mark.slow
 def test_excluded_client_has_no_influence_on_the_student(task, tmp_path):
     override = {f"{'topics.' * bool(task)}teacher.override": [{"clients": [1], "batch_size": 5}]}
     runs = [complete(tiny(tmp_path, task, changes)) for changes in ({}, override)]

@@ -102,6 +102,7 @@ def test_prune_deletes_only_selected_entries(tmp_path):
     assert list(entry.parent.iterdir()) == [own]
 
 
+@pytest.mark.slow
 def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
     tmp_path, monkeypatch, capsys
 ):
@@ -138,6 +139,7 @@ def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):
 @pytest.mark.parametrize(
     ("task", "added"), [({}, {"name": "kd"}), (TOPICS, {"name": "topics", "alpha": 0.0})]
 )
+@pytest.mark.slow
 def test_added_method_trains_only_its_student_as_forecast(task, added, tmp_path):
     first = tiny(tmp_path, task)
     stages = computed(complete(first).root)
@@ -158,6 +160,7 @@ def test_private_releases_are_identical_after_cache_corruption(tmp_path):
 
 
 @pytest.mark.parametrize("version", [None, "1"])
+@pytest.mark.slow
 def test_function_teachers_are_shared_only_with_a_code_version(version, tmp_path):
     teacher = {"model": "callable", "function": f"{__name__}:guess"}
     for name in ("first", "second"):

@@ -99,6 +99,7 @@ def scenario(**tables: object) -> Scenario:
     return Scenario.model_validate(values | tables)
 
 
+@pytest.mark.slow
 def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
     run = run_scenario(scenario(run={"output_dir": str(tmp_path)}))
     result = read_result(run.seeds[0])

@@ -56,6 +56,7 @@ def test_disjoint_subsets_are_combined_by_their_weights() -> None:
 
 
 @pytest.mark.parametrize(("dim", "tolerance"), [(1, 1e-6), (2, 0.03)])
+@pytest.mark.slow
 def test_rectangular_loss_matches_pot(dim: int, tolerance: float) -> None:
     rng = np.random.default_rng(0)
     points, (student, teacher) = rng.normal(size=(5, dim)), rng.dirichlet(np.ones(5), 2)

@@ -105,6 +105,7 @@ def test_latex_export_escapes_method_names(tmp_path):
 
 
 @pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])
+@pytest.mark.slow
 def test_plot_export_is_deterministic(run, tmp_path, to):
     for name in ("one", "two"):
         export(run, tmp_path / f"{name}.{to}", to=to)
@@ -156,6 +157,7 @@ def test_export_reports_a_missing_tracker_package(run, tmp_path, to, monkeypatch
     assert caught.value.value.partition(".")[0] == to
 
 
+@pytest.mark.slow
 def test_repeated_tracker_export_logs_each_student_once(small_run, tmp_path):
     tensorboard = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     mlflow = pytest.importorskip("mlflow")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from pathlib import Path
 
+import pytest
 import torch
 
 from clients.classification.client import ClassifierClient
@@ -34,6 +35,7 @@ def live_tensor_bytes() -> int:
     return sum(store.nbytes() for store in stores.values())
 
 
+@pytest.mark.slow
 def test_tensor_memory_does_not_grow_with_number_of_clients(tmp_path: Path) -> None:
     scenario = small(
         tmp_path,

@@ -87,6 +87,7 @@ def test_endpoint_teacher_receives_only_public_texts(
     assert bodies and all(line.startswith(allowed) for line in headers.splitlines(keepends=True))
 
 
+@pytest.mark.slow
 def test_endpoint_teacher_resumes_after_outage_without_repeating_requests(
     run_dir: RunDirectory, set_teacher: SetTeacher, send_request: SendRequest
 ) -> None:

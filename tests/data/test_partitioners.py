@@ -33,6 +33,7 @@ KINDS: dict[str, tuple[dict[str, Any], Any]] = {
 
 
 @pytest.mark.parametrize("by", KINDS)
+@pytest.mark.slow
 def test_partitions_match_flwr_datasets(by):
     settings, peer = KINDS[by]
     outcomes = set()

@@ -91,6 +91,7 @@ def test_standing_policy_approves_only_routine_jobs_and_respects_rejections(root
 
 
 @pytest.mark.parametrize("policy", [DP_SGD, PATE], ids=["dp-sgd", "pate"])
+@pytest.mark.slow
 def test_second_student_is_free_and_refresh_redoes_only_that_client(root, policy):
     client, other = deploy_reviews(root, policy, ["a", "b"]), root / "clients/b"
     old_job = submit(root)

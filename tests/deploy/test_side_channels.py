@@ -230,6 +230,7 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
     ("tables", "record"), [(ROUNDS, rounds_transcript), (SECURE, secure_transcript)]
 )
 @pytest.mark.usefixtures("noisy_label")
+@pytest.mark.slow
 def test_neighboring_datasets_give_the_same_transcript_in_rounds_and_secure_aggregation(
     tmp_path, policy, tables, record
 ):

@@ -187,6 +187,7 @@ def test_private_texts_are_tokenized_like_the_public_corpus(tmp_path: Path) -> N
     assert read_rows(seed_dir(client) / "private.jsonl")["text"] == texts
 
 
+@pytest.mark.slow
 def test_topic_job_needs_no_test_set(topic_deployment: Path) -> None:
     assert not submit(topic_deployment, "data.test_size=0").public[0].test
     job = submit(

@@ -82,6 +82,7 @@ with ACTIVITY.busy():
 """
 
 
+@pytest.mark.slow
 def test_idle_and_frozen_workers_are_replaced_while_a_busy_one_reports_progress(monkeypatch):
     statuses = []
     monkeypatch.setattr(workers, "log_status", lambda _, status: statuses.append(status))

@@ -92,6 +92,7 @@ def exchange(server, client, content, **options):
 
 @pytest.mark.parametrize("content", [SMALL, CHUNKED])
 @pytest.mark.parametrize("goes_offline", [False, True])
+@pytest.mark.slow
 def test_request_is_delivered_again_after_a_crash_or_outage(
     server, client, content, goes_offline, monkeypatch
 ):
@@ -110,6 +111,7 @@ def test_request_is_delivered_again_after_a_crash_or_outage(
     ("kind", "online", "waits"),
     [("train", True, True), ("train", False, False), ("query", 1, False)],
 )
+@pytest.mark.slow
 def test_only_online_training_may_exceed_the_timeout(server, client, kind, online, waits):
     with requesting(server, client, SMALL, kind, timeout=0.5) as replies:
         if not online:
@@ -122,6 +124,7 @@ def test_only_online_training_may_exceed_the_timeout(server, client, kind, onlin
     assert not server.link.state.message_ins_store
 
 
+@pytest.mark.slow
 def test_client_refuses_bad_requests_logs_them_and_keeps_serving(server, client, monkeypatch):
     monkeypatch.setattr(node, "logger", logger := Mock())
     for large in (random_content(800_000), RecordDict({"a": ConfigRecord({"a": "a" * 7_000_000})})):

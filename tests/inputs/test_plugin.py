@@ -67,6 +67,7 @@ def test_run_predict_calibrate_and_audit(scenario, tmp_path):
         {"data.test_size": 0, "data.transfer.num_selected": 20},
     ],
 )
+@pytest.mark.slow
 def test_features_do_not_depend_on_the_input_type(scenario, overrides):
     new = signals(20, 1)
     assert fedkd.run(scenario, overrides).student.predict(new.wave).labels == tuple(new.label)

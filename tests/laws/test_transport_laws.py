@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 import numpy as np
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -73,6 +74,7 @@ def test_sinkhorn_value_and_gradient_match_log_domain_reference(problem: Problem
 
 @property_settings
 @given(problems(), st.sampled_from([0.3, 0.1, 0.05, 0.026]))
+@pytest.mark.slow
 def test_sinkhorn_float32_is_close_to_float64(problem: Problem, epsilon: float) -> None:
     a, b, cost = problem
     exact = solve(a, b, gibbs_kernel(cost, epsilon), iterations=20_000, tolerance=1e-5)
@@ -132,6 +134,7 @@ def test_sinkhorn_gradient_matches_finite_differences(problem: Problem) -> None:
 
 @settings(max_examples=10, deadline=None, derandomize=True)
 @given(problems(labels=5, zeros=False))
+@pytest.mark.slow
 def test_sinkhorn_dual_gradient_matches_unrolled_autograd(problem: Problem) -> None:
     a, b, cost = problem
     leaf = a.clone().requires_grad_()

@@ -100,6 +100,7 @@ def weights(
 
 
 @pytest.mark.parametrize("name", ALL_METHODS)
+@pytest.mark.slow
 def test_mlp_student_training_matches_across_devices(
     name: str, weights: Callable[..., list[np.ndarray]]
 ) -> None:

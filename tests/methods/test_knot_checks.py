@@ -139,6 +139,7 @@ def test_logit_gradient_matches_dual_formula_and_finite_differences() -> None:
         (FedDF(temperature=2.0), "onehot"),
     ],
 )
+@pytest.mark.slow
 def test_every_loss_recovers_a_single_teacher(
     method: Method, geometry: Geometry, make_predictions: Callable[..., TeacherPredictions]
 ) -> None:
@@ -156,6 +157,7 @@ def test_every_loss_recovers_a_single_teacher(
     ],
     ids=lambda value: getattr(value, "key", ""),
 )
+@pytest.mark.slow
 def test_summed_teacher_losses_learn_median_and_loss_to_teacher_mixture_learns_mean(
     method: Method, expected: tuple[float, ...], make_predictions: Callable[..., TeacherPredictions]
 ) -> None:

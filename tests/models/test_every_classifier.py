@@ -61,6 +61,7 @@ def global_state() -> tuple[bytes, object, bytes]:
     return torch.get_rng_state().numpy().tobytes(), random.getstate(), numpy_state.tobytes()
 
 
+@pytest.mark.slow
 def test_training_depends_only_on_seed_and_preserves_global_rng(
     model: TrainableModel, tmp_path: Path
 ):

@@ -102,6 +102,7 @@ def assert_same_embeddings(name, cache_dir: Path, texts=TEXTS) -> None:
         for j, form in enumerate(FORMATS)
     ],
 )
+@pytest.mark.slow
 def test_frozen_teacher_matches_transformers(family, form, tmp_path):
     model = save_classifier(folder := tmp_path / "model", family, form)
     if form != "adapter":
@@ -214,6 +215,7 @@ COMBINED = ("unpooled prompt, lowercase, truncated", "static, prompt")
 
 
 @pytest.mark.parametrize("case", [*COMBINED, "chat", "adapter"])
+@pytest.mark.slow
 def test_encoder_and_its_saved_copy_match_sentence_transformers(case, tmp_path):
     folder = save_encoder(tmp_path / "model", case)
     assert_same_embeddings(folder, tmp_path / "cache")

@@ -41,6 +41,7 @@ def normalize(vectors: np.ndarray) -> np.ndarray:
 
 
 @pytest.mark.parametrize("case", [*ALL_MODES, "all modes", "dense", "normalize first"])
+@pytest.mark.slow
 def test_normalized_embeddings_match_sentence_transformers(
     case: str, tiny_bert: str, tmp_path: Path
 ) -> None:

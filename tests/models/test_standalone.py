@@ -121,6 +121,7 @@ def test_student_does_not_need_the_original_encoder(tiny_bert, tmp_path):
         assert not any(str(tmp_path) in file.read_text() for file in folder.rglob("*.json"))
 
 
+@pytest.mark.slow
 def test_only_the_last_rounds_student_is_saved_with_its_sentence_encoder(tiny_bert, tmp_path):
     model = {"model": "encoder", "name": tiny_bert, "epochs": 1}
     scenario = {

@@ -100,6 +100,7 @@ def read(root: Path) -> None:
     check_ledgers_match(comparison)
 
 
+@pytest.mark.slow
 def test_fuzzed_ledgers_raise_only_fedkd_errors(root, tmp_path, capsys):
     fuzz(range(100), root, tmp_path)
 

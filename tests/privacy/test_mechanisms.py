@@ -172,6 +172,7 @@ def test_dp_sgd_ignores_sample_whose_gradient_norm_overflows():
 
 
 @pytest.mark.parametrize("model", MODELS, ids=["linear", "hidden", "vectors"])
+@pytest.mark.slow
 def test_dp_sgd_learns_reproducibly_and_depends_on_noise_key_and_scale(model):
     texts = texts_for(model)
 

@@ -104,6 +104,7 @@ def grid_sweep_page(folder: Path) -> Path:
         grid_sweep_page,
     ],
 )
+@pytest.mark.slow
 def test_report_page_has_no_layout_contrast_or_console_errors(
     browser, write_page: Callable[[Path], Path], tmp_path: Path
 ) -> None:
@@ -135,6 +136,7 @@ def test_html_report_layout_checker_detects_injected_defects(browser) -> None:
         assert fault in faults
 
 
+@pytest.mark.slow
 def test_report_supports_filtering_sorting_and_tooltips(browser, tmp_path: Path) -> None:
     page = open_page(browser, 1400)
     page.goto(classification_page(tmp_path / "scenario" / "0123456789ab").as_uri())

@@ -13,6 +13,7 @@ from tests.system.small import run, small
 
 
 @pytest.mark.parametrize(("learning_rate", "learns"), [(1e-9, False), (0.05, True)])
+@pytest.mark.slow
 def test_untrained_student_triggers_warning(
     tmp_path: Path, learning_rate: float, learns: bool
 ) -> None:

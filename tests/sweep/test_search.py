@@ -44,6 +44,7 @@ def search(folder: Path, table: SweepConfig, evaluations: Evaluations, calls: in
     run_search(table, range(3), evaluate, folder, maximize=False)
 
 
+@pytest.mark.slow
 def test_resumed_search_samples_same_trials(tmp_path: Path) -> None:
     uninterrupted: Evaluations = []
     search(tmp_path / "whole", settings(), uninterrupted)

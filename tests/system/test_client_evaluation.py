@@ -84,6 +84,7 @@ def test_report_names_clients_without_metrics(restricted_run):
     assert 'download="client-evaluation.csv"' in page
 
 
+@pytest.mark.slow
 def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_path):
     def faulty_app(message: Message, context: Context) -> Message:
         request = message.metadata.message_type, context.node_config["partition-id"]
@@ -104,6 +105,7 @@ def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_
     check_metrics(folder, {"withheld": ["travel"], "absent": ["work"]})
 
 
+@pytest.mark.slow
 def test_evaluation_metrics_are_not_requested_under_secure_aggregation(tmp_path):
     method, privacy = [{"name": "cross-entropy"}], {"secure_aggregation": True}
     folder = run(small(tmp_path, clients=CLIENTS, method=method, privacy=privacy))

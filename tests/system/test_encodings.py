@@ -13,6 +13,7 @@ from tests.system.small import run, small
 
 
 @pytest.mark.parametrize(("encoding", "names"), [("uint8", None), ("top-k", ("label", "code"))])
+@pytest.mark.slow
 def test_quantized_encoding_reduces_traffic_and_preserves_accuracy(
     encoding: Encoding, names: tuple[str, ...] | None, completed_run, tmp_path: Path
 ) -> None:

@@ -57,6 +57,7 @@ def chunked_run(tmp_path_factory) -> RunDirectory:
     return run(small(tmp_path_factory.mktemp("chunked"), chunk_size=64))
 
 
+@pytest.mark.slow
 def test_run_resumes_after_server_crash_between_transfer_chunks(chunked_run, tmp_path):
     scenario = small(tmp_path, chunk_size=64)
     with pytest.raises(PowerCutError):

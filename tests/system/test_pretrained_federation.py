@@ -79,6 +79,7 @@ def test_pretrained_teachers_give_identical_results_on_all_backends(
     assert len(ledgers.entries) == len(list(inline.records("ledger")))
 
 
+@pytest.mark.slow
 def test_endpoint_outage_drops_only_its_client_and_leaks_no_private_text(tmp_path: Path) -> None:
     labels = ("joy", "anger")
 

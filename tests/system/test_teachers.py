@@ -32,6 +32,7 @@ def bert(tmp_path_factory) -> str:
     return write_tiny_bert(tmp_path_factory.mktemp("bert"), ["the day was long and calm"] * 20)
 
 
+@pytest.mark.slow
 def test_heterogeneous_teachers_distill_into_transformers_compatible_student(bert, tmp_path):
     teacher = {
         "model": "bow",
@@ -59,6 +60,7 @@ def test_heterogeneous_teachers_distill_into_transformers_compatible_student(ber
     assert list(plain.config.id2label.values()) == result["class_names"]
 
 
+@pytest.mark.slow
 def test_public_texts_are_embedded_once_across_server_clients_and_seeds(
     bert, tmp_path, monkeypatch
 ):

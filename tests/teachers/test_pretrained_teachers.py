@@ -107,9 +107,9 @@ def test_pretrained_teacher_is_rejected_as_student_and_for_dp_training() -> None
     for mechanism in ("dp-sgd", "pate"):
         policy = PrivacyPolicy(mechanism={"name": mechanism}, epsilon=3)
         with raises(PolicyError, key="mechanism", value=mechanism):
-            check_teacher(policy, table, pretrained=True)
+            check_teacher(policy, table)
     policy = PrivacyPolicy(mechanism={"name": "argmax"})
-    check_teacher(policy, table, pretrained=True)
+    check_teacher(policy, table)
 
 
 def write(file: Path, columns: dict[str, Any]) -> PredictionsFileTeacher:

@@ -140,6 +140,7 @@ def test_prompt_teacher_rejects_model_larger_than_memory(
 
 
 @pytest.mark.parametrize(("kind", "tolerance"), [("F32", 1e-5), ("Q8_0", 5e-4)])
+@pytest.mark.slow
 def test_gguf_predictions_match_safetensors(
     kind: str, tolerance: float, folder: str, tmp_path: Path
 ) -> None:

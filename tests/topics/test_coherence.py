@@ -47,6 +47,7 @@ def random_topics(counts: np.ndarray, topics: int, seed: int = 0, top: int = 10)
 @pytest.mark.parametrize(
     ("corpus", "documents"), [("m10", 8355), ("20newsgroups", 1500), ("generated:topics", 2000)]
 )
+@pytest.mark.slow
 def test_coherence_matches_gensim(
     request: pytest.FixtureRequest, corpus: str, documents: int, name: str
 ) -> None:

@@ -45,6 +45,7 @@ CLIENTS = ["client-0", "client-1", "client-2"]
         ),
     ],
 )
+@pytest.mark.slow
 def test_plan_and_run_raise_the_same_error(tmp_path, changes, error):
     scenario = small_topics(tmp_path, **changes)
     assert get_task(scenario).name == "topics"

@@ -75,6 +75,7 @@ def test_result_and_report_include_per_round_metrics(two_rounds: RunDirectory) -
 
 # These messages fall in the co-distillation, prediction and evaluation stages of round 2.
 @pytest.mark.parametrize("message", [51, 64, pytest.param(75, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_run_resumed_in_second_round_matches_uninterrupted_run(
     message: int, two_rounds: RunDirectory, tmp_path: Path
 ) -> None:
@@ -205,6 +206,7 @@ def test_client_changing_num_topics_between_rounds_is_excluded(tmp_path: Path) -
     assert "num_topics_changed" in codes(folder.warnings())
 
 
+@pytest.mark.slow
 def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: Path) -> None:
     """Word counts are requested only once, so the exclusion must be checkpointed."""
 

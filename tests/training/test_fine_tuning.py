@@ -42,6 +42,7 @@ def train(name, loss=LOSS, **settings):
 @pytest.mark.parametrize(
     "kind", ["distilbert", "mpnet", "modernbert", "albert", "camembert", "gpt2", "llama"]
 )
+@pytest.mark.slow
 def test_lora_trains_any_architecture(kind, tiny_bert, tmp_path):
     """Case 79."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(tiny_bert)

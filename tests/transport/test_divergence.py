@@ -61,6 +61,7 @@ def test_divergence_gradient_matches_finite_differences(debias: bool, reach: flo
         assert float(difference) / (2 * step) == pytest.approx(grad, rel=1e-3, abs=1e-5)
 
 
+@pytest.mark.slow
 def test_unbalanced_sinkhorn_with_large_marginal_penalty_approaches_exact_transport() -> None:
     a, b = random_probs(4), random_probs(5)
     transport = divergence(reach=1e4, epsilon=0.005)

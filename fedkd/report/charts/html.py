@@ -97,7 +97,7 @@ class StripChart:
     @property
     def scales(self) -> list[Scale]:
         """The x-axis of each chart column, with a range that covers all points plotted in it."""
-        ticks = 3 if len(self.columns) > 2 else 6
+        ticks = 3 if len(self.columns) > 1 else 6
         return [_scale([*self._values(column)], ticks) for column in range(len(self.columns))]
 
     def _values(self, column: int) -> Iterator[float]:
