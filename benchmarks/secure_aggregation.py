@@ -56,9 +56,18 @@ def enroll(root: Path, names: Collection[str]) -> dict[str, Client]:
         write_text(root / "peers" / f"{name}.pub", key.decode())
         (root / name / "peers").symlink_to(root / "peers")
         config = ClientConfig(
-            name, 0, ("a", "b"), ModelSpec(model="bow"), "float32", "mean", 1, "texts",
-            secure_aggregation=True, deployed=True, declared_samples=1,
-        )  # fmt: skip
+            name,
+            0,
+            ("a", "b"),
+            ModelSpec(model="bow"),
+            "float32",
+            "mean",
+            1,
+            "texts",
+            secure_aggregation=True,
+            deployed=True,
+            declared_samples=1,
+        )
         config.write(folder)
         write_policy(folder, PrivacyPolicy())
         write_agreement(folder.parents[1], None, [RUN])

@@ -185,10 +185,8 @@ class Gate:
         mechanism = get_mechanism(policy)
         if mechanism.unit is None:
             return PrivacyCost(mechanism.name, mechanism.parameters)
-        name, parameters = (
-            mechanism.name,
-            mechanism.parameters | {**release.privacy_cost.parameters},
-        )
+        name = mechanism.name
+        parameters = {**mechanism.parameters, **release.privacy_cost.parameters}
         event = self._event(release, mechanism, repeated=repeated)
         if event is not None:
             self._check_budget(event)

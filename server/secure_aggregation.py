@@ -197,10 +197,8 @@ class SecureAggregationServer:
                     "query.secagg_masked",
                     f"masked/{self.terms.session}/{client}/{start}-{stop}",
                     {**self.fields, **fields, "start": start, "stop": stop},
-                    store.max_reply_bytes(client, chunk),
                 )
                 for client in clients
-                if chunk not in store.received_chunks(client)
             ]
             title = f"secure aggregation: {public.name} rows {start}–{stop}"
             self.dispatcher.request_chunk(store, chunk, requests, title)

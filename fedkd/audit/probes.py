@@ -87,9 +87,9 @@ def collect_attack_inputs(
     with Progress("querying teachers", len(client_dirs), stage=True) as progress:
         for index, (client, path) in enumerate(client_dirs.items()):
             rows = spans[index] if client in few_shot else slice(None)
-            if samples[rows]:
-                teacher_probs[index, rows] = decode(probe.probe(path, samples[rows]), num_classes)
-                odds[index, rows] = probe.probe_odds(path, samples[rows])
+            if batch := samples[rows]:
+                teacher_probs[index, rows] = decode(probe.probe(path, batch), num_classes)
+                odds[index, rows] = probe.probe_odds(path, batch)
             progress.advance(postfix=client)
     _write_probes(folder.root / "audit", sets, teacher_probs)
     attacked = [client for client in sets if client in predictions and sets[client].inputs]

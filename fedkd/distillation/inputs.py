@@ -16,11 +16,11 @@ from fedkd.inputs.spec import InputSpec, as_rows, select_samples
 from fedkd.inputs.text import Texts, is_pair
 
 
-def read_inputs(data: Any, column: str | Sequence[str], key: str) -> Any:
+def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
     """Return the samples as a user's own models take them: a numeric array, or else a list."""
     if isinstance(data, Inputs):
         return data.to_python()
-    data = as_rows(select_samples(data, as_columns(column), key))
+    data = as_rows(select_samples(data, columns, key))
     if not isinstance(data, Tensor) and not (
         type(data) is np.ndarray and data.dtype.kind in "biuf"
     ):
@@ -39,9 +39,8 @@ def read_inputs(data: Any, column: str | Sequence[str], key: str) -> Any:
     return array[:, None] if array.ndim == 1 else array
 
 
-def read_typed(data: Any, column: str | Sequence[str], key: str) -> tuple[Inputs, InputSpec]:
+def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSpec]:
     """Return the samples for a built-in model, and the specification for reading similar ones."""
-    columns = as_columns(column)
     if isinstance(data, Inputs):
         return data, InputSpec.of(data, columns)
     inputs = to_inputs(samples := read_inputs(data, columns, key), key)
@@ -53,11 +52,11 @@ def read_typed(data: Any, column: str | Sequence[str], key: str) -> tuple[Inputs
 
 def default_columns(data: Any, column: str | Sequence[str]) -> list[str]:
     """Resolve ``input_column``. A DataFrame of features, without "text", uses all its columns."""
-    is_default = as_columns(column) == ["text"] and hasattr(data, "select_dtypes")
+    is_default = _as_columns(column) == ["text"] and hasattr(data, "select_dtypes")
     is_table = is_default and "text" not in data and data.select_dtypes("number").shape[1] > 1
-    return as_columns(data.columns if is_table else column)
+    return _as_columns(data.columns if is_table else column)
 
 
-def as_columns(column: str | Sequence[str]) -> list[str]:
+def _as_columns(column: str | Sequence[str]) -> list[str]:
     """Normalize an ``input_column`` argument."""
     return [column] if isinstance(column, str) else list(map(str, column))

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
-from fedkd.distillation.inputs import as_columns, read_inputs, read_typed
+from fedkd.distillation.inputs import read_inputs, read_typed
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
 from fedkd.inputs.spec import InputSpec
 from fedkd.models import MODELS, Classifier, TrainableModel
@@ -153,7 +153,7 @@ class ModuleConfig(TrainableModel):
 
 
 def parse_student(
-    student: Any, data: Any, column: str | Sequence[str], **overrides: Any
+    student: Any, data: Any, columns: list[str], **overrides: Any
 ) -> tuple[TrainableModel, Any, InputSpec]:
     """Return the ``student`` with all set ``overrides``, its inputs and their specification."""
     given = student if isinstance(student, Mapping) else {"model": student}
@@ -162,10 +162,10 @@ def parse_student(
         raise ArgumentError("$key only applies to teachers.", key="student.num_subclasses")
     model = table.get("model")
     if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
-        inputs = read_inputs(data, column, "transfer")
+        inputs = read_inputs(data, columns, "transfer")
         module = _extend(parse_config(ModuleConfig, table, "student"), "patience", len(inputs))
-        return module, inputs, InputSpec(columns=as_columns(column))
-    inputs, spec = read_typed(data, column, "transfer")
+        return module, inputs, InputSpec(columns=columns)
+    inputs, spec = read_typed(data, columns, "transfer")
     model = table.setdefault("model", inputs.default_model)
     config = MODELS.parse(table, "student") if isinstance(model, str) else None
     if not isinstance(config, TrainableModel):

@@ -97,11 +97,11 @@ class InlineGrid(Grid):
         return list(self._contexts)
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Not supported: simulated clients reply within :meth:`send_and_receive`."""
+        """Required by Flower's ``Grid``, but the server only calls :meth:`send_and_receive`."""
         raise NotImplementedError
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Not supported, like :meth:`push_messages`."""
+        """Required by Flower's ``Grid`` and unused, like :meth:`push_messages`."""
         raise NotImplementedError
 
     def send_and_receive(

@@ -80,7 +80,7 @@ class SeedResult:
         """Bytes (sent, received) by each client."""
         return {client: (n.get("up", 0), n.get("down", 0)) for client, n in self.bytes.items()}
 
-    @property
+    @cached_property
     def training_bytes(self) -> tuple[int, int]:
         """Total bytes (sent, received) by the clients, without messages that only evaluate."""
         transfer = self.folder.public / "transfer.inputs"  # Every client needs a copy.

@@ -24,9 +24,9 @@ class TransferConfig(BaseConfig):
     )
     num_augmented: Annotated[int, Field(ge=0, strict=True)] | None = Field(
         None,
-        description="Maximum number of augmented texts to add, or 0 for none. Defaults to four per "
-        "sample, up to 8,000, in one-shot runs with at most 100 bag-of-words teachers and no DP "
-        "or quotas.",
+        description="Maximum number of augmented samples, or 0 for none. Defaults to four per "
+        "sample, up to 8,000, in one-shot runs with at most 100 bow, mlp or sklearn teachers "
+        "and no DP or quotas.",
     )
     num_selected: PositiveInt | None = Field(
         None,

@@ -103,7 +103,7 @@ class TopicClientSetup:
                 key=file.key,
                 value=file.raw_path,
             )
-        return Samples(Texts(texts), np.zeros(len(texts), np.int64), ("",) * len(texts)), notices
+        return Samples.of(Texts(texts), np.zeros(len(texts), np.int64)), notices
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Validate a client's privacy policy and restrict it to the requests this run needs."""

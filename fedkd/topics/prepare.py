@@ -167,7 +167,7 @@ def corpus_to_dataset(corpus: TopicCorpus) -> Samples:
     """Convert a corpus to a dataset, assigning unlabeled documents to class 0."""
     count = len(corpus.texts)
     labels = np.zeros(count, np.int64) if corpus.labels is None else corpus.labels
-    return Samples(Texts(corpus.texts), np.maximum(labels, 0), ("",) * count)
+    return Samples.of(Texts(corpus.texts), np.maximum(labels, 0))
 
 
 def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:

@@ -27,6 +27,7 @@ from fedkd.models.base import Classifier, Epochs, ExportSpec, LearningRate, Trai
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.hf import hub, loading
+from fedkd.models.inputs import eval_batches
 from fedkd.models.runtime import default_device, use_hardware
 from fedkd.models.vision.classifier import ImageClassifier
 from fedkd.scenario.base import PositiveInt
@@ -164,11 +165,11 @@ class FrozenClassifier(FeatureClassifier):
         def compute(missing: Sequence[str]) -> Float32Array:
             images, size = samples[[rows[key] for key in missing]], EVAL_BATCH_SIZE
             vectors = np.empty((len(images), backbone.dim), np.float32)
+            batches = list(eval_batches(np.arange(len(images)), None, size))
             with use_hardware(backbone.to(device), "model.image_size"), torch.no_grad():
-                for start in track(range(0, len(images), size), "Embedding images"):
-                    batch = np.arange(start, min(start + size, len(images)))
+                for indices in track(batches, "Embedding images"):
                     # Rounding depends on the batch size, so cached results use full batches.
-                    batch = np.resize(batch, size) if self.cache_dir else batch
+                    batch = np.resize(indices, size) if self.cache_dir else indices
                     pixels = torch.from_numpy(images[batch].to_array(backbone.shape))
                     vectors[batch] = backbone(pixels.to(device)).cpu().numpy()
             return vectors

@@ -63,12 +63,12 @@ def compare_usage(
     charts = []
     for index, name in enumerate(class_names[:MAX_CLASSES]):
         rows = []
-        for head, shares in zip(heads[:MAX_HEADS], usage[:, index], strict=False):
+        for head, fractions in zip(heads[:MAX_HEADS], usage[:, index], strict=False):
             segments = tuple(
-                Segment(share, to_hex(color), f"subclass {number}, {100 * share:.0f} %")
-                for number, (share, color) in enumerate(zip(shares, cycle(_COLORS)), 1)
+                Segment(fraction, to_hex(color), f"subclass {number}, {100 * fraction:.0f} %")
+                for number, (fraction, color) in enumerate(zip(fractions, cycle(_COLORS)), 1)
             )
-            rows.append((head, segments, f"{100 * shares.max():.0f} %"))
+            rows.append((head, segments, f"{100 * fractions.max():.0f} %"))
         charts.append((name, BarChart(tuple(rows))))
     return charts
 

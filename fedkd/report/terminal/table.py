@@ -52,12 +52,9 @@ def format_table(
     columns = [_align(cells, right=index >= left) for index, cells in enumerate(values, 1)]
     limit = max(width // 3, width - 2 - max(cell_len(cells[0]) for cells in columns))
     names = _align([shorten(name, limit) for name in names], right=False)
-    blocks = [[names]]
-    for column in columns:
-        if (
-            blocks[-1][1:]
-            and sum(cell_len(c[0]) + 2 for c in blocks[-1]) + cell_len(column[0]) > width
-        ):
+    blocks = [[names, columns[0]]]
+    for column in columns[1:]:
+        if cell_len("  ".join(cells[0] for cells in (*blocks[-1], column))) > width:
             blocks.append([names])
         blocks[-1].append(column)
     lines = (zip(*block, strict=True) for block in blocks)

@@ -10,7 +10,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json
 from fedkd.report.export.model_cards import write_model_cards
-from fedkd.report.formatting import format_bytes, format_number
+from fedkd.report.formatting import format_bytes
 from fedkd.report.layout import describe_seeds, render_page, write_page
 from fedkd.report.results import SeedResult, load_results
 from fedkd.report.sections.leakage import describe_leakage
@@ -48,7 +48,6 @@ def write_topic_report(config_folder: Path) -> Path:
         scores=scores_section(summary),
         student=student,
         clients=student.clients[:MAX_COMPARED],
-        number=format_number,
         coherence=draw_coherence(student),
         alignment=draw_alignment(student),
         rounds=rounds_section(results, ("npmi", "perplexity")),
