@@ -17,7 +17,7 @@ from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import file_lock, read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.privacy import laplace_threshold
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon, threshold_delta
+from fedkd.privacy.accountant import PrivacyEvent, as_gaussian, compute_epsilon, threshold_delta
 from fedkd.privacy.budget import LOCK_FILE, Budget, open_budget
 from fedkd.privacy.guarantee import UNPROTECTED, weakest_unit
 from fedkd.privacy.keystream import NoiseStream
@@ -343,7 +343,8 @@ def _teacher_origin(client: Client) -> str:
 
 def _merge_events(first: PrivacyEvent, second: PrivacyEvent) -> PrivacyEvent:
     """Return a single event that upper-bounds the privacy cost of two training runs."""
-    return PrivacyEvent("gaussian", min(first.noise, second.noise), first.count + second.count)
+    noise = min(as_gaussian(first).noise, as_gaussian(second).noise)
+    return PrivacyEvent("gaussian", noise, first.count + second.count)
 
 
 def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> Float64Array:

@@ -85,7 +85,7 @@ def compute_epsilon(events: Iterable[PrivacyEvent], delta: float) -> float:
     Thresholding events use basic composition, and the other events share the remaining delta.
     Epsilon is infinite if no delta remains for them.
     """
-    events = [_upgrade(event) for event in events]
+    events = [as_gaussian(event) for event in events]
     thresholded = [event for event in events if event.name == "laplace-threshold"]
     rest = count_events(event for event in events if event.name != "laplace-threshold")
     remaining = delta - threshold_delta(thresholded)
@@ -139,7 +139,7 @@ def calibrate_noise(
     return high
 
 
-def _upgrade(event: PrivacyEvent) -> PrivacyEvent:
+def as_gaussian(event: PrivacyEvent) -> PrivacyEvent:
     """Bound an event of a removed ε-DP mechanism by a Gaussian one, so that it still counts.
 
     ε-DP implies μ-Gaussian DP (Dong et al., 2022) for μ = 2Φ⁻¹(e^ε / (1 + e^ε)) ≤ ε√(π/2).

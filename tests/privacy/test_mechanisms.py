@@ -7,15 +7,19 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+from opacus.grad_sample import GradSampleModuleFastGradientClipping
 from scipy.stats import kstest, laplace, norm
+from torch.nn.utils import parameters_to_vector
 
+from clients.gate import _merge_events
 from fedkd.errors import ModelError, PolicyError
 from fedkd.inputs import to_inputs
 from fedkd.models.base import TrainableModel
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.determinism import fork_rng
 from fedkd.models.tabular.mlp import MLP
 from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.dp_sgd_training import fit_dp_sgd
+from fedkd.privacy.dp_sgd_training import _clipped_sum, fit_dp_sgd
 from fedkd.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret
 from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism, pate
 from fedkd.privacy.mechanisms.base import TeacherSetup
@@ -147,6 +151,30 @@ def test_dp_sgd_gradient_has_the_accounted_sensitivity_and_noise(model, monkeypa
     full, neighbor = torch.stack(seen).chunk(2)
     np.testing.assert_allclose((full - neighbor).norm(dim=1), clip, rtol=1e-3)
     assert float(full.var(dim=0).mean().sqrt()) == pytest.approx(3 * clip, rel=0.1)
+
+
+def test_clipped_sum_matches_per_sample_autograd():
+    with fork_rng(0):
+        layers = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.Tanh(), torch.nn.Linear(4, 2))
+        features, targets = torch.randn(9, 3), torch.arange(9) % 2
+    losses = torch.nn.functional.cross_entropy(layers(features), targets, reduction="none")
+    each = (torch.autograd.grad(loss, [*layers.parameters()], retain_graph=True) for loss in losses)
+    gradients = torch.stack([parameters_to_vector(parts) for parts in each])
+    norms = gradients.norm(dim=1)
+    clip = float(norms.median())  # Half of the gradients must stay unchanged.
+    wrapped = GradSampleModuleFastGradientClipping(layers, max_grad_norm=clip, loss_reduction="sum")
+    actual = parameters_to_vector(_clipped_sum(wrapped, features, targets))
+    torch.testing.assert_close(actual, (clip / norms).clamp(max=1) @ gradients)
+
+
+@pytest.mark.parametrize("name", ["gaussian", "laplace", "randomized-response"])
+def test_merged_trainings_cost_at_least_as_much_as_separate_ones(name):
+    events = PrivacyEvent(name, 2.0), PrivacyEvent(name, 2.0)
+    for delta in (1e-5, 0.1):
+        assert (
+            compute_epsilon([_merge_events(*events)], delta)
+            >= compute_epsilon(events, delta) - 1e-9
+        )
 
 
 def test_dp_sgd_ignores_sample_whose_gradient_norm_overflows():
