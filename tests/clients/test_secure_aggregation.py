@@ -67,6 +67,19 @@ def test_sparse_sum_is_exact_if_a_committee_member_and_another_client_drop(commi
     measure(tmp_path, inputs, {committee.members[0], min(set(NAMES) - set(committee.members))})
 
 
+@pytest.mark.parametrize("dropped", [set(), {"a"}])
+def test_server_detects_a_forged_share(dropped, clients, tmp_path, monkeypatch):
+    reveal = SecureAggregationClient.reveal_shares
+
+    def forge(session, fields):
+        shares = json.loads(reveal(session, fields)["messages"])
+        return {"messages": json.dumps(shares | {"a": shares["b"]})}
+
+    monkeypatch.setattr(SecureAggregationClient, "reveal_shares", forge)
+    with raises(ReleaseError, code="secagg_mask_mismatch", value="a"):
+        measure(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), dropped)
+
+
 def test_server_stops_without_enough_committee_members(committee, tmp_path):
     with raises(QuorumError, code="too_few_survivors", value=2):
         measure(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), set(committee.members[:2]))
@@ -140,6 +153,7 @@ def test_keys_must_be_signed_by_a_peer_with_the_same_terms(clients):
         ("c", honest),
         ("b", honest | {"mask": masking.public_key(masking.generate_secret())}),
         ("c", join(clients["c"], settings={"noise_multiplier": 0.1}).advertise_keys()),
+        ("f", join(clients["f"], session=f"test-{'0' * 12}").advertise_keys()),
         ("d", join(clients["d"], NAMES[:-1]).advertise_keys()),
         ("e", join(clients["e"], tolerance=Tolerance(2, 7)).advertise_keys()),
     ):

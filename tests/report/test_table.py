@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from rich.cells import cell_len
 
+from fedkd._utils.files import read_json, write_json
 from fedkd.report.results import load_results
 from fedkd.report.summary import summarize
 from fedkd.report.summary_text import print_metrics, print_results
@@ -88,3 +89,12 @@ def test_metrics_table_shows_one_teacher_if_there_are_many(tmp_path: Path, capsy
     names = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
     assert sum(name.startswith("teacher/") for name in names) == 1
     assert names[names.index("knot/sum/size") + 1] == "entropy-matched/knot/sum/size"
+
+
+def test_results_state_the_test_set_confidence_interval(tmp_path: Path, capsys) -> None:
+    file = write_fake_run(tmp_path, seeds=[0], rows=90) / "0" / "result.json"
+    result = read_json(file)
+    result["methods"][METHODS[0]]["bootstrap_error"] = {"accuracy": 0.03}
+    write_json(file, result)
+    print_results(tmp_path)
+    assert "± 0.030" in capsys.readouterr().out
