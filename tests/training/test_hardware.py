@@ -134,7 +134,9 @@ def test_lora_keeps_frozen_weights_in_half_precision(dtype, tiny_bert, tmp_path)
     np.testing.assert_allclose(probs, trainer.predict_proba(built, TEXTS), atol=0.01)
     (tmp_path / "fedkd.json").unlink()
     frozen = FrozenTeacher(name=str(tmp_path), dtype=dtype, batch_size=30)
-    np.testing.assert_array_equal(frozen.predict_raw(TEXTS)[1], probs)
+    # The loaders take different code paths, whose half-precision rounding depends on the CPU.
+    tolerance = torch.finfo(getattr(torch, dtype)).eps
+    np.testing.assert_allclose(frozen.predict_raw(TEXTS)[1], probs, atol=tolerance)
 
 
 def test_topic_distillation_matches_across_devices(monkeypatch):
