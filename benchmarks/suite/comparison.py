@@ -73,7 +73,7 @@ GROUPS = (
         ),
         aggregation=UNCORRECTED,
     ),
-    _students(method("lelp", class_targets="mean", weights="size")),  # KNOT's soft labels
+    _students(method("lelp")),
     _published("feddf", "fedmd"),  # both send the mean logits back to the clients
     _published("ds-fl"),
     {"baseline": [{"name": "local-only"}, {"name": "centralized"}]},

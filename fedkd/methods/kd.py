@@ -11,9 +11,8 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.means import geometric_mean, mixture
-from fedkd.aggregation.weights import WeightingScheme
 from fedkd.losses.kd import soften, tempered_cross_entropy
-from fedkd.methods.base import WEIGHTS_DESCRIPTION, Method, Requirements, Targets, TunableMixin
+from fedkd.methods.base import Method, Requirements, Targets, TunableMixin
 from fedkd.methods.baselines import AveragingMethod
 from fedkd.protocol.predictions import TeacherPredictions
 from fedkd.scenario.base import PositiveFloat
@@ -38,9 +37,10 @@ class SoftTargets(Targets):
 class ConsensusMethod(AveragingMethod):
     """Base class for methods that average the teachers into one distribution, the consensus p̄."""
 
-    weights: WeightingScheme = Field("uniform", description=WEIGHTS_DESCRIPTION)
     class_targets: Literal["logits", "mean"] = Field(
-        "logits", description="Average the teachers' logits (`logits`) or probabilities (`mean`)."
+        "mean",
+        description="Average the teachers' probabilities (`mean`) or logits (`logits`). With "
+        "logits, a teacher that has never seen a class vetoes it.",
     )
 
     @property
@@ -75,7 +75,7 @@ class KD(ConsensusMethod, TunableMixin):
     def _default_key(self) -> str:
         """Default result name: ``kd`` and any non-default temperature and weighting scheme."""
         temperature = None if self.temperature is None else f"{self.temperature:g}"
-        scheme = None if self.weights == "uniform" else self.weights
+        scheme = None if self.weights == "size" else self.weights
         return "/".join(("kd", *(part for part in (temperature, scheme) if part)))
 
     @property

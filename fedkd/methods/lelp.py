@@ -125,8 +125,8 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         default_head = "none" if self.objective == "joint" else "tuned"
         extras = (
             self.splitter if self.splitter != "pca" else None,
-            self.weights if self.weights != "uniform" else None,
-            self.class_targets if self.class_targets != "logits" else None,
+            self.weights if self.weights != "size" else None,
+            self.class_targets if self.class_targets != "mean" else None,
             "tuned" if self.subclass_weight == "tuned" else None,
             None if self.label_head == default_head else f"label-head-{self.label_head}",
         )

@@ -58,8 +58,8 @@ def plan_secure_aggregation(
                 f"The method {method.key!r} needs each teacher's outputs, which $key hides.",
                 key="privacy.secure_aggregation",
                 value=True,
-                hint="Use cross-entropy, ds-fl, knot with `objective = 'mixture'` or "
-                "kd with `class_targets = 'mean'`, or disable secure aggregation.",
+                hint="Use knot, kd, cross-entropy or ds-fl with their default settings, or "
+                "disable secure aggregation.",
             )
         if not method.normalize_weights:
             key = f"method.{index}.normalize_weights"
