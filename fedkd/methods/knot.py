@@ -101,7 +101,7 @@ class KNOT(Method):
     ce_weight: Annotated[float, Field(ge=0)] | None = Field(
         None,
         description="Weight of a cross-entropy term added to the transport loss. The default is 1 "
-        "for the `mixture` objective with the `onehot` geometry, and 0 otherwise.",
+        "for the `mixture` objective and 0 for the others.",
     )
 
     @model_validator(mode="after")
@@ -167,7 +167,9 @@ class KNOT(Method):
             weights = torch.ones(predictions.num_samples, 1)
         else:
             prepared, weights = self._prepare_teachers(predictions, transport)
-        default = float(self.objective == "mixture" and space.geometry == "onehot")
+        # Without cross-entropy, a class whose probability approaches 0 never recovers. The `sum`
+        # objective is the paper's pure loss, whose median-like optimum this term would pull away.
+        default = 1.0 if self.objective == "mixture" else 0.0
         return TransportTargets(
             probs=torch.from_numpy(probs),
             transport=transport,
