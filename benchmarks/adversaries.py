@@ -24,22 +24,22 @@ from clients.adversary import poison_probabilities
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils.files import read_rows
+from fedkd.aggregation.config import AggregationConfig, RobustRule
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import compute_agreement_scores
+from fedkd.app.experiment.prepare import prepare_run, with_attack
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import split_federation
 from fedkd.data.label_space import build_label_space
-from fedkd.experiment.prepare import prepare_run, with_attack
+from fedkd.federation.adversaries import AttackConfig
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.metrics.intervals import paired_difference
 from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.adversaries import AttackConfig
-from fedkd.scenario.aggregation import AggregationConfig, RobustRule
-from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.load import parse_scenario
-from fedkd.training.trainer import predict_proba
+from fedkd.models.training.trainer import predict_proba
 from server.classification.distill import StudentTrainer
 
 CLIENTS, ADVERSARIES = 10, 3

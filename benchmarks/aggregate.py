@@ -28,12 +28,12 @@ import torch  # noqa: E402
 
 from benchmarks.problems import arguments, machine, report, timed  # noqa: E402
 from fedkd.aggregation.means import geometric_mean, mixture  # noqa: E402
+from fedkd.app.scenario.config import LabelsConfig  # noqa: E402
 from fedkd.data.label_space import build_label_space  # noqa: E402
+from fedkd.federation.protocol.encoding import encode_top_k, quantize_sqrt  # noqa: E402
+from fedkd.federation.protocol.predictions import TeacherPredictions  # noqa: E402
 from fedkd.methods.baselines import CrossEntropy, FedDF, SymmetricKL  # noqa: E402
 from fedkd.methods.knot import KNOT  # noqa: E402
-from fedkd.protocol.encoding import encode_top_k, quantize_sqrt  # noqa: E402
-from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
-from fedkd.scenario.config import LabelsConfig  # noqa: E402
 
 SIZES = {
     "full": (200_000, 77, 100),

@@ -40,7 +40,7 @@ from fedkd.data.catalog.download import fetch_dataset  # noqa: E402
 from fedkd.data.generated import generate_moods  # noqa: E402
 from fedkd.data.readers.tables import ColumnNames  # noqa: E402
 from fedkd.models.bow.model import BagOfWords  # noqa: E402
-from fedkd.training import trainer  # noqa: E402
+from fedkd.models.training import trainer  # noqa: E402
 
 DATASETS = ("moods", "amazon_stars", "banking77", "sst2", "sst5")
 NUM_SAMPLES, SEEDS, TEACHERS = 4000, 5, 5

@@ -18,10 +18,10 @@ import numpy as np
 import fedkd
 from benchmarks.evidence import command_line, read_results, write_results
 from fedkd._utils.files import read_json, read_rows
+from fedkd.app.report.formatting import format_interval
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.intervals import confidence_interval
-from fedkd.report.formatting import format_interval
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.load import parse_scenario
 
 CASES = (
     *("ag_news", "amazon_stars", "banking77", "clinc150"),

@@ -22,12 +22,12 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.preprocessing import normalize
 
 from fedkd._utils.files import read_json, write_json
+from fedkd.app.report.formatting import format_interval
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
 from fedkd.metrics.intervals import confidence_interval
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
-from fedkd.report.formatting import format_interval
-from fedkd.scenario.data import DataConfig, LabelsConfig
 
 SOURCES = ("sst2", "banking77")
 ENCODERS = {

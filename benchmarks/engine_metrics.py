@@ -23,7 +23,7 @@ Metrics = dict[str, Any]
 
 def scenario(out: str, clients: int, backend: str = "inline") -> Any:
     """Build a small scenario with bag-of-words teachers and 200 synthetic transfer samples."""
-    from fedkd.scenario.load import parse_scenario
+    from fedkd.app.scenario.load import parse_scenario
 
     return parse_scenario(
         {
@@ -44,8 +44,8 @@ def scenario(out: str, clients: int, backend: str = "inline") -> Any:
 def start_inline(out: str, clients: int) -> Metrics:
     """Time the quickstart scenario from the first import to the first request."""
     start = time.perf_counter()
-    from fedkd.experiment.runner import run_scenario
-    from fedkd.scenario.load import load_scenario
+    from fedkd.app.experiment.runner import run_scenario
+    from fedkd.app.scenario.load import load_scenario
 
     class ReachedError(Exception):
         pass
@@ -111,8 +111,8 @@ def echo_plain(out: str, clients: int) -> Metrics:
 def echo_ours(out: str, clients: int) -> Metrics:
     """Time the echo app on fedkd's Ray engine."""
     from benchmarks.echo import app
-    from fedkd.experiment.prepare import prepare_run
-    from fedkd.experiment.runner import open_engine
+    from fedkd.app.experiment.prepare import prepare_run
+    from fedkd.app.experiment.runner import open_engine
 
     ours = scenario(out, clients, "ray")
     folder = prepare_run(ours, 0)
@@ -127,8 +127,8 @@ def light_inline(out: str, clients: int) -> Metrics:
     """Time ``describe`` and echo requests on the inline engine."""
     from benchmarks.echo import app as echo
     from clients.app import app
-    from fedkd.engines.inline import InlineGrid
-    from fedkd.experiment.prepare import prepare_run
+    from fedkd.app.engines.inline import InlineGrid
+    from fedkd.app.experiment.prepare import prepare_run
 
     folder = prepare_run(scenario(out, clients), 0)
     config: Any = {"seed": 0, "run-folder": str(folder.root.resolve())}
@@ -142,7 +142,7 @@ def many_inline(out: str, clients: int) -> Metrics:
     """Measure the time per stage and the peak memory, in GB, of a complete inline run."""
     from fedkd._utils.files import read_json
     from fedkd._utils.progress import disable_progress
-    from fedkd.experiment.runner import run_scenario
+    from fedkd.app.experiment.runner import run_scenario
 
     light = scenario(out, clients)
     data = light.data.model_copy(update={"source": corpus(out, clients)})

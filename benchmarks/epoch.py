@@ -29,14 +29,14 @@ import torch  # noqa: E402
 from sklearn.feature_extraction.text import TfidfVectorizer  # noqa: E402
 
 from benchmarks.problems import arguments, machine, report, timed  # noqa: E402
+from fedkd.app.scenario.config import LabelsConfig  # noqa: E402
 from fedkd.data.label_space import build_label_space  # noqa: E402
+from fedkd.federation.protocol.predictions import TeacherPredictions  # noqa: E402
 from fedkd.methods.base import Method  # noqa: E402
 from fedkd.methods.baselines import CrossEntropy  # noqa: E402
 from fedkd.methods.knot import KNOT  # noqa: E402
 from fedkd.models.bow.model import BagOfWords  # noqa: E402
-from fedkd.protocol.predictions import TeacherPredictions  # noqa: E402
-from fedkd.scenario.config import LabelsConfig  # noqa: E402
-from fedkd.training import trainer  # noqa: E402
+from fedkd.models.training import trainer  # noqa: E402
 from fedkd.transport.ground_cost import LabelSpace  # noqa: E402
 
 NUM_SAMPLES, TEACHERS, EPOCHS, REPEATS = 4000, 10, 3, 5

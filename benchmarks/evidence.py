@@ -12,7 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_text
-from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.predictions import TeacherPredictions
 
 
 def write_predictions(

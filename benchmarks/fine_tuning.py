@@ -17,8 +17,8 @@ from fedkd.data.catalog.download import fetch_dataset
 from fedkd.models.base import TrainableModel
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
-from fedkd.training.checkpoints import checkpointing
-from fedkd.training.trainer import fit, hard_label_loss, predict_proba
+from fedkd.models.training.checkpoints import checkpointing
+from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
 
 RESULTS = Path(__file__).parent / "results" / "fine_tuning.json"
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"

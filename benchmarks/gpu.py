@@ -21,15 +21,15 @@ import numpy as np
 import torch
 
 from fedkd._utils.files import read_json
-from fedkd.experiment.runner import run_scenario
+from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import load_scenario, parse_scenario
 from fedkd.methods import METHODS
 from fedkd.models.base import Classifier
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.runtime import default_device, describe_device, use_runtime
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import load_scenario, parse_scenario
-from fedkd.scenario.runtime import RuntimeConfig
-from fedkd.training import trainer
+from fedkd.models.runtime import describe_device
+from fedkd.models.training import trainer
 
 REPEATS = 3
 CLIENTS_PER_GPU = (1, 2, 4, 8)

@@ -20,9 +20,9 @@ import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from fedkd._utils.files import read_json, write_json
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
-from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.models.teachers.frozen import FrozenTeacher
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 NUM_TEXTS = 400

@@ -11,14 +11,14 @@ import numpy as np
 import torch
 
 from fedkd._utils.files import read_arrays, read_json, read_json_or_none, write_json
+from fedkd._utils.registry import load_plugins
 from fedkd.aggregation import soft_labels
 from fedkd.aggregation.chunks import compute_weights, read_teachers, weighted_sum
-from fedkd.experiment.runner import run_scenario
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses import cost_matrix
 from fedkd.methods.base import Method, Targets
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.registry import load_plugins
-from fedkd.scenario.config import Scenario
 from fedkd.transport.ground_cost import LabelSpace
 
 RESULTS = Path(__file__).parent / "results" / "label_sets.json"

@@ -60,8 +60,8 @@ def write_embeddings(folder: Path, num_samples: int) -> None:
 
 
 def fit_ours(folder: Path) -> tuple[float, int, list[Float64Array]]:
-    from fedkd.subclass.basis import pca_basis
-    from fedkd.subclass.statistics import class_moments
+    from fedkd.losses.subclass.basis import pca_basis
+    from fedkd.losses.subclass.statistics import class_moments
 
     rows, label = np.load(folder / "h.npy", mmap_mode="r"), np.load(folder / "y.npy")
     member = np.eye(CLASSES, dtype=np.float32)[label]
@@ -132,9 +132,9 @@ def step_costs(steps: int = 300) -> dict[str, dict[str, float]]:
     """Return each student's CPU milliseconds per step for KD, LELP and five-head LELP."""
     from fedkd.data.generated import generate_moods
     from fedkd.data.readers.tables import ColumnNames
-    from fedkd.inputs import to_inputs
+    from fedkd.data.types import to_inputs
     from fedkd.models import parse_model
-    from fedkd.scenario.config import ModelSpec
+    from fedkd.models.spec import ModelSpec
 
     rng = np.random.default_rng(0)
     vectors = to_inputs(rng.normal(size=(4000, EMBEDDING_DIM)))
@@ -159,13 +159,13 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     """Return each method's CPU milliseconds per step, the best of five interleaved repeats."""
     import torch
 
+    from fedkd.data.config import LabelsConfig
     from fedkd.data.label_space import build_label_space
+    from fedkd.federation.protocol.predictions import TeacherPredictions
     from fedkd.methods.kd import KD
     from fedkd.methods.lelp import LELP
-    from fedkd.protocol.predictions import TeacherPredictions
-    from fedkd.scenario.data import LabelsConfig
-    from fedkd.training import trainer
-    from fedkd.training.optimizer import Optimizer
+    from fedkd.models.training import trainer
+    from fedkd.models.training.optimizer import Optimizer
 
     torch.set_num_threads(1)
     rng, num_samples = np.random.default_rng(0), len(texts)

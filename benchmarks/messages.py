@@ -31,13 +31,13 @@ from flwr.cli.build import build_fab_from_files
 from flwr.superlink.grid import HttpGrid
 
 from benchmarks.engines import environment
-from fedkd._flower.executor import LongPollingGrid, open_run
 from fedkd._utils.processes import terminate_tree
-from fedkd.deploy.approval.decisions import receive_job
-from fedkd.deploy.layout import create_job
-from fedkd.deploy.settings import PROTOCOL_VERSION
-from fedkd.experiment.prepare import prepare_run
-from fedkd.protocol.messages import max_reply_bytes, read_refusal, request_content
+from fedkd.app.deploy.approval.decisions import receive_job
+from fedkd.app.deploy.layout import create_job
+from fedkd.app.deploy.settings import PROTOCOL_VERSION
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.federation._flower.executor import LongPollingGrid, open_run
+from fedkd.federation.protocol.messages import max_reply_bytes, read_refusal, request_content
 from tests.deploy.conftest import CLIENTS
 from tests.deploy.federation import enroll
 from tests.system.deployment import Deployment, free_ports, running, wait_for

@@ -12,7 +12,7 @@ from typing import Any
 
 import fedkd
 from benchmarks.evidence import read_results, write_results
-from fedkd.audit.run import audit_seed
+from fedkd.app.audit.run import audit_seed
 
 RESULTS = Path(__file__).parent / "results" / "open_set_risks.json"
 MODELS = {

@@ -20,10 +20,10 @@ import pyarrow as pa
 import pyarrow.csv as pc
 
 from fedkd._utils.files import read_json, write_json
-from fedkd.audit.run import audit_seed
+from fedkd.app.audit.run import audit_seed
+from fedkd.app.experiment.runner import run_scenario
 from fedkd.data.catalog.download import fetch_dataset
-from fedkd.experiment.runner import run_scenario
-from fedkd.privacy.ledger_comparison import compare_ledgers
+from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from tests.hub import SMOLLM2
 from tests.system.pretrained_teachers import FiveClients
 

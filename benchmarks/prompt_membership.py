@@ -20,11 +20,11 @@ import numpy as np
 from benchmarks.pretrained_teachers import read_phrases
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import write_json
-from fedkd.audit.attacks.membership import confidence_scores, lira_scores
-from fedkd.audit.attacks.scoring import evaluate_attack
+from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
+from fedkd.app.audit.attacks.scoring import evaluate_attack
 from fedkd.models.determinism import single_thread
-from fedkd.teachers.base import TeacherContext, query_teacher, sample_few_shot
-from fedkd.teachers.prompt import CausalLMTeacher
+from fedkd.models.teachers.base import TeacherContext, query_teacher, sample_few_shot
+from fedkd.models.teachers.prompt import CausalLMTeacher
 from tests.hub import SMOLLM2
 from tests.system.pretrained_teachers import LABELS
 

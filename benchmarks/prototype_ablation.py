@@ -16,11 +16,11 @@ from scipy.special import softmax
 
 from benchmarks.evidence import write_results
 from benchmarks.privacy import DATASETS, MODEL, RESULTS
-from fedkd.classification.prototypes import frozen_features
+from fedkd.app.tasks.classification.prototypes import frozen_features
 from fedkd.data.catalog.download import fetch_dataset
+from fedkd.federation.privacy import prototypes
 from fedkd.metrics.scores import compute_scores
-from fedkd.privacy import prototypes
-from fedkd.scenario.config import ModelSpec
+from fedkd.models.spec import ModelSpec
 
 NOISE = 3.73 * (10 / 4) ** 0.5
 CONDITIONS = ("in-domain", "off-domain", "200 public", "imbalanced")

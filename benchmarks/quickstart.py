@@ -6,10 +6,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import fedkd
-from fedkd.report.results import load_results
-from fedkd.report.summary import summarize
-from fedkd.report.summary_text import OVERVIEW_HEADER, overview_rows
-from fedkd.report.terminal.table import format_table
+from fedkd.app.report.results import load_results
+from fedkd.app.report.summary import summarize
+from fedkd.app.report.summary_text import OVERVIEW_HEADER, overview_rows
+from fedkd.app.report.terminal.table import format_table
 
 RESULT = Path(__file__).with_name("results") / "quickstart.txt"
 

@@ -146,7 +146,12 @@ def write_scenario(folder: Path, name: str) -> Path:
 
 def command(checkout: Path, folder: Path, *arguments: object) -> None:
     """Run the ``fedkd`` CLI from ``checkout`` and append its output to ``folder/log.txt``."""
-    argv = [sys.executable, "-c", "from fedkd.cli.app import main; main()", *map(str, arguments)]
+    argv = [
+        sys.executable,
+        "-c",
+        "from fedkd.app.cli.app import main; main()",
+        *map(str, arguments),
+    ]
     paths = os.pathsep.join([str(checkout), os.environ.get("PYTHONPATH", "")])
     with (folder / "log.txt").open("a", encoding="utf-8") as log:
         log.write(f"$ fedkd {' '.join(map(str, arguments))}\n")

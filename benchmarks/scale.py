@@ -30,8 +30,8 @@ import numpy as np
 from benchmarks.engines import environment, table
 from fedkd._utils.files import read_json
 from fedkd._utils.progress import disable_progress
-from fedkd.experiment.runner import run_scenario
-from fedkd.scenario.load import parse_scenario
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.load import parse_scenario
 
 ROOT = Path(__file__).resolve().parents[1]
 NUM_TEST, WORDS = 200, 12

@@ -27,17 +27,17 @@ from clients.faults import ClientCrashError
 from clients.secure_aggregation import SecureAggregationClient
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json_or_none, write_json, write_text
-from fedkd.deploy.certificates import make_node_key
-from fedkd.engines.inline import InlineGrid
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.client_config import ClientConfig, write_agreement
-from fedkd.protocol.job import JOB_FILE
-from fedkd.protocol.messages import Fields
-from fedkd.protocol.receipts import ClientRegistry
-from fedkd.protocol.release import Release
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import ModelSpec
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.app.deploy.certificates import make_node_key
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.client_config import ClientConfig, write_agreement
+from fedkd.federation.protocol.job import JOB_FILE
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.receipts import ClientRegistry
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.spec import ModelSpec
 from server.requests import RequestDispatcher
 from server.secure_aggregation import SecureAggregationServer
 from server.store import PublicSet

@@ -13,7 +13,7 @@ from pathlib import Path
 from sklearn import datasets
 
 import fedkd
-from fedkd.cli.init import init
+from fedkd.app.cli.init import init
 
 RESULTS = Path(__file__).resolve().with_name("results") / "tables.json"
 SEEDS = range(5)

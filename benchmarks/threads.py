@@ -13,14 +13,13 @@ from pathlib import Path
 from statistics import median
 
 from fedkd._utils.files import write_json
+from fedkd._utils.runtime import RuntimeConfig, use_runtime
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
 from fedkd.data.samples import Samples
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.runtime import use_runtime
-from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.scenario.runtime import RuntimeConfig
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 
 MODEL = Transformer(name="sentence-transformers/all-MiniLM-L6-v2", epochs=1)
 REPEATS = 3

@@ -14,11 +14,11 @@ from typing import Any
 import pandas as pd
 
 from benchmarks.evidence import command_line, read_results, write_results
+from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.report.results import read_result
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.data.config import DataConfig
 from fedkd.data.corpus import load_unlabeled
-from fedkd.experiment.runner import open_engine, run_seed
-from fedkd.report.results import read_result
-from fedkd.scenario.data import DataConfig
-from fedkd.scenario.load import parse_scenario
 
 BOW = {"model": "bow"}
 MINILM = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}

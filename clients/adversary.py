@@ -11,8 +11,8 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.open_set import MAX_ODDS
-from fedkd.protocol.client_config import ClientConfig
-from fedkd.scenario.adversaries import AttackConfig
+from fedkd.federation.adversaries import AttackConfig
+from fedkd.federation.protocol.client_config import ClientConfig
 
 
 def poison_probabilities(probs: Float64Array, config: ClientConfig, set_name: str) -> Float64Array:

@@ -1,7 +1,7 @@
 """The Flower ClientApp, with one handler per message type behind the client's privacy gate.
 
 A handler takes the client and the request fields and returns a release or metrics. Register the
-message type of a new handler in :mod:`fedkd.requests`.
+message type of a new handler in :mod:`fedkd.federation.requests`.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.heartbeat import ACTIVITY
+from fedkd._utils.runtime import use_runtime
+from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
-from fedkd.models.runtime import use_runtime
-from fedkd.protocol.client_config import check_agreement
-from fedkd.protocol.messages import (
+from fedkd.federation.protocol.client_config import check_agreement
+from fedkd.federation.protocol.messages import (
     REFUSED,
     REFUSED_CODE,
     REFUSED_KEY,
@@ -31,10 +32,9 @@ from fedkd.protocol.messages import (
     parse_request,
     refusal_content,
 )
-from fedkd.protocol.release import Release
-from fedkd.requests import REQUESTS, request_kind
-from fedkd.scenario.load import run_dir_from_run_config
-from fedkd.training.checkpoints import checkpointing
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.requests import REQUESTS, request_kind
+from fedkd.models.training.checkpoints import checkpointing
 
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus

@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray
+from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.files import (
     count_rows,
     hash_directory,
@@ -20,22 +21,19 @@ from fedkd._utils.files import (
     write_arrays,
 )
 from fedkd._utils.seeds import derive_seed, teacher_seed
-from fedkd.cache.stages import StageCache
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
-from fedkd.inputs.base import Inputs
-from fedkd.inputs.storage import StoredDataset, load_dataset
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, uses_prototypes
+from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
+from fedkd.federation.privacy.mechanisms.base import TeacherSetup
+from fedkd.federation.privacy.policy import check_accepts, read_policy
+from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
+from fedkd.federation.protocol.messages import Scalar
+from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
+from fedkd.federation.protocol.release import RowRange
+from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.models import is_pretrained, is_trainable
-from fedkd.privacy.keystream import NoiseKey, NoiseStream
-from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.privacy.mechanisms.base import TeacherSetup
-from fedkd.privacy.mechanisms.prototypes import uses_prototypes
-from fedkd.privacy.policy import check_accepts, read_policy
-from fedkd.protocol.client_config import ClientConfig, read_client_config
-from fedkd.protocol.messages import Scalar
-from fedkd.protocol.receipts import EntrySigner, receipt_signer
-from fedkd.protocol.release import RowRange, fingerprint
-from fedkd.run_directory import ROUNDS_DIR, RunDirectory, run_name
-from fedkd.scenario.privacy import PrivacyPolicy
 
 from .public_sets import PUBLIC_SETS, public_fingerprint, public_inputs
 

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
-from fedkd._flower.serde import decode_content, encode_content
 from fedkd._utils.seeds import make_rng
-from fedkd.protocol.client_config import ClientConfig
-from fedkd.protocol.messages import ARRAYS, METADATA, Fields
-from fedkd.requests import FaultStage
-from fedkd.scenario.faults import FaultKind
+from fedkd.federation._flower.serde import decode_content, encode_content
+from fedkd.federation.faults import FaultKind
+from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.messages import ARRAYS, METADATA, Fields
+from fedkd.federation.requests import FaultStage
 
 from .client import Client
 

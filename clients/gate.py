@@ -12,32 +12,37 @@ from functools import partial
 import numpy as np
 from flwr.app import RecordDict
 
-from fedkd._flower.serde import content_bytes, encode_content
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import file_lock, read_json_or_none, write_json, write_text
 from fedkd.errors import BudgetError, PolicyError
-from fedkd.privacy import laplace_threshold
-from fedkd.privacy.accountant import PrivacyEvent, as_gaussian, compute_epsilon, threshold_delta
-from fedkd.privacy.budget import LOCK_FILE, Budget, open_budget
-from fedkd.privacy.guarantee import UNPROTECTED, weakest_unit
-from fedkd.privacy.keystream import NoiseStream
-from fedkd.privacy.ledger import LedgerEntry, metrics_entry, release_entry
-from fedkd.privacy.mechanisms import Mechanism, get_mechanism
-from fedkd.privacy.mechanisms.prototypes import Prototypes
-from fedkd.privacy.policy import check_policy, read_policy
-from fedkd.protocol.client_config import FORECAST_FILE
-from fedkd.protocol.encoding import describe_encoding, encode, prediction_mask
-from fedkd.protocol.messages import (
+from fedkd.federation._flower.serde import content_bytes, encode_content
+from fedkd.federation.privacy import laplace_threshold
+from fedkd.federation.privacy.accountant import (
+    PrivacyEvent,
+    as_gaussian,
+    compute_epsilon,
+    threshold_delta,
+)
+from fedkd.federation.privacy.budget import LOCK_FILE, Budget, open_budget
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_unit
+from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.ledger import LedgerEntry, metrics_entry, release_entry
+from fedkd.federation.privacy.mechanisms import Mechanism
+from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
+from fedkd.federation.privacy.policy import check_policy, read_policy
+from fedkd.federation.protocol.client_config import FORECAST_FILE
+from fedkd.federation.protocol.encoding import describe_encoding, encode, prediction_mask
+from fedkd.federation.protocol.messages import (
     Fields,
     get_metric_names,
     metrics_content,
     parse_metrics,
     release_content,
 )
-from fedkd.protocol.receipts import attach_receipt
-from fedkd.protocol.release import PrivacyCost, Release, RowRange
-from fedkd.requests import REQUESTS, RequestKind
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation.protocol.receipts import attach_receipt
+from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
+from fedkd.federation.requests import REQUESTS, RequestKind
 
 from .client import RELEASES_DIR, Client
 

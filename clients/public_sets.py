@@ -9,11 +9,11 @@ import numpy as np
 
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import write_array
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import fingerprint, load_dataset
 from fedkd.errors import ReleaseError
-from fedkd.inputs.base import Inputs
-from fedkd.inputs.storage import load_dataset
-from fedkd.protocol.client_config import ClientConfig
-from fedkd.protocol.release import RowRange, fingerprint
+from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.release import RowRange
 
 PUBLIC_SETS = ("transfer", "test")
 

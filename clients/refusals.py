@@ -12,8 +12,8 @@ import traceback
 
 from fedkd._utils.files import append_jsonl, read_jsonl
 from fedkd.errors import DeployError, FedkdError, LedgerError, PolicyError, ReleaseError
-from fedkd.protocol.client_config import REFUSALS_FILE
-from fedkd.protocol.messages import Failure
+from fedkd.federation.protocol.client_config import REFUSALS_FILE
+from fedkd.federation.protocol.messages import Failure
 
 from .client import Client
 

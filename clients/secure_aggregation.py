@@ -19,14 +19,15 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import hash_file, read_json, write_secret
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
-from fedkd.privacy.secure_aggregation import masking
-from fedkd.privacy.secure_aggregation.shamir import split_secret
-from fedkd.privacy.secure_aggregation.terms import Committee, Terms
-from fedkd.protocol.job import JOB_FILE
-from fedkd.protocol.messages import Fields
-from fedkd.protocol.release import Release, fingerprint
-from fedkd.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
+from fedkd.federation.privacy.secure_aggregation import masking
+from fedkd.federation.privacy.secure_aggregation.shamir import split_secret
+from fedkd.federation.privacy.secure_aggregation.terms import Committee, Terms
+from fedkd.federation.protocol.job import JOB_FILE
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
 
 from .client import Client
 

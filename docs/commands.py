@@ -9,7 +9,7 @@ from typing import Any
 
 import typer
 
-from fedkd.cli.app import app
+from fedkd.app.cli.app import app
 
 PAGE = Path(__file__).with_name("commands.md")
 INTRO = """# CLI reference

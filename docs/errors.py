@@ -16,19 +16,19 @@ import numpy as np
 
 from clients.gate import word_release_cost
 from fedkd import errors
-from fedkd.audit.claimed_epsilon import EpsilonBounds
-from fedkd.audit.run import AuditResult, check_no_violations
+from fedkd.app.audit.claimed_epsilon import EpsilonBounds
+from fedkd.app.audit.run import AuditResult, check_no_violations
+from fedkd.app.deploy.settings import read_client_settings
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.deploy.settings import read_client_settings
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.laplace_threshold import WordNoise
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.policy import merge_policies
+from fedkd.federation.protocol.release import PrivacyCost, Release, check_release
+from fedkd.federation.run_directory import lock_run_directory
 from fedkd.models.serialization import read_metadata
-from fedkd.privacy.laplace_threshold import WordNoise
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.policy import merge_policies
-from fedkd.protocol.release import PrivacyCost, Release, check_release
-from fedkd.run_directory import lock_run_directory
-from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.privacy import PrivacyPolicy
 from server.requests import require_quorum
 
 PAGE = Path(__file__).with_name("errors.md")

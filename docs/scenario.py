@@ -10,13 +10,13 @@ from typing import NamedTuple
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
+from fedkd._utils.validation import nested_config_type
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.schema import format_default, is_list, type_name
+from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS, is_pretrained
-from fedkd.privacy.mechanisms import MECHANISMS
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.schema import format_default, is_list, type_name
 from fedkd.topics.method import TopicMethod
-from fedkd.validation import nested_config_type
 
 PAGE = Path(__file__).with_name("scenario.md")
 INTRO = """# Configuration

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 import lazy_loader
 
 if TYPE_CHECKING:
-    from fedkd.api import load_student, plan, redistill, run
-    from fedkd.distillation.api import DistillResult, distill, open_set_odds
-    from fedkd.experiment.results import RunResults
+    from fedkd.app.api import load_student, plan, redistill, run
+    from fedkd.app.experiment.results import RunResults
+    from fedkd.app.report.terminal.plan import Plan
+    from fedkd.app.scenario.config import Scenario
+    from fedkd.app.scenario.load import load_scenario
+    from fedkd.federation.privacy.mechanisms.base import Mechanism
     from fedkd.methods.base import Method, Requirements
-    from fedkd.privacy.mechanisms.base import Mechanism
-    from fedkd.report.terminal.plan import Plan
-    from fedkd.scenario.config import Scenario
-    from fedkd.scenario.load import load_scenario
-    from fedkd.student import Prediction, Student
+    from fedkd.methods.distillation.api import DistillResult, distill, open_set_odds
+    from fedkd.models.student import Prediction, Student
 
 __version__ = "0.2.0"
 __all__ = [
@@ -46,15 +46,15 @@ __all__ = [
 __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
-        "api": ["load_student", "plan", "redistill", "run"],
-        "distillation.api": ["DistillResult", "distill", "open_set_odds"],
-        "experiment.results": ["RunResults"],
+        "app.api": ["load_student", "plan", "redistill", "run"],
+        "methods.distillation.api": ["DistillResult", "distill", "open_set_odds"],
+        "app.experiment.results": ["RunResults"],
         "methods.base": ["Method", "Requirements"],
-        "privacy.mechanisms.base": ["Mechanism"],
-        "report.terminal.plan": ["Plan"],
-        "scenario.load": ["load_scenario"],
-        "scenario.config": ["Scenario"],
-        "student": ["Prediction", "Student"],
+        "federation.privacy.mechanisms.base": ["Mechanism"],
+        "app.report.terminal.plan": ["Plan"],
+        "app.scenario.load": ["load_scenario"],
+        "app.scenario.config": ["Scenario"],
+        "models.student": ["Prediction", "Student"],
     },
 )
 

@@ -1,5 +1,5 @@
 """Entry point for ``python -m fedkd``."""
 
-from fedkd.cli.app import main
+from fedkd.app.cli.app import main
 
 main()

@@ -7,11 +7,11 @@ from pathlib import Path
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
+from fedkd._utils.runtime import use_runtime
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.scenario.load import read_scenario, scenario_from_run_config
 from fedkd.errors import QuorumError
-from fedkd.experiment.prepare import prepare_run
-from fedkd.models.runtime import use_runtime
-from fedkd.run_directory import RunDirectory, lock_run_directory
-from fedkd.scenario.load import read_scenario, scenario_from_run_config
+from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 
 from .requests import failure_reasons
 from .run import run_seed

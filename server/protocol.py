@@ -11,7 +11,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import Notice, ReleaseError
-from fedkd.protocol.messages import (
+from fedkd.federation.protocol.messages import (
     REFUSED,
     REFUSED_CODE,
     REFUSED_KEY,
@@ -21,8 +21,8 @@ from fedkd.protocol.messages import (
     parse_description,
     parse_metrics,
 )
-from fedkd.protocol.release import check_field
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.protocol.release import check_field
+from fedkd.federation.run_directory import RunDirectory
 
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
 from .store import ReleaseStore

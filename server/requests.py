@@ -14,8 +14,9 @@ from itertools import islice
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
 
-from fedkd._flower.serde import content_bytes, encode_content
+from fedkd._utils.logs import printable
 from fedkd._utils.progress import Progress
+from fedkd.app.report.formatting import join_words
 from fedkd.errors import (
     BudgetError,
     LedgerError,
@@ -24,9 +25,9 @@ from fedkd.errors import (
     QuorumError,
     ReleaseError,
 )
-from fedkd.logs import printable
-from fedkd.privacy.accountant import PrivacyEvent
-from fedkd.privacy.ledger import (
+from fedkd.federation._flower.serde import content_bytes, encode_content
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.ledger import (
     LEDGER_FILE,
     LedgerEntry,
     comparable_fields,
@@ -34,7 +35,7 @@ from fedkd.privacy.ledger import (
     open_ledger,
     release_entry,
 )
-from fedkd.protocol.messages import (
+from fedkd.federation.protocol.messages import (
     METADATA,
     ROUND,
     Failure,
@@ -46,15 +47,14 @@ from fedkd.protocol.messages import (
     read_refusal,
     request_content,
 )
-from fedkd.protocol.receipts import (
+from fedkd.federation.protocol.receipts import (
     ClientRegistry,
     detach_receipt,
     read_client_registry,
 )
-from fedkd.protocol.release import RowRange, malformed
-from fedkd.report.formatting import join_words
-from fedkd.requests import REQUESTS, request_kind
-from fedkd.run_directory import RunDirectory, run_name
+from fedkd.federation.protocol.release import RowRange, malformed
+from fedkd.federation.requests import REQUESTS, request_kind
+from fedkd.federation.run_directory import RunDirectory, run_name
 
 from .store import ReleaseStore
 
@@ -73,7 +73,7 @@ class Request:
 
     Attributes:
         client: Client name, or a node alias until the client has identified itself.
-        message_type: Flower message type; see :data:`fedkd.requests.REQUESTS`.
+        message_type: Flower message type; see :data:`fedkd.federation.requests.REQUESTS`.
         request_id: Identifier that is stable across retries and restarts.
         fields: Request parameters.
         max_reply_bytes: Size limit of the reply.

@@ -6,10 +6,10 @@ import hashlib
 from dataclasses import replace
 from pathlib import Path
 
+from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
-from fedkd.cache.stages import read_stamps
-from fedkd.report.results import SeedResult
-from fedkd.run_directory import RunDirectory
+from fedkd.app.report.results import SeedResult
+from fedkd.federation.run_directory import RunDirectory
 
 from .requests import parse_round_index
 from .task import RunContext

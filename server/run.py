@@ -7,10 +7,10 @@ from typing import Any
 from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import Notice, QuorumError
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.task import get_task
+from fedkd.federation.run_directory import RunDirectory
 
 from .result import link_main_student, write_result
 from .task import ClientSample, OutcomeT, RunContext, ServerTask

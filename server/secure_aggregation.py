@@ -22,18 +22,24 @@ from flwr.app import RecordDict
 from fedkd._utils.arrays import UInt32Array
 from fedkd._utils.files import read_json, write_array, write_json
 from fedkd.errors import Notice, QuorumError, ReleaseError
-from fedkd.privacy.secure_aggregation import masking
-from fedkd.privacy.secure_aggregation.masking import SECRET_BYTES, SHARE_BYTES, TAG_BYTES
-from fedkd.privacy.secure_aggregation.shamir import reconstruct_secret
-from fedkd.privacy.secure_aggregation.terms import (
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.secure_aggregation import masking
+from fedkd.federation.privacy.secure_aggregation.masking import SECRET_BYTES, SHARE_BYTES, TAG_BYTES
+from fedkd.federation.privacy.secure_aggregation.shamir import reconstruct_secret
+from fedkd.federation.privacy.secure_aggregation.terms import (
     MAX_MASKED_SIMULATION,
     Committee,
     Terms,
     plan_tolerance,
 )
-from fedkd.protocol.messages import Fields, parse_description
-from fedkd.protocol.release import Release, RowRange, check_field, check_header, malformed
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation.protocol.messages import Fields, parse_description
+from fedkd.federation.protocol.release import (
+    Release,
+    RowRange,
+    check_field,
+    check_header,
+    malformed,
+)
 
 from .requests import Request, RequestDispatcher, require_quorum
 from .store import FRAMING_BYTES, PublicSet, ReleaseStore

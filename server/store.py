@@ -10,10 +10,11 @@ from functools import cached_property
 from pathlib import Path
 
 from fedkd._utils.files import append_jsonl, read_json, read_jsonl
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError, ScenarioError
-from fedkd.privacy.ledger import hash_release
-from fedkd.protocol.release import Release, RowRange, fingerprint
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.privacy.ledger import hash_release
+from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.run_directory import RunDirectory
 
 RECEIVED_FILE = "received.jsonl"
 FRAMING_BYTES = 4096  # maximum size of a message excluding its arrays
@@ -63,7 +64,7 @@ class PublicSet:
 
 
 def drop_excluded_clients(folder: RunDirectory, clients: Iterable[str]) -> list[str]:
-    """Delete the copied releases of the clients that ``fedkd distill`` excludes; list the rest."""
+    """Delete the copied releases of clients that ``fedkd redistill`` excludes; list the rest."""
     excluded = read_json(folder.origin)["excluded"]
     for client in excluded:
         for directory in (folder.transfer_predictions, folder.test_predictions):
@@ -74,7 +75,7 @@ def drop_excluded_clients(folder: RunDirectory, clients: Iterable[str]) -> list[
 
 
 def not_stored_error(what: str) -> ScenarioError:
-    """Build the error for a release that ``fedkd distill`` needs but cannot request."""
+    """Build the error for a release that ``fedkd redistill`` needs but cannot request."""
     message = f"These settings need {what}, which the stored releases do not include."
     hint = "Use `fedkd run`, which queries the clients again."
     return ScenarioError(message, code="release_not_stored", hint=hint)

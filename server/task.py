@@ -8,11 +8,11 @@ from typing import Protocol, TypeVar
 
 from flwr.serverapp import Grid
 
-from fedkd.protocol.release import fingerprint
-from fedkd.report.results import SeedResult
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.rounds import RoundsConfig
+from fedkd.app.report.results import SeedResult
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.run_directory import RunDirectory
 
 from .requests import RequestDispatcher
 from .store import PublicSet

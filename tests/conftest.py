@@ -14,10 +14,10 @@ import pytest
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.garbage_collection import tune_gc
-from fedkd.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.predictions import TeacherPredictions
 
 if TYPE_CHECKING:
-    from fedkd.run_directory import RunDirectory
+    from fedkd.federation.run_directory import RunDirectory
 
 MakePredictions = Callable[..., TeacherPredictions]
 
@@ -111,6 +111,6 @@ def make_predictions(tmp_path: Path) -> MakePredictions:
 @pytest.fixture
 def noisy_label(monkeypatch):
     """Register the custom privacy mechanism "noisy-label" in this process."""
-    from fedkd.privacy.mechanisms import MECHANISMS
+    from fedkd.federation.privacy.mechanisms import MECHANISMS
 
     monkeypatch.setitem(MECHANISMS.builtin_paths, "noisy-label", "tests.noisy_label:NoisyLabel")

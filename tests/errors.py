@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ValidationError
 
+from fedkd._utils.validation import translate_errors
 from fedkd.errors import StructuredError
-from fedkd.validation import translate_errors
 
 
 @contextmanager
@@ -41,7 +41,7 @@ def assert_error(error: Any, *, mentions: str | Iterable[str] = (), **fields: An
 
 def run_cli(*arguments: str | Path, cwd: Path = Path()) -> None:
     """Run a CLI command in this process and let its error propagate, for use with ``raises``."""
-    from fedkd.cli.app import app
+    from fedkd.app.cli.app import app
 
     with chdir(cwd):
         app([str(argument) for argument in arguments], standalone_mode=False)
@@ -49,7 +49,7 @@ def run_cli(*arguments: str | Path, cwd: Path = Path()) -> None:
 
 def assert_refused(content: Any, error_type: type[Exception], **fields: str | None) -> None:
     """Assert that a client's reply is a refusal with this error type, ``key`` and ``code``."""
-    from fedkd.protocol.messages import read_refusal
+    from fedkd.federation.protocol.messages import read_refusal
 
     refusal = read_refusal(content)
     assert refusal is not None, "the client did not refuse"

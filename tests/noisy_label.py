@@ -4,8 +4,8 @@ from typing import Literal
 
 import numpy as np
 
-from fedkd.privacy.accountant import PrivacyEvent
-from fedkd.privacy.mechanisms.base import OutputPerturbation
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.mechanisms.base import OutputPerturbation
 
 
 class NoisyLabel(OutputPerturbation):

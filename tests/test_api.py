@@ -13,7 +13,7 @@ import pytest
 
 import fedkd
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
 from tests.system.small import small, write_scenario
 

@@ -4,61 +4,25 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
 
+from fedkd._utils.validation import valid_keys_at
+from fedkd.app.scenario.config import Scenario
+from fedkd.federation.client_settings import ClientSettings
+from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS
-from fedkd.privacy.mechanisms import MECHANISMS
-from fedkd.scenario.client import ClientSettings
-from fedkd.scenario.config import Scenario
-from fedkd.validation import valid_keys_at
 
 ROOT = Path(__file__).resolve().parents[1]
 APPS = ("clients", "server")
-# Lowest layer first. A package may only import packages on earlier lines.
-LAYERS = """
-errors logs
-_utils
-validation requests student
-format_version
-registry
-inputs
-cache
-run_directory
-_flower
-transport
-scenario
-aggregation
-protocol
-models data
-training
-teachers
-onnx_export text_loss
-subclass
-losses
-privacy metrics
-methods
-distillation
-flower
-engines
-audit
-report
-classification topics
-task
-experiment
-sweep
-deploy
-api
-fedkd
-cli
-__main__
-clients server
-"""
-LEVEL = {part: level for level, line in enumerate(LAYERS.split("\n")) for part in line.split()}
+# Everything else under `fedkd/` is the library, layer 0. The two Flower apps come last.
+LAYERS = {"federation": 1, "app": 2, "fedkd": 2, "__main__": 2, "clients": 3, "server": 3}
 
 
 def source_files(*packages: str) -> list[Path]:
@@ -74,45 +38,79 @@ MODULES = {
 }
 
 
-def top_level_package(module: str) -> str:
-    """Return the package or file directly below ``fedkd``, or the app."""
-    first, *rest = module.split(".")
-    return rest[0] if first == "fedkd" and rest else first
+def package(module: str, depth: int = 1) -> str:
+    """Return the first ``depth`` parts of a module's name below ``fedkd``."""
+    return ".".join(module.removeprefix("fedkd.").split(".")[:depth])
 
 
-def imports(module: str) -> Iterator[tuple[int, str]]:
-    """Yield the line and name of each internal import in a module, including lazy ones."""
-    package = module if MODULES[module].endswith("__init__.py") else module.rpartition(".")[0]
-    for node in ast.walk(TREES[MODULES[module]]):
-        if isinstance(node, ast.Import):
-            names = [alias.name for alias in node.names]
-        elif isinstance(node, ast.ImportFrom):
-            parents = package.split(".")[: len(package.split(".")) - node.level + 1]
-            origin = ".".join([*(parents if node.level else []), *filter(None, [node.module])])
-            full = [f"{origin}.{alias.name}" for alias in node.names]
-            names = [name if name in MODULES else origin for name in full]
-        else:
-            continue
-        yield from ((node.lineno, name) for name in names if name in MODULES and name != module)
+def imported_names(node: ast.AST, parent: str, *, plugins: bool) -> Iterator[str]:
+    """Yield the names in all import statements, and all strings that could be imported by name.
+
+    Args:
+        node: The code to search.
+        parent: The package that relative imports start from.
+        plugins: Whether to include the built-in classes of a ``Registry``. Like any plugin, they
+            may use the registry that lists them, so they count for layers but not for cycles.
+    """
+    children = list(ast.iter_child_nodes(node))
+    if isinstance(node, ast.Import):
+        yield from (alias.name for alias in node.names)
+    elif isinstance(node, ast.ImportFrom):
+        origin = resolve_name("." * node.level + (node.module or ""), parent)
+        names = (f"{origin}.{alias.name}" for alias in node.names)
+        yield from (name if name in MODULES else origin for name in names)
+    elif isinstance(node, ast.Constant) and str(node.value).startswith("fedkd."):
+        yield node.value.partition(":")[0]
+    elif isinstance(node, ast.Call) and ast.unparse(node.func) == "Registry":
+        children = node.args[1:] if plugins else []  # the first names an entry point group
+    for child in children:
+        yield from imported_names(child, parent, plugins=plugins)
 
 
-def test_packages_import_only_lower_layers():
+def import_graph(*, plugins: bool) -> dict[str, set[str]]:
+    graph = {}
+    for module, file in MODULES.items():
+        parent = file.rpartition("/")[0].replace("/", ".")
+        names = set(imported_names(TREES[file], parent, plugins=plugins))
+        graph[module] = (names & MODULES.keys()) - {module}
+    return graph
+
+
+def test_imports_point_down_the_layers():
     violations = {
-        f"{MODULES[module]}:{line} imports {name}"
-        for module in MODULES
-        for line, name in imports(module)
-        if top_level_package(module) != top_level_package(name)
-        and LEVEL[top_level_package(name)] >= LEVEL[top_level_package(module)]
+        f"{module} imports {name}"
+        for module, names in import_graph(plugins=True).items()
+        for name in names
+        if LAYERS.get(package(name), 0) > LAYERS.get(package(module), 0)
     }
     assert not violations, "\n".join(sorted(violations))
 
 
-def test_modules_have_no_import_cycles():
-    graph = {module: {name for _, name in imports(module)} for module in MODULES}
+@pytest.mark.parametrize("depth", [1, 99], ids=["packages", "modules"])
+def test_imports_have_no_cycles(depth):
+    graph = defaultdict(set)
+    for module, names in import_graph(plugins=False).items():
+        if module != "fedkd":  # it only re-exports, lazily
+            source = package(module, depth)
+            graph[source] |= {package(name, depth) for name in names} - {source}
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         pytest.fail(" <- ".join(error.args[1]))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def f():\n    from fedkd.app import api",
+        "from ..app.api import run",
+        'import_module("fedkd.app.api")',
+        'TABLE = {"run": "fedkd.app.api:run"}',
+    ],
+)
+def test_lazy_relative_and_dynamic_imports_are_found(source):
+    names = imported_names(ast.parse(source), "fedkd.losses", plugins=False)
+    assert list(names) == ["fedkd.app.api"]
 
 
 TABLES = "|".join(name for name in Scenario.model_fields if valid_keys_at(Scenario, [name]))

@@ -15,8 +15,8 @@ from benchmarks import problems
 from benchmarks.suite import comparison, plots, tables
 from benchmarks.suite.papers import paper_runs
 from benchmarks.suite.runs import RESULTS, load_records
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.methods import parse_methods
-from fedkd.scenario.load import parse_scenario
 from fedkd.topics.method import parse_topic_methods
 
 RUNS = [*comparison.comparison_runs(), *paper_runs()]

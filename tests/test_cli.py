@@ -19,12 +19,12 @@ from pathlib import Path
 import pytest
 
 from fedkd import __version__ as fedkd_version
-from fedkd.cli.app import main
-from fedkd.cli.arguments import complete_scenario
+from fedkd.app.cli.app import main
+from fedkd.app.cli.arguments import complete_scenario
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, ModelError, ScenarioError
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.load import load_scenario
-from fedkd.task import make_plan
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, raises, run_cli
 
 SCENARIO = """
@@ -257,7 +257,7 @@ def test_interrupted_command_prints_a_message_and_exits_with_130(tmp_path, monke
     def interrupt() -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("fedkd.scenario.load.example_scenarios", interrupt)
+    monkeypatch.setattr("fedkd.app.scenario.load.example_scenarios", interrupt)
     result = fedkd("scenarios", cwd=tmp_path)
     assert (result.returncode, result.stdout) == (130, "")
     assert result.stderr.strip().startswith("fedkd: ")
@@ -344,7 +344,7 @@ def test_shell_completion_offers_directories_scenario_files_and_examples(tmp_pat
 
 def test_cli_imports_heavy_dependencies_lazily():
     code = (
-        "import sys, fedkd.cli.app\n"
+        "import sys, fedkd.app.cli.app\n"
         "heavy = {'torch', 'numpy', 'flwr', 'transformers', 'datasets', 'sklearn', 'matplotlib'}\n"
         "print(sorted(heavy & set(sys.modules)))"
     )

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from fedkd.report.charts import clients, methods
-from fedkd.report.sections import audit, subclasses
-from fedkd.run_directory import RunDirectory
+from fedkd.app.report.charts import clients, methods
+from fedkd.app.report.sections import audit, subclasses
+from fedkd.federation.run_directory import RunDirectory
 from tests.test_cli import SCENARIO, CliResult, fedkd
 
 INVALID_VALUES: tuple[Any, ...] = (None, 0, -1, "x", [], {}, [1], {"a": 1}, float("inf"))

@@ -82,5 +82,5 @@ def test_flower_internals_are_imported_only_by_the_flower_wrapper_package():
         for file, name in IMPORTS
         if name.partition(".")[0] == "flwr"
         and name not in {*public, *FLOWER_API}
-        and not file.startswith("fedkd/_flower/")
+        and not file.startswith("fedkd/federation/_flower/")
     }

@@ -19,8 +19,8 @@ from typer.testing import CliRunner
 
 from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
-from fedkd.cli.app import app
-from fedkd.scenario.load import parse_scenario
+from fedkd.app.cli.app import app
+from fedkd.app.scenario.load import parse_scenario
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]

@@ -7,10 +7,10 @@ import pickle
 import pytest
 from pydantic import BaseModel, model_validator
 
+from fedkd._utils.registry import parse_config
+from fedkd._utils.validation import suggest
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.errors import ArgumentError, DataError, Notice, ScenarioError, rescope_error_key
-from fedkd.registry import parse_config
-from fedkd.scenario.load import parse_scenario
-from fedkd.validation import suggest
 from tests.errors import raises, run_cli
 from tests.test_cli import fedkd
 

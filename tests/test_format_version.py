@@ -8,13 +8,13 @@ import pytest
 from typer.testing import CliRunner
 
 from fedkd._utils.files import append_jsonl, write_json, write_text
-from fedkd.cli.app import app
+from fedkd._utils.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
+from fedkd.app.cli.app import app
+from fedkd.app.experiment.listing import list_runs
+from fedkd.app.experiment.runner import run_scenario
 from fedkd.errors import DataError, DeployError, LedgerError, ModelError
-from fedkd.experiment.listing import list_runs
-from fedkd.experiment.runner import run_scenario
-from fedkd.format_version import FORMAT_VERSION, MARKER_FILE, VERSION_KEY
+from fedkd.federation.privacy.budget import open_budget, start_new_budget
 from fedkd.models.classifier import load_classifier
-from fedkd.privacy.budget import open_budget, start_new_budget
 from fedkd.topics.model.files import load_topic_model
 from tests.errors import raises, run_cli
 from tests.report.fake_run import write_fake_run

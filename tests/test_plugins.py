@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.load import load_scenario, read_scenario
 from fedkd.errors import ScenarioError
-from fedkd.experiment.runner import run_scenario
 from fedkd.methods import METHODS
-from fedkd.scenario.load import load_scenario, read_scenario
-from fedkd.teachers.callable import CallableTeacher
+from fedkd.models.teachers.callable import CallableTeacher
 from tests.errors import raises
 from tests.system.small import small, write_scenario
 

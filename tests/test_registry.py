@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS
-from fedkd.privacy.mechanisms import MECHANISMS
 
 
 @pytest.mark.parametrize("registry", [METHODS, MODELS, MECHANISMS], ids=lambda r: r.package)

@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 
-from fedkd.requests import REQUESTS, FaultStage, RequestKind, request_kind
-from fedkd.scenario.faults import FaultsConfig
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation.faults import FaultsConfig
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.requests import REQUESTS, FaultStage, RequestKind, request_kind
 
 
 def test_request_specs_cover_all_request_kinds_and_fault_injection_stages():

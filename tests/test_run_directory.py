@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
+from fedkd.app.experiment.runner import run_scenario
 from fedkd.errors import EngineError
-from fedkd.experiment.runner import run_scenario
-from fedkd.run_directory import lock_run_directory
+from fedkd.federation.run_directory import lock_run_directory
 from tests.errors import raises
 from tests.system.small import small
 

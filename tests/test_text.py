@@ -12,11 +12,11 @@ from onnxruntime import InferenceSession
 
 from fedkd._utils import text as text_module
 from fedkd._utils.text import TOKEN, alphabetic_words, normalize, normalize_text, tokenize
+from fedkd.app.report.parts import render_template
 from fedkd.data.augmentation import domain_auc
-from fedkd.inputs.text import Texts
+from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
-from fedkd.report.parts import render_template
-from fedkd.scenario.topics import PreprocessingConfig
+from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.corpus import build_vectorizer, load_corpus
 
 TOKENS = {

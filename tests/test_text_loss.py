@@ -7,17 +7,17 @@ import pytest
 from transformers import BertConfig, BertForSequenceClassification, BertTokenizer, pipeline
 
 import fedkd
-from fedkd.classification.deployment import server_setup
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.classification.deployment import server_setup
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.bow.model import BagOfWords
+from fedkd.models.coverage import MULTILINGUAL, measure_text_loss
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.load import parse_scenario
-from fedkd.task import make_plan
-from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.text_loss import MULTILINGUAL, measure_text_loss
+from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.model.text_encoder import check_encoder
 from tests.errors import codes, raises

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_jsonl
-from fedkd.deploy.enrollment import init_server
-from fedkd.deploy.status import read_status
+from fedkd.app.deploy.enrollment import init_server
+from fedkd.app.deploy.status import read_status
 from tests.system.deployment import free_ports, wait_for
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -60,7 +60,7 @@ def test_wheel_installs_only_fedkd_and_ignores_user_server_and_clients_packages(
     top = {path.name for path in site.iterdir()}
     assert {name for name in top if not name.endswith(".dist-info")} == {"fedkd"}
     assert (site / "fedkd/py.typed").is_file() and (site / "fedkd/_apps/constraints.txt").is_file()
-    templates = (ROOT / "fedkd/report/templates").rglob("*.*")
+    templates = (ROOT / "fedkd/app/report/templates").rglob("*.*")
     assert all((site / file.relative_to(ROOT)).is_file() for file in templates)
     for package in ("server", "clients"):
         (tmp_path / "mine" / package).mkdir(parents=True)
@@ -81,7 +81,7 @@ def test_wheel_installs_only_fedkd_and_ignores_user_server_and_clients_packages(
 
 
 def docker_command(instruction: str) -> str:
-    text = (ROOT / "fedkd/deploy/templates/Dockerfile").read_text()
+    text = (ROOT / "fedkd/app/deploy/templates/Dockerfile").read_text()
     return re.search(f"^{instruction} (.*)", text, re.M)[1]
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from benchmarks.suite.comparison import MINILM, SEEDS, UNCORRECTED, method
 from benchmarks.suite.runs import Run
+from fedkd.app.tasks.topics.report.summary import BEST_TEACHERS
 from fedkd.metrics.sharpness import CONTROL_PREFIX
-from fedkd.topics.report.summary import BEST_TEACHERS
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 CONTROL = f"{CONTROL_PREFIX}knot"

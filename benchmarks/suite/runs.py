@@ -9,7 +9,7 @@ from typing import Any
 
 import fedkd
 from benchmarks.evidence import read_results, write_results
-from fedkd.report.results import SeedResult, read_result
+from fedkd.app.report.results import SeedResult, read_result
 
 RESULTS = Path(__file__).parents[1] / "results" / "suite"
 METRICS = ("accuracy", "macro_f1", "semantic_distance", "nll", "npmi", "diversity", "perplexity")

@@ -11,9 +11,9 @@ from typing import Any
 from benchmarks.suite.comparison import DATASETS
 from benchmarks.suite.papers import CONTROL
 from benchmarks.suite.runs import RESULTS, load_records
+from fedkd.app.report.formatting import DASH, format_interval
+from fedkd.app.tasks.topics.report.summary import BEST_TEACHERS
 from fedkd.metrics.intervals import confidence_interval, paired_difference
-from fedkd.report.formatting import DASH, format_interval
-from fedkd.topics.report.summary import BEST_TEACHERS
 
 PAGE = Path(__file__).parents[2] / "docs" / "benchmark.md"
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -17,30 +17,31 @@ from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
+from fedkd.data.label_sets import LabelSet
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.metrics.scores import compute_scores
-from fedkd.models import Classifier, classifier, parse_teacher
-from fedkd.models.base import EstimatorModel, TrainableModel
-from fedkd.models.determinism import single_thread
-from fedkd.models.serialization import README_FILE
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
-from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.protocol.client_config import TOPIC_CONFIG_FILE
-from fedkd.protocol.encoding import prediction_mask, probability_dtype, value_dtype
-from fedkd.protocol.messages import Fields, Metrics
-from fedkd.protocol.release import Release, RowRange, fingerprint
-from fedkd.run_directory import ROUNDS_DIR
-from fedkd.scenario.label_sets import LabelSet
-from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import (
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
+from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
+from fedkd.federation.protocol.messages import Fields, Metrics
+from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.run_directory import ROUNDS_DIR
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods.subclass.query import (
     ALLOWED_QUERIES_FILE,
     FOLLOW_UP_KINDS,
     FollowUpQuery,
     describe_query,
     query_name,
 )
-from fedkd.training import trainer
-from fedkd.training.subclass_distillation import subclass_training_loss
+from fedkd.metrics.scores import compute_scores
+from fedkd.models import Classifier, classifier, parse_teacher
+from fedkd.models.base import EstimatorModel, TrainableModel
+from fedkd.models.determinism import single_thread
+from fedkd.models.serialization import README_FILE
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.training import trainer
+from fedkd.models.training.subclass_distillation import subclass_training_loss
 
 from ..adversary import poison_follow_up, poison_odds, poison_probabilities
 from ..client import RELEASES_DIR, Client

@@ -16,15 +16,15 @@ from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import ModelError, PolicyError, ReleaseError
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.methods.subclass.query import decode_membership
 from fedkd.models import Classifier, TrainableModel, classifier, is_trainable, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Subset
-from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.protocol.messages import Fields
-from fedkd.scenario.rounds import RoundsConfig
-from fedkd.subclass.query import decode_membership
-from fedkd.training import trainer
-from fedkd.training.trainer import LossFunction
+from fedkd.models.training import trainer
+from fedkd.models.training.trainer import LossFunction
 
 from ..client import Client
 from ..public_sets import store_array_chunk

@@ -13,13 +13,13 @@ from fedkd._utils.arrays import Float16Array, Float64Array
 from fedkd._utils.files import read_json_or_none
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.messages import Fields
+from fedkd.losses.subclass.assignment import project_embeddings, subclass_conditionals
+from fedkd.methods.subclass.query import ALLOWED_QUERIES_FILE, FollowUpQuery, decode_membership
 from fedkd.models.base import Classifier
-from fedkd.protocol.client_config import ClientConfig
-from fedkd.protocol.messages import Fields
-from fedkd.subclass.assignment import project_embeddings, subclass_conditionals
-from fedkd.subclass.query import ALLOWED_QUERIES_FILE, FollowUpQuery, decode_membership
-from fedkd.training.embeddings import embed, head_weights
-from fedkd.training.subclass_distillation import learned_conditionals
+from fedkd.models.training.embeddings import embed, head_weights
+from fedkd.models.training.subclass_distillation import learned_conditionals
 
 from ..client import Client
 from ..public_sets import store_array_chunk

@@ -12,13 +12,13 @@ from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
 from fedkd._utils.files import write_array
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights
+from fedkd.federation.protocol.encoding import prediction_mask
+from fedkd.federation.protocol.release import Release
 from fedkd.models import parse_teacher
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import README_FILE
-from fedkd.protocol.encoding import prediction_mask
-from fedkd.protocol.release import Release
-from fedkd.training.open_set import fit_open_set, open_set_config, predict_odds
+from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
 
 from ..client import Client
 

@@ -10,11 +10,16 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import append_jsonl, read_rows
+from fedkd.federation.privacy.policy import check_teacher
+from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import parse_teacher
 from fedkd.models.determinism import single_thread
-from fedkd.privacy.policy import check_teacher
-from fedkd.protocol.messages import Metrics
-from fedkd.teachers.base import PretrainedTeacher, TeacherContext, query_teacher, sample_few_shot
+from fedkd.models.teachers.base import (
+    PretrainedTeacher,
+    TeacherContext,
+    query_teacher,
+    sample_few_shot,
+)
 
 from ..client import Client
 

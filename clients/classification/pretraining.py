@@ -13,13 +13,13 @@ from pathlib import Path
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import Samples
 from fedkd.data.transfer import exclude_samples
-from fedkd.inputs.storage import load_dataset
+from fedkd.data.types.storage import load_dataset
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
-from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.protocol.client_config import LABELED_FILE
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 
 from ..client import Client
 

@@ -9,11 +9,11 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
 from fedkd.errors import PolicyError
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.protocol.encoding import value_dtype
+from fedkd.losses.subclass.assignment import SubclassConfig, project_embeddings
 from fedkd.models.determinism import single_thread
-from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.protocol.encoding import value_dtype
-from fedkd.subclass.assignment import SubclassConfig, project_embeddings
-from fedkd.training.embeddings import embed, head_weights
+from fedkd.models.training.embeddings import embed, head_weights
 
 from ..client import load_latest_client
 from .client import ClassifierClient

@@ -9,13 +9,13 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import write_json
-from fedkd.classification.prototypes import NUM_REFERENCES, frozen_features
+from fedkd.app.tasks.classification.prototypes import NUM_REFERENCES, frozen_features
 from fedkd.errors import PolicyError
-from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.privacy.mechanisms.prototypes import Prototypes
-from fedkd.privacy.prototypes import Projection, class_sums
-from fedkd.protocol.messages import Fields
-from fedkd.protocol.release import Release
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
+from fedkd.federation.privacy.prototypes import Projection, class_sums
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.release import Release
 
 from ..client import Client
 

@@ -14,13 +14,13 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.privacy.mechanisms.prototypes import uses_prototypes
-from fedkd.privacy.secure_aggregation.fixed_point import quantize, weighted_contribution
-from fedkd.protocol.encoding import decode
-from fedkd.protocol.messages import Fields
-from fedkd.protocol.release import PrivacyCost, Release, fingerprint
+from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
+from fedkd.federation.privacy.secure_aggregation.fixed_point import quantize, weighted_contribution
+from fedkd.federation.protocol.encoding import decode
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.release import PrivacyCost, Release
 
 from ..client import Client
 from ..gate import get_gate

@@ -11,12 +11,12 @@ from dataclasses import replace
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray
+from fedkd._utils.cache.keys import fields_except
 from fedkd._utils.files import write_array
-from fedkd.cache.keys import fields_except
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.protocol.client_config import LABELED_FILE
+from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import MODELS, parse_teacher
-from fedkd.privacy.mechanisms import get_mechanism
-from fedkd.protocol.client_config import LABELED_FILE
-from fedkd.protocol.messages import Metrics
 
 from ..client import Client
 from .pretrained import few_shot_examples, get_pretrained_teacher

@@ -15,14 +15,14 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, PolicyError, ReleaseError
-from fedkd.inputs.spec import InputSpec
+from fedkd.federation.privacy.policy import check_accepts
+from fedkd.federation.protocol.messages import Fields, Metrics
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights
-from fedkd.privacy.policy import check_accepts
-from fedkd.protocol.messages import Fields, Metrics
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 
 from ..client import Client
 from ..refusals import ERROR_LOG_FILE, log_error

@@ -13,27 +13,28 @@ from pydantic import ValidationError
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.laplace_threshold import NAME, UNIT, WordNoise
+from fedkd.federation.privacy.policy import check_topic_policy
+from fedkd.federation.protocol.messages import Fields, Metrics
+from fedkd.federation.protocol.release import PrivacyCost, Release, ReleaseKind, RowRange
+from fedkd.federation.topics.client_config import (
+    ALLOWED_QUERIES_FILE,
+    TopicClientConfig,
+    read_topic_client_config,
+)
+from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE, decode_beta
+from fedkd.federation.topics.predictions import NamedArrays, predict_for_query
+from fedkd.federation.topics.vocabulary import pack_words, release_word_counts
 from fedkd.models.determinism import single_thread
-from fedkd.privacy.keystream import NoiseStream
-from fedkd.privacy.laplace_threshold import NAME, UNIT, WordNoise
-from fedkd.protocol.messages import Fields, Metrics
-from fedkd.protocol.release import PrivacyCost, Release, ReleaseKind, RowRange
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.method import TopicQuery, check_topic_policy
+from fedkd.topics.method import TopicQuery
 from fedkd.topics.model.factory import load_embeddings, train_model
 from fedkd.topics.model.files import load_topic_model, save_topic_model
 from fedkd.topics.model.inference import evaluate_likelihood
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, embeddings_filename, teacher_settings
-from fedkd.topics.protocol.client_config import (
-    ALLOWED_QUERIES_FILE,
-    TopicClientConfig,
-    read_topic_client_config,
-)
-from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE, decode_beta
-from fedkd.topics.protocol.predictions import NamedArrays, predict_for_query
-from fedkd.topics.protocol.vocabulary import pack_words, release_word_counts
 
 from ..client import Client
 

@@ -96,3 +96,19 @@ def to_number(value: object) -> float:
     if not text or text in NA_MARKERS:
         return float("nan")
     return float(text if _THOUSANDS.fullmatch(text) else text.replace(",", "."))
+
+
+_CONTROL_CATEGORIES = ("Cc", "Zl", "Zp")
+
+
+_BIDI = range(0x202A, 0x202F), range(0x2066, 0x206A)
+
+
+def sanitize(text: str) -> str:
+    """Escape control characters so that untrusted text is safe to print on one terminal line."""
+    return "".join(
+        ascii(char)[1:-1]
+        if unicodedata.category(char) in _CONTROL_CATEGORIES or any(ord(char) in r for r in _BIDI)
+        else char
+        for char in text
+    )

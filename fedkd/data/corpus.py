@@ -15,6 +15,7 @@ from fedkd.data.class_names import (
     rename_classes,
     resolve_rename,
 )
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import (
@@ -26,10 +27,9 @@ from fedkd.data.samples import (
     largest_remainder,
     unknown_name_error,
 )
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, Notice, ScenarioError
-from fedkd.inputs.base import Inputs
-from fedkd.inputs.spec import InputSpec
-from fedkd.scenario.data import DataConfig, LabelsConfig
 
 
 @dataclass(frozen=True)

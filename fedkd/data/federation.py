@@ -11,17 +11,17 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.session import current_session
+from fedkd.data.clients_config import ClientsConfig
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
 from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.quality_checks import find_similar_names
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
 from fedkd.data.transfer import duplicate_keys, split_transfer_set
 from fedkd.errors import DataError, Notice, rescope_error_key
-from fedkd.scenario.config import ClientsConfig
-from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.scenario.server import ServerConfig
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Federation:
     text_loss: tuple[str, ...] = ()
 
     def with_text_loss(self, notes: Sequence[Notice]) -> Federation:
-        """Add the results of :func:`fedkd.text_loss.measure_text_loss`."""
+        """Add the results of :func:`fedkd.models.coverage.measure_text_loss`."""
         warnings = (*self.warnings, *(note for note in notes if note.code))
         return replace(self, warnings=warnings, text_loss=tuple(n for n in notes if not n.code))
 

@@ -14,7 +14,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, Table
-from fedkd.inputs.text import Texts
+from fedkd.data.types.text import Texts
 
 SPLIT_SIZES = {"train": 4000, "test": 1000}
 # Tuned so that a linear n-gram model trained on 2,000 samples reaches about 75% accuracy.

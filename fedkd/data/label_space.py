@@ -11,10 +11,10 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.text import to_number
+from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, ScenarioError, closest
-from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.ground_cost import Geometry, LabelSpace, cost_matrix
 
 EmbedFunction = Callable[[Sequence[str]], FloatArray]

@@ -12,10 +12,10 @@ import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import truncate_name
+from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.partitioners import partition_indices
 from fedkd.data.samples import Samples, hash_order, largest_remainder, unknown_name_error
 from fedkd.errors import DataError
-from fedkd.scenario.config import ClientsConfig
 
 _UNSAFE_CHARS = re.compile(r'[\\/:*?"<>|\x00-\x1f]')
 

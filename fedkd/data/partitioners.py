@@ -14,9 +14,9 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.session import current_session
+from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.samples import Samples, hash_order
 from fedkd.errors import ArgumentError, DataError
-from fedkd.scenario.config import ClientsConfig
 
 MAX_ATTEMPTS = 11
 LARGE_FEDERATION = 100  # From this size, redrawing rarely gives every client a sample.

@@ -10,11 +10,11 @@ from itertools import chain, combinations
 import numpy as np
 
 from fedkd._utils.text import NA_MARKERS, normalize_text
+from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.errors import Notice
-from fedkd.scenario.data import LabelsConfig
 
 _RARE_CLASS_SIZE = 3
 _MAX_WARNINGS = 5

@@ -12,10 +12,10 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.seeds import derive_seed
+from fedkd.data.types import concat_inputs, to_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import write_dataset
 from fedkd.errors import DataError, closest
-from fedkd.inputs import concat_inputs, to_inputs
-from fedkd.inputs.base import Inputs
-from fedkd.inputs.storage import write_dataset
 
 MAX_LISTED = 10
 
@@ -52,7 +52,7 @@ class Samples:
         return tuple(self.inputs.as_text())
 
     def write(self, path: Path) -> None:
-        """Save the inputs and labels for :func:`fedkd.inputs.storage.load_dataset`."""
+        """Save the inputs and labels for :func:`fedkd.data.types.storage.load_dataset`."""
         write_dataset(path, self.inputs, label=self.label.tolist())
 
     def select(self, indices: Int64Array | Sequence[int]) -> Samples:

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import Corpus, load_labeled
 from fedkd.data.samples import Samples, format_truncated, unknown_name_error
+from fedkd.data.server_config import ServerConfig
 from fedkd.data.transfer import TransferSplit, duplicate_keys, exclude_samples, unique_indices
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, Notice
-from fedkd.inputs.spec import InputSpec
-from fedkd.inputs.storage import load_dataset
-from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.scenario.server import ServerConfig
 
 
 @dataclass(frozen=True)

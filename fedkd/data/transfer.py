@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from fedkd.data.config import DataConfig
 from fedkd.data.corpus import Corpus, load_unlabeled
 from fedkd.data.samples import Samples, hash_order
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, Notice
-from fedkd.inputs.spec import InputSpec
-from fedkd.scenario.data import DataConfig
 
 MAX_HELD_OUT = 2000
 

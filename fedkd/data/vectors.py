@@ -11,9 +11,9 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays
 from fedkd._utils.seeds import make_rng
 from fedkd.data.readers.tables import ColumnNames, RawTable, Table, to_python_values
+from fedkd.data.types import to_inputs
+from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
-from fedkd.inputs import to_inputs
-from fedkd.inputs.table import TableRows
 
 CLASS_NAMES = ("even", "odd")
 DATASET_NAMES = ("digits", "clusters", "round-clusters")

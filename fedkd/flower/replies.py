@@ -14,10 +14,10 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from fedkd._utils.array_checks import as_non_negative, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
-from fedkd.distillation.inputs import default_columns, read_inputs
-from fedkd.distillation.teachers import align_classes, as_names, predict_teacher
+from fedkd.data.types import to_inputs
 from fedkd.errors import ArgumentError, ReleaseError, StructuredError
-from fedkd.inputs import to_inputs
+from fedkd.methods.distillation.inputs import default_columns, read_inputs
+from fedkd.methods.distillation.teachers import align_classes, as_names, predict_teacher
 
 # Flower displays only the records of its own logger.
 logger = logging.getLogger("flwr.fedkd")

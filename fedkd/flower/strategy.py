@@ -17,13 +17,13 @@ from flwr.serverapp.strategy import Result, Strategy
 from torch import nn
 
 from fedkd._utils.array_checks import as_array
-from fedkd.distillation.api import DistillResult, distill
-from fedkd.distillation.inputs import default_columns, read_inputs
-from fedkd.distillation.students import parse_student
-from fedkd.distillation.teachers import as_names
+from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredError
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
-from fedkd.inputs.base import Inputs
+from fedkd.methods.distillation.api import DistillResult, distill
+from fedkd.methods.distillation.inputs import default_columns, read_inputs
+from fedkd.methods.distillation.students import parse_student
+from fedkd.methods.distillation.teachers import as_names
 
 TRIAL_SAMPLES = 16
 

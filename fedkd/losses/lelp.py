@@ -24,8 +24,8 @@ from fedkd.losses._inputs import (
     reduce,
 )
 from fedkd.losses.kd import entropy, soften, tempered_cross_entropy
-from fedkd.subclass.assignment import SubclassConfig, fit_bases, stack_scores
-from fedkd.subclass.basis import Basis, head_directions, project_out
+from fedkd.losses.subclass.assignment import SubclassConfig, fit_bases, stack_scores
+from fedkd.losses.subclass.basis import Basis, head_directions, project_out
 
 Objective = Literal["decoupled", "joint"]
 Embeddings = TypeVar("Embeddings", Tensor, FloatArray)

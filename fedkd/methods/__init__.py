@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
+from fedkd._utils.registry import Registry
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method, Requirements, Targets
-from fedkd.registry import Registry
-from fedkd.run_directory import check_student_names
-from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.scenario.baselines import BaselineName
-from fedkd.scenario.config import MethodSpec
+from fedkd.methods.spec import BaselineName, MethodSpec, check_student_names
 
 __all__ = ["METHODS", "Method", "Requirements", "Targets", "needs_bias", "parse_methods"]
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import numpy as np
 
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.open_set import apply_class_scales
 from fedkd.aggregation.priors import fit_ensemble
 from fedkd.aggregation.robust import AgreementScores
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.aggregation import AggregationConfig
+from fedkd.federation.protocol.predictions import TeacherPredictions
 
 
 def apply_aggregation_config(

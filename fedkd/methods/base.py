@@ -10,7 +10,7 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
     from torch import Tensor
 
     from fedkd.methods.base import Method, Targets, concat_chunks
-    from fedkd.protocol.predictions import TeacherPredictions
+    from fedkd.federation.protocol.predictions import TeacherPredictions
     from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -54,14 +54,14 @@ from torch.nn import functional
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.chunks import iter_chunks
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.weights import WeightingScheme
+from fedkd.config import BaseConfig
 from fedkd.errors import ArgumentError
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, OutputLayout
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.scenario.base import BaseConfig
-from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 
 WEIGHTS_DESCRIPTION = (

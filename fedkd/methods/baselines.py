@@ -12,10 +12,10 @@ from torch import Tensor
 
 from fedkd.aggregation.chunks import iter_chunks, weighted_sum
 from fedkd.aggregation.means import geometric_mean, mixture
+from fedkd.config import PositiveFloat
 from fedkd.errors import ScenarioError
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.base import Method, Requirements, Targets, concat_chunks, cross_entropy
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.base import PositiveFloat
 from fedkd.transport.ground_cost import LabelSpace
 
 

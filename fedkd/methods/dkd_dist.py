@@ -8,10 +8,10 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedkd.config import PositiveFloat
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.base import Targets
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.base import PositiveFloat
 from fedkd.transport.ground_cost import LabelSpace
 
 LossWeight = Annotated[float, Field(ge=0)]

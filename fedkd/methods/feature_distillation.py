@@ -16,15 +16,15 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import GenericArray
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import feature_losses
 from fedkd.methods.base import FollowUpMixin, Requirements, Targets
 from fedkd.methods.dkd_dist import LossWeight, TemperatureMethod
 from fedkd.methods.kd import soft_cross_entropy
+from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.models.base import Classifier
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import FollowUpQuery
-from fedkd.training.embeddings import last_layer
+from fedkd.models.training.embeddings import last_layer
 from fedkd.transport.ground_cost import LabelSpace
 
 FULL_EMBEDDINGS = SubclassConfig(1, 1.0, "pca", null_projection=False, rotation="none")

@@ -11,11 +11,11 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.means import geometric_mean, mixture
+from fedkd.config import PositiveFloat
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.methods.base import Method, Requirements, Targets, TunableMixin
 from fedkd.methods.baselines import AveragingMethod
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.base import PositiveFloat
 from fedkd.transport.ground_cost import LabelSpace
 
 TEMPERATURE_GRID = (1.0, 2.0, 4.0, 8.0)

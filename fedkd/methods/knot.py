@@ -18,10 +18,10 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
+from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import Notice, ScenarioError, rescope_error_key
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.base import Method, Requirements, Targets, cross_entropy
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.base import PositiveFloat, PositiveInt
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 from fedkd.transport.rectangular import RectangularTransport

@@ -10,8 +10,12 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import Notice, ScenarioError
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses.lelp import decoupled_cross_entropy, joint_cross_entropy
+from fedkd.losses.subclass.assignment import Splitter, SubclassConfig
+from fedkd.losses.subclass.basis import Rotation
 from fedkd.methods.base import (
     FollowUpMixin,
     Method,
@@ -20,21 +24,17 @@ from fedkd.methods.base import (
     TunableMixin,
     concat_chunks,
 )
-from fedkd.methods.decoupled import SubclassTargets, subclass_balance
 from fedkd.methods.kd import ConsensusMethod, SoftTargets, soft_cross_entropy
-from fedkd.models.subclass_head import OutputLayout
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.base import PositiveFloat, PositiveInt
-from fedkd.subclass.assignment import Splitter, SubclassConfig
-from fedkd.subclass.basis import Rotation
-from fedkd.subclass.query import FollowUpKind, FollowUpQuery
-from fedkd.subclass.targets import (
+from fedkd.methods.subclass.decoupled import SubclassTargets, subclass_balance
+from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
+from fedkd.methods.subclass.targets import (
     missing_subclass_warnings,
     oracle_subclasses,
     read_follow_ups,
     split_embeddings,
     tempered_subclasses,
 )
+from fedkd.models.subclass_head import OutputLayout
 from fedkd.transport.ground_cost import LabelSpace
 
 SUBCLASS_WEIGHT_GRID = (1.0, 0.3, 0.1, 0.0)

@@ -6,11 +6,11 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from fedkd._utils.registry import Registry
+from fedkd._utils.validation import suggest
 from fedkd.errors import ScenarioError
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
-from fedkd.registry import Registry
-from fedkd.scenario.config import ModelSpec, TeacherSpec
-from fedkd.validation import suggest
+from fedkd.models.spec import ModelSpec, TeacherSpec
 
 __all__ = [
     "MODELS",
@@ -34,17 +34,17 @@ MODELS = Registry(
     "fedkd.models",
     ModelConfig,
     {
-        "predictions": "fedkd.teachers.predictions_file:PredictionsFileTeacher",
+        "predictions": "fedkd.models.teachers.predictions_file:PredictionsFileTeacher",
         "backbone": "fedkd.models.vision.backbone:BackboneModel",
         "bow": "fedkd.models.bow.model:BagOfWords",
-        "callable": "fedkd.teachers.callable:CallableTeacher",
+        "callable": "fedkd.models.teachers.callable:CallableTeacher",
         "cnn": "fedkd.models.vision.cnn:CNN",
         "encoder": "fedkd.models.hf.encoder:EncoderModel",
-        "endpoint": "fedkd.teachers.endpoint:EndpointTeacher",
-        "frozen": "fedkd.teachers.frozen:FrozenTeacher",
+        "endpoint": "fedkd.models.teachers.endpoint:EndpointTeacher",
+        "frozen": "fedkd.models.teachers.frozen:FrozenTeacher",
         "mlp": "fedkd.models.tabular.mlp:MLP",
-        "nli": "fedkd.teachers.nli:NLITeacher",
-        "prompt": "fedkd.teachers.prompt:CausalLMTeacher",
+        "nli": "fedkd.models.teachers.nli:NLITeacher",
+        "prompt": "fedkd.models.teachers.prompt:CausalLMTeacher",
         "sklearn": "fedkd.models.tabular.estimator:SklearnTeacher",
         "transformer": "fedkd.models.hf.transformer:Transformer",
     },

@@ -68,10 +68,10 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.config import BaseConfig, Fraction, PositiveInt
+from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError
-from fedkd.inputs.base import Inputs
 from fedkd.models.inputs import ModelInputs
-from fedkd.scenario.base import BaseConfig, Fraction, PositiveInt
 
 Epochs = Annotated[int, Field(ge=1, description="Maximum number of training epochs.")]
 LearningRate = Annotated[float, Field(gt=0, description="Learning rate of the AdamW optimizer.")]

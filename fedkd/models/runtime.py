@@ -15,41 +15,13 @@ from contextlib import ExitStack, contextmanager
 import joblib
 import torch
 
-from fedkd.cache.stages import USED_DEVICES
-from fedkd.errors import FedkdError, ModelError, ScenarioError
-from fedkd.scenario.runtime import RUNTIME, RuntimeConfig
+from fedkd._utils.cache.stages import USED_DEVICES
+from fedkd._utils.runtime import (
+    current_runtime,
+)
+from fedkd.errors import FedkdError, ModelError
 
 MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for synchronization
-
-
-def current_runtime() -> RuntimeConfig:
-    """Return the hardware settings of the active run, or the defaults."""
-    return RUNTIME.get() or RuntimeConfig()
-
-
-@contextmanager
-def use_runtime(config: RuntimeConfig) -> Iterator[None]:
-    """Activate hardware settings. An outer context wins, so a resumed run can change them."""
-    token = RUNTIME.set(RUNTIME.get() or config)
-    try:
-        yield
-    finally:
-        RUNTIME.reset(token)
-
-
-def default_device() -> torch.device:
-    """Resolve ``run.device``, or raise :class:`ScenarioError` if it is unavailable."""
-    key, name = "run.device", str(current_runtime().device)
-    if name == "auto":
-        key, name = "FEDKD_DEVICE", os.environ.get("FEDKD_DEVICE") or name
-    available = [kind for kind in ("cuda", "mps", "cpu") if getattr(torch, kind).is_available()]
-    # Ray's driver and CPU tasks do not see the GPUs, which are reserved for other tasks.
-    on_ray = getattr(current_runtime(), "backend", None) == "ray"
-    is_unreserved = on_ray and name == "cuda" and not os.environ.get("CUDA_VISIBLE_DEVICES")
-    if name not in ("auto", *available) and not is_unreserved:
-        message = f"$key is $value, but PyTorch can only use {' or '.join(available)} here."
-        raise ScenarioError(message, key=key, value=name, hint="Set it to 'auto'.")
-    return torch.device(name if name in available else available[0])
 
 
 def num_threads() -> int:

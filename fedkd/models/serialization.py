@@ -14,8 +14,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from fedkd._utils.files import read_json, read_json_or_none, write_json
+from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.errors import ModelError
-from fedkd.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd.models.base import Classifier
 
 METADATA_FILE = "fedkd.json"

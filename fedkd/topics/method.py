@@ -7,13 +7,11 @@ from typing import Literal, Self
 
 from pydantic import Field, model_validator
 
-from fedkd.errors import PolicyError, ScenarioError
-from fedkd.registry import parse_config
-from fedkd.run_directory import check_student_names
-from fedkd.scenario.base import BaseConfig, PositiveFloat
-from fedkd.scenario.config import MethodSpec
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.scenario.topics import HiddenSizes
+from fedkd._utils.registry import parse_config
+from fedkd.config import BaseConfig, PositiveFloat
+from fedkd.errors import ScenarioError
+from fedkd.methods.spec import MethodSpec, check_student_names
+from fedkd.topics.config import HiddenSizes
 
 TransportPlanKind = Literal["index", "permutation", "soft", "unbalanced"]
 SoftLabel = Literal["bn", "repo"]
@@ -124,14 +122,3 @@ def distinct_queries(methods: Sequence[TopicMethod]) -> tuple[TopicQuery, ...]:
     """
     queries = tuple(dict.fromkeys(method.query for method in methods if method.alpha))
     return queries or (methods[0].query,)
-
-
-def check_topic_policy(policy: PrivacyPolicy) -> None:
-    """Raise :class:`PolicyError` if a privacy mechanism is set, as topic models support none."""
-    if policy.mechanism.name != "none":
-        raise PolicyError(
-            "$key is $value, but topic models do not support privacy mechanisms.",
-            key="mechanism",
-            value=policy.mechanism.name,
-            hint="Remove it. `topics.vocabulary.epsilon` protects the word counts only.",
-        )

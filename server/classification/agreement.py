@@ -8,13 +8,13 @@ import numpy as np
 from scipy.special import rel_entr
 
 from fedkd.aggregation.means import mixture
+from fedkd.app.report.results import SeedResult
+from fedkd.app.report.summary import MAJORITY_BASELINE
 from fedkd.data.transfer import held_out_start
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.calibration import PROB_FLOOR
-from fedkd.protocol.release import fingerprint
-from fedkd.report.results import SeedResult
-from fedkd.report.summary import MAJORITY_BASELINE
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..task import RunContext

@@ -10,7 +10,7 @@ from functools import partial
 
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import DataError, Notice
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.run_directory import RunDirectory
 
 from ..store import drop_excluded_clients, not_stored_error
 from .protocol import ClientReplies, ProtocolSettings

@@ -9,11 +9,11 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.personalized import knowledge_coefficients, mix_predictions, read_predictions
-from fedkd.protocol.messages import Scalar, parse_metrics
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import RowRange
-from fedkd.scenario.rounds import RoundsConfig
-from fedkd.subclass.query import encode_membership
+from fedkd.federation.protocol.messages import Scalar, parse_metrics
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.release import RowRange
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.methods.subclass.query import encode_membership
 
 from ..protocol import offer_consensus
 from ..requests import Request, RequestDispatcher

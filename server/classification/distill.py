@@ -13,15 +13,17 @@ import numpy as np
 from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.cache.keys import digest, fields_except
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
-from fedkd.cache.keys import digest, fields_except
-from fedkd.classification.transfer import StudentSamples
+from fedkd.app.engines.tasks import Task, run_tasks
+from fedkd.app.tasks.classification.transfer import StudentSamples
 from fedkd.data.samples import Samples
-from fedkd.engines.tasks import Task, run_tasks
+from fedkd.data.types import to_inputs
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, Notice, rescope_error_key
-from fedkd.inputs import to_inputs
-from fedkd.inputs.spec import InputSpec
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.metrics.calibration import negative_log_likelihood
@@ -30,12 +32,10 @@ from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.inputs import ModelInputs, Subset
 from fedkd.models.serialization import HISTORY_FILE
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.run_directory import RunDirectory
-from fedkd.training.calibration import calibrate, fold_temperature
-from fedkd.training.checkpoints import checkpointing
-from fedkd.training.feature_hooks import FeatureDistillationWrapper
-from fedkd.training.trainer import (
+from fedkd.models.training.calibration import calibrate, fold_temperature
+from fedkd.models.training.checkpoints import checkpointing
+from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
+from fedkd.models.training.trainer import (
     History,
     LossFunction,
     as_inputs,

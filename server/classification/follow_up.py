@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fedkd.protocol.messages import Scalar
-from fedkd.subclass.query import FollowUpQuery, encode_membership
+from fedkd.federation.protocol.messages import Scalar
+from fedkd.methods.subclass.query import FollowUpQuery, encode_membership
 
 from ..protocol import accept_metrics, collect_chunks
 from ..requests import Request, RequestDispatcher

@@ -10,12 +10,12 @@ from typing import Self
 from flwr.app import RecordDict
 
 from fedkd._utils.files import write_array
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, ReleaseError
+from fedkd.federation.protocol.messages import Metrics, parse_metrics, parse_release
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.calibration import PROB_FLOOR
-from fedkd.protocol.messages import Metrics, parse_metrics, parse_release
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import fingerprint
-from fedkd.run_directory import RunDirectory
 
 from ..protocol import (
     MAX_SAMPLES,

@@ -14,20 +14,21 @@ from scipy.special import softmax
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_array
-from fedkd.classification.prototypes import (
+from fedkd.app.tasks.classification.prototypes import (
     NUM_REFERENCES,
     expected_snr,
     frozen_features,
     secure_noise_share,
 )
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
+from fedkd.federation.privacy.prototypes import fit_head, fit_projection, projection_dim
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.protocol.messages import Fields, parse_release
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.release import check_field, check_header
 from fedkd.models.head import output_layer
-from fedkd.privacy.mechanisms.prototypes import Prototypes
-from fedkd.privacy.prototypes import fit_head, fit_projection, projection_dim
-from fedkd.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from fedkd.protocol.messages import Fields, parse_release
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import check_field, check_header, fingerprint
-from fedkd.training.trainer import predict_proba
+from fedkd.models.training.trainer import predict_proba
 
 from ..protocol import discover_clients
 from ..requests import Request, require_quorum

@@ -15,14 +15,14 @@ from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.robust import leave_one_out_influence
+from fedkd.app.report.results import SeedResult
 from fedkd.errors import Notice
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import compute_scores, distillation_gap, per_class_scores, score_by_client
 from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
-from fedkd.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.report.results import SeedResult
-from fedkd.run_directory import RunDirectory
 from fedkd.transport.ground_cost import LabelSpace
 
 from ..requests import parse_round_index

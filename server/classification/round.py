@@ -9,15 +9,15 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.files import read_arrays
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.open_set import reported_priors
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.base import Method
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.aggregation import AggregationConfig
 from fedkd.transport.ground_cost import LabelSpace
 
 from .protocol import ClientReplies

@@ -7,19 +7,22 @@ from dataclasses import replace
 
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, check_variation, compute_agreement_scores
-from fedkd.classification.label_sets import resolve_label_sets
-from fedkd.classification.label_spaces import build_label_spaces
-from fedkd.classification.transfer import StudentSamples
-from fedkd.inputs import to_inputs
+from fedkd.app.report.results import SeedResult
+from fedkd.app.tasks.classification.label_sets import resolve_label_sets
+from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.classification.transfer import StudentSamples
+from fedkd.data.types import to_inputs
+from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.federation.privacy.secure_aggregation.plan import (
+    adapt_to_secure_aggregation,
+    plan_secure_aggregation,
+)
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.base import Method, follow_up_queries
-from fedkd.methods.secure_aggregation import adapt_to_secure_aggregation, plan_secure_aggregation
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
-from fedkd.privacy.mechanisms.prototypes import uses_prototypes
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.report.results import SeedResult
-from fedkd.run_directory import RunDirectory
 
 from ..task import ClientSample, RunContext
 from .agreement import evaluate_agreement

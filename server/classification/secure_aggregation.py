@@ -12,11 +12,11 @@ from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import append_jsonl, read_json, write_array
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.errors import QuorumError, ReleaseError
-from fedkd.methods.secure_aggregation import SecureAggregationPlan
-from fedkd.privacy.secure_aggregation.fixed_point import weighted_mean
-from fedkd.privacy.secure_aggregation.masking import AGGREGATE_NAME
-from fedkd.protocol.messages import Fields
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.privacy.secure_aggregation.fixed_point import weighted_mean
+from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
+from fedkd.federation.privacy.secure_aggregation.plan import SecureAggregationPlan
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.run_directory import RunDirectory
 
 from ..requests import RequestDispatcher
 from ..secure_aggregation import SecureAggregationServer

@@ -12,16 +12,16 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_array, write_arrays
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.weights import bias_vector
+from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.server_config import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
 from fedkd.data.server_data import ServerDataset
-from fedkd.engines.tasks import Task, run_tasks
-from fedkd.inputs import concat_inputs, to_inputs
+from fedkd.data.types import concat_inputs, to_inputs
+from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.models import Classifier, classifier
 from fedkd.models.determinism import single_thread
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.config import ReleaseConfig
-from fedkd.scenario.server import SERVER, SERVER_LABELS_BASELINE, SERVER_MODEL, ServerConfig
-from fedkd.training.trainer import fit, hard_label_loss, predict_proba
+from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
 
 from .distill import StudentTrainer
 

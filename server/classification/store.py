@@ -12,10 +12,16 @@ from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import write_array
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
-from fedkd.protocol.encoding import prediction_mask, to_storage_format
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release, ReleaseKind, RowRange, check_release
-from fedkd.subclass.query import FollowUpQuery
+from fedkd.federation.protocol.encoding import prediction_mask, to_storage_format
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.release import (
+    MAX_EMBEDDING_DIM,
+    Release,
+    ReleaseKind,
+    RowRange,
+    check_release,
+)
+from fedkd.methods.subclass.query import FollowUpQuery
 
 from ..store import FRAMING_BYTES, ReleaseStore
 

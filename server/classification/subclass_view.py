@@ -9,9 +9,9 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import slugify, write_json
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Targets
-from fedkd.methods.decoupled import SubclassTargets
-from fedkd.run_directory import RunDirectory
+from fedkd.methods.subclass.decoupled import SubclassTargets
 
 NUM_EXAMPLES = 3
 MAX_POINTS = 400

@@ -12,15 +12,15 @@ import numpy as np
 import torch
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import write_json
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.priors import cap_client_sizes
-from fedkd.cache.keys import digest
-from fedkd.engines.tasks import TOPIC_MODEL, Task, run_tasks
+from fedkd.app.engines.tasks import TOPIC_MODEL, Task, run_tasks
 from fedkd.errors import rescope_error_key
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.determinism import single_thread
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.topics import TopicsConfig
+from fedkd.models.training.checkpoints import checkpointing
 from fedkd.topics.aggregation import TopicAggregator
 from fedkd.topics.alignment import (
     TopicFeatures,
@@ -29,6 +29,7 @@ from fedkd.topics.alignment import (
     topic_features,
     transport_latents,
 )
+from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod
@@ -40,7 +41,6 @@ from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, student_settings
 from fedkd.topics.model.text_encoder import TextEncoder, fit_text_encoder
 from fedkd.topics.model.training import Objective, negative_elbo
-from fedkd.training.checkpoints import checkpointing
 
 from .store import TopicTeacherPredictions
 

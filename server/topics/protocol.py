@@ -11,11 +11,8 @@ from flwr.app import RecordDict
 
 from fedkd._utils.files import read_arrays
 from fedkd.errors import Notice
-from fedkd.protocol.messages import Metrics, Scalar, parse_metrics
-from fedkd.scenario.topics import TopicUploadConfig
-from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.method import TopicQuery
-from fedkd.topics.protocol.release import (
+from fedkd.federation.protocol.messages import Metrics, Scalar, parse_metrics
+from fedkd.federation.topics.release import (
     ExpectedRelease,
     check_evaluation_metrics,
     check_predictions,
@@ -23,7 +20,10 @@ from fedkd.topics.protocol.release import (
     check_training_metrics,
     check_word_counts,
 )
-from fedkd.topics.protocol.vocabulary import unpack_words
+from fedkd.federation.topics.vocabulary import unpack_words
+from fedkd.topics.config import TopicUploadConfig
+from fedkd.topics.data.vocabulary import Vocabulary
+from fedkd.topics.method import TopicQuery
 
 from ..protocol import collect_chunks, collect_replies, offer_consensus
 from ..requests import Request, RequestDispatcher, require_quorum

@@ -10,9 +10,10 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
+from fedkd.app.report.results import SeedResult
 from fedkd.errors import DataError
-from fedkd.report.results import SeedResult
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.topics.release import TRAINING_COUNTS
 from fedkd.topics.alignment import hellinger, topic_features
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.metrics.coherence import npmi
@@ -27,7 +28,6 @@ from fedkd.topics.model.inference import (
     infer_proportions,
     word_distributions,
 )
-from fedkd.topics.protocol.release import TRAINING_COUNTS
 
 from ..result import student_hash
 from ..task import RunContext

@@ -7,14 +7,14 @@ from dataclasses import replace
 from typing import Any
 
 from fedkd._utils.files import read_json, write_json
+from fedkd.app.report.results import SeedResult
 from fedkd.errors import Notice
-from fedkd.report.results import SeedResult
-from fedkd.scenario.topics import TopicsConfig
+from fedkd.federation.topics.encoding import encode_beta
+from fedkd.federation.topics.vocabulary import build_shared_vocabulary
+from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 from fedkd.topics.model.settings import student_settings
-from fedkd.topics.protocol.encoding import encode_beta
-from fedkd.topics.protocol.vocabulary import build_shared_vocabulary
 
 from ..protocol import discover_clients
 from ..requests import require_quorum
@@ -64,7 +64,7 @@ class TopicServer:
     def _select_stored(
         self, store: TopicTeacherPredictions, checkpoint: dict[str, Any]
     ) -> dict[str, Any]:
-        """Check the releases copied by ``fedkd distill``, and drop those of excluded clients."""
+        """Check the releases copied by ``fedkd redistill``, and drop those of excluded clients."""
         if not all(store.files(method) for method in self.methods):
             raise not_stored_error("word distributions of another type or temperature")
         kept = drop_excluded_clients(self.context.folder, store.clients)

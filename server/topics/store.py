@@ -11,11 +11,11 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray, Int64Array
 from fedkd._utils.files import read_arrays, write_arrays
-from fedkd.privacy.ledger import hash_release
-from fedkd.protocol.release import Release, RowRange
+from fedkd.federation.privacy.ledger import hash_release
+from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.topics.predictions import decode_word_probs
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicMethod, TopicQuery
-from fedkd.topics.protocol.predictions import decode_word_probs
 
 from ..store import PublicSet, ReleaseStore
 

@@ -27,11 +27,11 @@ from fedkd.aggregation import (
     soft_labels,
     teacher_weights,
 )
+from fedkd.aggregation.config import AggregationConfig, RobustRule
 from fedkd.aggregation.means import mixture
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.knot import KNOT
 from fedkd.metrics import semantic_distance
-from fedkd.scenario.aggregation import AggregationConfig, RobustRule
 from tests.errors import raises
 from tests.system.small import run, small
 
@@ -266,7 +266,7 @@ from fedkd.metrics import semantic_distance
 for package in (aggregation, losses, transport):
     for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
         importlib.import_module(module.name)
-loaded = {"fedkd.scenario", "fedkd.protocol", "flwr", "ray"} & set(sys.modules)
+loaded = {"fedkd.app.scenario", "fedkd.federation.protocol", "flwr", "ray"} & set(sys.modules)
 assert not loaded, loaded
 """
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)

@@ -12,14 +12,14 @@ import pytest
 from fedkd._utils.arrays import softmax
 from fedkd.aggregation import chunks
 from fedkd.aggregation.chunks import iter_chunks
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
+from fedkd.federation.protocol.encoding import decode, encode_top_k, quantize_sqrt
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.protocol.encoding import decode, encode_top_k, quantize_sqrt
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.aggregation import AggregationConfig
 from tests.oracles import reference_probs
 
 NUM_SAMPLES = 30

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.priors import (
     MAX_ACCURACY_DROP,
     MIN_STRENGTH_STEP,
@@ -13,12 +14,11 @@ from fedkd.aggregation.priors import (
     prior_correction_factors,
     tune_prior_strength,
 )
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.methods import Requirements
 from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
 from fedkd.methods.baselines import CrossEntropy
-from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.ground_cost import LabelSpace
 
 CORRECTED = AggregationConfig(prior_correction="mean-prediction", prior_strength=1.0)

@@ -11,6 +11,7 @@ from scipy.optimize import minimize
 
 from fedkd._utils.arrays import softmax
 from fedkd.aggregation import robust
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import (
@@ -21,7 +22,6 @@ from fedkd.aggregation.robust import (
     robust_aggregate,
 )
 from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.scenario.aggregation import AggregationConfig
 
 ESTIMATORS = get_args(RobustEstimator)
 RNG = np.random.default_rng(0)

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from fedkd.experiment.runner import open_engine, run_seed
-from fedkd.run_directory import RunDirectory
+from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import small
 
 Run = Callable[..., RunDirectory]

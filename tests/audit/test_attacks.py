@@ -6,25 +6,25 @@ import numpy as np
 import pytest
 
 from fedkd._utils.seeds import derive_seed
-from fedkd.audit.attacks.embeddings import compare_embeddings
-from fedkd.audit.attacks.label_distribution import (
+from fedkd.app.audit.attacks.embeddings import compare_embeddings
+from fedkd.app.audit.attacks.label_distribution import (
     infer_label_distributions,
     median_distribution,
     total_variation,
 )
-from fedkd.audit.attacks.membership import confidence_scores, lira_scores
-from fedkd.audit.attacks.scoring import auc, epsilon_lower_bound
-from fedkd.audit.challenge import sample_challenge_set
-from fedkd.audit.claimed_epsilon import (
+from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
+from fedkd.app.audit.attacks.scoring import auc, epsilon_lower_bound
+from fedkd.app.audit.challenge import sample_challenge_set
+from fedkd.app.audit.claimed_epsilon import (
     EpsilonBounds,
     compare_epsilons,
     used_mechanisms,
 )
-from fedkd.audit.membership import AttackInputs, run_membership_attacks
+from fedkd.app.audit.membership import AttackInputs, run_membership_attacks
 from fedkd.data.samples import Samples
-from fedkd.inputs.text import Texts
-from fedkd.privacy.keystream import NoiseKey
-from fedkd.privacy.mechanisms.heuristics import Temperature
+from fedkd.data.types.text import Texts
+from fedkd.federation.privacy.keystream import NoiseKey
+from fedkd.federation.privacy.mechanisms.heuristics import Temperature
 
 STREAM = NoiseKey(0, "a").stream("answer", "test")
 

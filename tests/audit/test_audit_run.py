@@ -10,19 +10,19 @@ import pytest
 from typer.testing import CliRunner
 
 from fedkd._utils.files import append_jsonl, read_json, read_jsonl
-from fedkd.audit.run import (
+from fedkd.app.audit.run import (
     audit_run,
     audit_seed,
     check_no_violations,
     find_seeds,
     read_predictions,
 )
-from fedkd.cli.app import app
+from fedkd.app.cli.app import app
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.page import write_report
+from fedkd.app.report.sections.audit import print_audit
 from fedkd.errors import AuditError, DataError
-from fedkd.experiment.runner import run_scenario
-from fedkd.report.page import write_report
-from fedkd.report.sections.audit import print_audit
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, raises
 from tests.system.small import small
 

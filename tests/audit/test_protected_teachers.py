@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.audit.run import AuditResult, audit_seed
+from fedkd.app.audit.run import AuditResult, audit_seed
 from tests.audit.conftest import Run, run_small
 
 SKEWED = {

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from scipy.stats import binomtest
 
-from fedkd.audit.attacks.scoring import (
+from fedkd.app.audit.attacks.scoring import (
     auc,
     auc_interval,
     clopper_pearson,

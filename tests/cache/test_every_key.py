@@ -18,16 +18,16 @@ import pytest
 from pydantic import BaseModel
 
 from clients.classification import stages
+from fedkd._utils.validation import nested_config_type
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.schema import is_list
+from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import FedkdError
+from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.requests import REQUESTS
 from fedkd.methods import METHODS
 from fedkd.models import MODELS
-from fedkd.privacy.mechanisms import MECHANISMS
-from fedkd.requests import REQUESTS
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.schema import is_list
-from fedkd.task import get_task
 from fedkd.topics.method import TopicMethod
-from fedkd.validation import nested_config_type
 from tests.cache.tiny import PATE, TOPICS, complete, outcome, tiny, write_data
 from tests.tiny_bert import write_tiny_bert
 

@@ -9,8 +9,8 @@ import pytest
 import fedkd
 from fedkd._utils.files import hash_directory, read_json
 from fedkd.errors import DataError, ScenarioError
-from fedkd.run_directory import RunDirectory, completed_seeds
-from fedkd.training import checkpoints
+from fedkd.federation.run_directory import RunDirectory, completed_seeds
+from fedkd.models.training import checkpoints
 from tests.cache.tiny import PATE, TOPICS, complete, outcome, tiny
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
@@ -99,7 +99,7 @@ def test_command_line_exclusions_accumulate(source, tmp_path):
     *departed, kept = source.read_manifest().clients
     for name in departed:
         output = tmp_path / name
-        run_cli("distill", source.root, "--exclude", name, "--set", f"run.output_dir={output}")
+        run_cli("redistill", source.root, "--exclude", name, "--set", f"run.output_dir={output}")
         (source,) = completed_seeds(next(output.iterdir()))
     assert [folder.name for folder in source.transfer_predictions.iterdir()] == [kept]
     assert list(read_json(source.result)["clients"]) == [kept]

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 import fedkd
-from fedkd import registry
-from fedkd.cache import keys
-from fedkd.cache.stages import StageCache
-from fedkd.cache.texts import cached_results
+from fedkd._utils import registry
+from fedkd._utils.cache import keys
+from fedkd._utils.cache.stages import StageCache
+from fedkd._utils.cache.texts import cached_results
+from fedkd.app.experiment import results
+from fedkd.app.tasks.task_type import check_resumable
 from fedkd.errors import DataError, FedkdError
-from fedkd.experiment import results
-from fedkd.task import check_resumable
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.cache.tiny import PATE, TOPICS, complete, computed, outcome, tiny, write_data
 from tests.errors import codes, raises, run_cli
 from tests.fake_endpoint import listing, serve

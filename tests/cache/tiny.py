@@ -10,13 +10,13 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json
-from fedkd.cache.stages import read_stamps
-from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import parse_scenario, resolve_plugins, set_value
-from fedkd.task import get_task
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario, resolve_plugins, set_value
+from fedkd.app.tasks.task_type import get_task
+from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import run
 
 MODEL = {"model": "bow", "epochs": 2, "num_features": 256}

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedkd._utils.files import write_rows
-from fedkd.classification.baselines import pool_private_data
+from fedkd.app.tasks.classification.baselines import pool_private_data
 from fedkd.data.samples import Samples
-from fedkd.inputs.text import Texts
-from fedkd.run_directory import RunDirectory
+from fedkd.data.types.text import Texts
+from fedkd.federation.run_directory import RunDirectory
 
 
 def test_centralized_training_data_excludes_test_texts(tmp_path: Path) -> None:

@@ -9,21 +9,22 @@ import numpy as np
 import pytest
 import torch
 
-from fedkd.classification.fedavg import FedAvgTrainer, tune_learning_rate
+from fedkd._utils.registry import parse_config
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.formatting import format_bytes
+from fedkd.app.report.results import read_result
+from fedkd.app.report.summary import summarize
+from fedkd.app.report.summary_text import headline, overview_rows
+from fedkd.app.scenario.baselines import BaselineConfig
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.fedavg import FedAvgTrainer, tune_learning_rate
+from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.types import to_inputs
 from fedkd.errors import ScenarioError
-from fedkd.experiment.runner import run_scenario
-from fedkd.inputs import to_inputs
 from fedkd.models import parse_model
-from fedkd.registry import parse_config
-from fedkd.report.formatting import format_bytes
-from fedkd.report.results import read_result
-from fedkd.report.summary import summarize
-from fedkd.report.summary_text import headline, overview_rows
-from fedkd.scenario.baselines import BaselineConfig
-from fedkd.scenario.config import ModelSpec, Scenario
-from fedkd.task import get_task
-from fedkd.training.optimizer import ProximalSGD
+from fedkd.models.spec import ModelSpec
+from fedkd.models.training.optimizer import ProximalSGD
 from tests.errors import raises
 
 

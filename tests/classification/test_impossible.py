@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from fedkd.classification.policies import build_policies, describe_privacy_cost
-from fedkd.classification.prepare import build_federation
+from fedkd.app.tasks.classification.policies import build_policies, describe_privacy_cost
+from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, Notice
-from fedkd.task import make_plan
 from tests.classification.test_prepare import make_scenario, plan
 from tests.errors import codes, raises
 

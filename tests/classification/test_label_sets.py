@@ -13,16 +13,16 @@ from scipy.special import softmax
 
 from fedkd._utils.files import read_arrays, read_rows, write_rows
 from fedkd.aggregation import merge_label_sets
-from fedkd.classification.prepare import build_federation
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.results import read_result
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.task_type import get_task
+from fedkd.data.config import LabelsConfig
+from fedkd.data.label_sets import LabelSetConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
-from fedkd.experiment.runner import run_scenario
 from fedkd.losses import cost_matrix, knot_loss
-from fedkd.report.results import read_result
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.data import LabelsConfig
-from fedkd.scenario.label_sets import LabelSetConfig
-from fedkd.task import get_task
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.topic_deployment import set_data

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from fedkd.app.report.terminal.plan import Plan
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError
-from fedkd.report.terminal.plan import Plan
-from fedkd.scenario.load import parse_scenario
-from fedkd.task import make_plan
 from tests.errors import codes, raises
 
 Files = Mapping[str, str]

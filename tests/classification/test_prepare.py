@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
+from fedkd.app.report.terminal.plan import Plan
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, ModelError, PolicyError
 from fedkd.models.bow.model import BagOfWords
-from fedkd.report.terminal.plan import Plan
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import parse_scenario
-from fedkd.task import make_plan
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import codes, raises
 
 CALLABLE_TEACHER = {"model": "callable", "function": "tests.custom_teacher:guess_moods"}

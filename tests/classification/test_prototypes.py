@@ -8,19 +8,19 @@ import numpy as np
 import pytest
 from sklearn.datasets import load_wine
 
-from fedkd.audit.run import audit_seed
-from fedkd.classification.plan import plan
-from fedkd.classification.prototypes import frozen_features
+from fedkd.app.audit.run import audit_seed
+from fedkd.app.tasks.classification.plan import plan
+from fedkd.app.tasks.classification.prototypes import frozen_features
+from fedkd.app.tasks.task_type import get_task
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ModelError, PolicyError, ScenarioError
-from fedkd.privacy.discrete_gaussian import NoiseShare
-from fedkd.privacy.keystream import NoiseStream
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.prototypes import SENSITIVITY
-from fedkd.protocol.messages import ARRAYS, read_refusal
-from fedkd.protocol.release import fingerprint
-from fedkd.requests import REQUESTS
-from fedkd.scenario.config import ModelSpec
-from fedkd.task import get_task
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.prototypes import SENSITIVITY
+from fedkd.federation.protocol.messages import ARRAYS, read_refusal
+from fedkd.federation.requests import REQUESTS
+from fedkd.models.spec import ModelSpec
 from tests.cache.tiny import complete, outcome, tiny
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
@@ -68,7 +68,7 @@ def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
 
 
 def test_check_refuses_too_many_features(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedkd.classification.prototypes.MAX_EMBEDDING_DIM", 8)
+    monkeypatch.setattr("fedkd.app.tasks.classification.prototypes.MAX_EMBEDDING_DIM", 8)
     with raises(ModelError, key="teacher.model"):
         plan(tiny(tmp_path, PRIVATE))
 

@@ -8,16 +8,16 @@ import numpy as np
 import pytest
 
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.classification.deployment import server_setup
-from fedkd.classification.plan import plan
-from fedkd.classification.prepare import build_federation
-from fedkd.classification.selection import evaluate_students
-from fedkd.classification.transfer import StudentSamples, augment_transfer_set
+from fedkd.app.tasks.classification.deployment import server_setup
+from fedkd.app.tasks.classification.plan import plan
+from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.classification.selection import evaluate_students
+from fedkd.app.tasks.classification.transfer import StudentSamples, augment_transfer_set
+from fedkd.app.tasks.task_type import get_task
 from fedkd.data.federation import PublicSets
 from fedkd.data.samples import Samples
+from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError
-from fedkd.inputs.text import Texts
-from fedkd.task import get_task
 from server.classification import distill
 from server.classification.result import check_against_local
 from tests.errors import codes, raises

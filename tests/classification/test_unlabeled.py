@@ -12,11 +12,11 @@ from scipy.stats import entropy
 from typer.testing import CliRunner
 
 import fedkd
-from fedkd.audit.run import audit_run
-from fedkd.cli.app import app
+from fedkd.app.audit.run import audit_run
+from fedkd.app.cli.app import app
+from fedkd.app.experiment.comparison import load_runs
+from fedkd.app.report.results import read_result
 from fedkd.errors import DataError, FedkdError
-from fedkd.experiment.comparison import load_runs
-from fedkd.report.results import read_result
 from tests.deploy.federation import init_deployment
 from tests.errors import raises
 

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 import fedkd
 from fedkd._utils.files import hash_files, list_files
-from fedkd.cli.app import app, main
+from fedkd.app.cli.app import app, main
 from fedkd.errors import DataError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.subclass_head import (
@@ -22,7 +22,7 @@ from fedkd.models.subclass_head import (
     describe_layout,
     read_layout,
 )
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import raises, run_cli
 from tests.models.conftest import LABELS, make, sentences
 
@@ -168,7 +168,7 @@ def test_predict_reads_a_data_file_instead_of_classifying_its_name(student, tmp_
 
 def test_os_error_on_an_output_path_is_printed_without_traceback(student, monkeypatch, capsys):
     monkeypatch.setattr("sys.argv", ["fedkd", "calibrate", str(student), "a.csv", "x" * 300])
-    monkeypatch.setattr("fedkd.cli.app.tune_gc", lambda: None)
+    monkeypatch.setattr("fedkd.app.cli.app.tune_gc", lambda: None)
     with pytest.raises(SystemExit, match="1"):
         main()
     assert "x" * 300 in capsys.readouterr().err

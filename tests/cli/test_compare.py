@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.cli.compare import compare
+from fedkd.app.cli.compare import compare
+from fedkd.app.experiment.comparison import compare_settings, load_runs
+from fedkd.app.report.comparison import compare_runs
+from fedkd.app.report.comparison_page import comparison_page, describe_comparison
 from fedkd.errors import DataError
-from fedkd.experiment.comparison import compare_settings, load_runs
-from fedkd.report.comparison import compare_runs
-from fedkd.report.comparison_page import comparison_page, describe_comparison
 from tests.errors import codes, raises
 from tests.report.fake_run import write_fake_run
 

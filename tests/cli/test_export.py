@@ -12,11 +12,11 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedkd._utils.files import hash_files, list_files, slugify
-from fedkd.cli.export import ExportFormat, export
+from fedkd.app.cli.export import ExportFormat, export
+from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError, FedkdError
+from fedkd.federation.run_directory import lock_run_directory
 from fedkd.models.bow.model import BagOfWords
-from fedkd.run_directory import lock_run_directory
-from fedkd.task import task_from_results
 from tests.errors import raises
 from tests.report.fake_run import write_fake_run
 

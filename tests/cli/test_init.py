@@ -12,19 +12,19 @@ from pathlib import Path
 import pytest
 from datasets import ClassLabel, Dataset, Features, Value
 
-from fedkd.cli.init import init
-from fedkd.data.readers.sources import resolve_sources
-from fedkd.errors import FedkdError
-from fedkd.experiment.profile import (
+from fedkd.app.cli.init import init
+from fedkd.app.experiment.profile import (
     ColumnRoles,
     infer_column_roles,
     infer_label_order,
     profile_sources,
     read_columns,
 )
-from fedkd.experiment.runner import run_scenario
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import load_scenario
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import load_scenario
+from fedkd.data.readers.sources import resolve_sources
+from fedkd.errors import FedkdError
 from tests.errors import raises
 
 WORDS = {"schlecht": "slow cold dirty", "geht so": "plain usual fine", "schön": "warm quick fresh"}

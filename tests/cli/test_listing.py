@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from fedkd.cli.listing import list_results, show
+from fedkd.app.cli.listing import list_results, show
+from fedkd.app.experiment.listing import list_runs
+from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError
-from fedkd.experiment.listing import list_runs
-from fedkd.run_directory import lock_run_directory
-from fedkd.task import task_from_results
+from fedkd.federation.run_directory import lock_run_directory
 from tests.errors import raises
 from tests.report.fake_run import write_fake_run
 

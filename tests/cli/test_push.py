@@ -13,12 +13,12 @@ from threading import Thread
 import huggingface_hub.constants
 import pytest
 
+from fedkd.app.report.export.model_cards import write_model_cards
+from fedkd.app.report.results import load_results
+from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError, FedkdError, ModelError
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import update_readme
-from fedkd.report.export.model_cards import write_model_cards
-from fedkd.report.results import load_results
-from fedkd.run_directory import RunDirectory
-from fedkd.task import task_from_results
 from tests.errors import raises, run_cli
 from tests.models.conftest import LABELS, make, sentences
 from tests.test_cli import fedkd

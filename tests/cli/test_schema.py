@@ -7,10 +7,10 @@ import tomllib
 import pytest
 from jsonschema import Draft7Validator
 
-from fedkd.cli.app import schema
-from fedkd.cli.schema import json_schema
+from fedkd.app.cli.app import schema
+from fedkd.app.cli.schema import json_schema
+from fedkd.app.scenario.load import example_scenarios
 from fedkd.errors import ScenarioError
-from fedkd.scenario.load import example_scenarios
 from tests.errors import raises
 
 

@@ -15,16 +15,16 @@ from flwr.app import RecordDict
 
 from clients.app import app
 from fedkd._utils.files import read_json, read_rows, write_json
-from fedkd.deploy.certificates import make_node_key
-from fedkd.engines.inline import InlineGrid
-from fedkd.experiment.prepare import prepare_run
-from fedkd.privacy.ledger import comparable_fields
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import read_refusal, request_content
-from fedkd.protocol.receipts import NODE_KEY_FILE, detach_receipt, verify_receipt
-from fedkd.protocol.release import fingerprint
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.app.deploy.certificates import make_node_key
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.ledger import comparable_fields
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import read_refusal, request_content
+from fedkd.federation.protocol.receipts import NODE_KEY_FILE, detach_receipt, verify_receipt
+from fedkd.federation.run_directory import RunDirectory
 from server.requests import Request, ledger_entry
 from tests.system.small import small
 

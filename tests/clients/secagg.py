@@ -2,8 +2,8 @@
 
 import json
 
-from fedkd.privacy.secure_aggregation.terms import Terms, plan_tolerance
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.secure_aggregation.terms import Terms, plan_tolerance
 
 
 def make_terms(names, **changes):

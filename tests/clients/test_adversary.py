@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from clients.adversary import poison_follow_up, poison_probabilities
-from fedkd.protocol.client_config import ClientConfig
-from fedkd.scenario.adversaries import AttackConfig
-from fedkd.scenario.config import ModelSpec
+from fedkd.federation.adversaries import AttackConfig
+from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.models.spec import ModelSpec
 
 ORDINAL_COST = ((0.0, 0.5, 1.0), (0.5, 0.0, 0.5), (1.0, 0.5, 0.0))
 HONEST = ClientConfig("a", 0, ("x", "y", "z"), ModelSpec(), "float16", "mean", 1, "public")

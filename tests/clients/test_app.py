@@ -7,11 +7,11 @@ from flwr.app import Context, RecordDict
 
 from clients.app import client_folder
 from clients.classification.client import ClassifierClient
-from fedkd._flower.serde import encode_content
 from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import ReleaseError
-from fedkd.protocol.messages import parse_metrics
-from fedkd.scenario.load import dump_scenario
+from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.protocol.messages import parse_metrics
 from tests.errors import assert_refused
 from tests.system.small import small
 

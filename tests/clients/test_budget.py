@@ -7,15 +7,15 @@ import re
 import pytest
 
 from clients.client import load_client
-from fedkd._flower.serde import encode_content
 from fedkd._utils.files import read_rows, write_rows
 from fedkd.errors import BudgetError, LedgerError, PolicyError
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.budget import describe_budget, start_new_budget
-from fedkd.privacy.ledger import open_ledger, read_ledger
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import parse_release, read_refusal
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.budget import describe_budget, start_new_budget
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.ledger import open_ledger, read_ledger
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import parse_release, read_refusal
 from tests.errors import assert_refused
 
 RUN_A, RUN_B = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/1"

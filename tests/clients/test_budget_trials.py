@@ -18,11 +18,11 @@ import pytest
 
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
-from fedkd.privacy import budget, ledger
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.ledger import read_ledger
-from fedkd.protocol.messages import parse_release, read_refusal
-from fedkd.protocol.release import fingerprint
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.privacy import budget, ledger
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.protocol.messages import parse_release, read_refusal
 from tests.clients.conftest import DeployedClient
 from tests.clients.test_teacher_changes import remove_teacher
 

@@ -15,12 +15,12 @@ from clients.classification.follow_up import store_consensus
 from clients.client import Client, load_client
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json, write_json
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, PolicyError, ReleaseError
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods.subclass.query import encode_membership
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
-from fedkd.protocol.release import fingerprint
-from fedkd.run_directory import RunDirectory
-from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import encode_membership
 from tests.clients.conftest import DeployedClient
 from tests.errors import raises
 from tests.tiny_bert import write_tiny_bert

@@ -7,17 +7,17 @@ import pytest
 
 from clients.classification.probe import probe
 from fedkd._utils.files import read_json, read_rows, write_json
-from fedkd.privacy.description import describe_entry
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import (
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.description import describe_entry
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import (
     parse_description,
     parse_metrics,
     parse_release,
     read_refusal,
 )
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.subclass.query import encode_membership
+from fedkd.methods.subclass.query import encode_membership
 
 NUM_SAMPLES = 150
 

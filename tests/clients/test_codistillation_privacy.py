@@ -7,15 +7,15 @@ import pytest
 from safetensors.numpy import load_file
 
 from fedkd._utils.files import read_json, write_json
-from fedkd.classification.policies import restrict_policy
-from fedkd.protocol.messages import (
+from fedkd.app.tasks.classification.policies import restrict_policy
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.protocol.messages import (
     parse_description,
     parse_metrics,
     parse_release,
     read_refusal,
 )
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.subclass.query import encode_membership
+from fedkd.methods.subclass.query import encode_membership
 from tests.clients.test_teacher_changes import remove_teacher
 from tests.system.small import small
 

@@ -9,16 +9,16 @@ import pytest
 from flwr.app import RecordDict
 
 from clients.client import load_client
-from fedkd._flower.serde import encode_content
 from fedkd.errors import BudgetError, LedgerError, PolicyError
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.guarantee import UNPROTECTED, get_privacy_unit
-from fedkd.privacy.ledger import Ledger, open_ledger, read_ledger, release_entry
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import parse_release, read_refusal
-from fedkd.protocol.release import PrivacyCost, Release
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.guarantee import UNPROTECTED, get_privacy_unit
+from fedkd.federation.privacy.ledger import Ledger, open_ledger, read_ledger, release_entry
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import parse_release, read_refusal
+from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import assert_refused
 
 

@@ -10,7 +10,7 @@ import torch
 
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
-from fedkd.experiment.prepare import prepare_run
+from fedkd.app.experiment.prepare import prepare_run
 from tests.system.small import small
 
 NUM_CLIENTS = 20

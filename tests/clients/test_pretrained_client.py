@@ -17,12 +17,12 @@ from clients.classification import pretrained
 from clients.client import load_client
 from fedkd._utils.files import read_json, read_jsonl, read_rows, write_json
 from fedkd.errors import ModelError, PolicyError
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import parse_release, read_refusal
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.teachers.predictions_file import PredictionsFileTeacher
-from fedkd.teachers.prompt import CausalLMTeacher
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import parse_release, read_refusal
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.teachers.predictions_file import PredictionsFileTeacher
+from fedkd.models.teachers.prompt import CausalLMTeacher
 from server.classification.store import PredictionStore
 from server.store import PublicSet
 from tests.clients.conftest import SendRequest

@@ -10,10 +10,10 @@ from safetensors.numpy import load_file
 
 from clients.client import load_client
 from fedkd._utils.files import read_json, read_rows, write_json, write_rows
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import read_refusal
 from fedkd.models.serialization import WEIGHTS_FILE
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import read_refusal
-from fedkd.scenario.privacy import PrivacyPolicy
 from tests.clients.conftest import SendRequest
 
 DP_SGD = {"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 2}

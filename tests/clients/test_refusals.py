@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from clients import refusals
 from clients.classification.client import ClassifierClient
-from fedkd._flower.serde import encode_content
 from fedkd.errors import DataError, PolicyError
+from fedkd.federation._flower.serde import encode_content
 from tests.errors import assert_refused
 
 RUN = "0123456789ab/0"

@@ -13,10 +13,10 @@ from clients.classification.secure_aggregation import release_masked
 from clients.secure_aggregation import SecureAggregationClient
 from fedkd._utils.files import write_rows
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
-from fedkd.privacy.policy import write_policy
-from fedkd.privacy.secure_aggregation import masking, terms
-from fedkd.privacy.secure_aggregation.terms import Tolerance
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.privacy.secure_aggregation import masking, terms
+from fedkd.federation.privacy.secure_aggregation.terms import Tolerance
 from tests.clients.secagg import inbox, make_terms
 from tests.errors import raises
 

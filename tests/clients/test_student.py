@@ -14,18 +14,18 @@ from safetensors.numpy import load_file, save_file
 
 from clients.classification.student import MAX_STUDENT_BYTES
 from clients.client import Client
-from fedkd._flower.serde import encode_content
 from fedkd._utils.files import read_json, read_rows, write_json, write_rows
 from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import parse_metrics, read_refusal
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier, parse_model
 from fedkd.models.serialization import WEIGHTS_FILE, read_metadata
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import parse_metrics, read_refusal
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import ModelSpec
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.training import trainer
+from fedkd.models.spec import ModelSpec
+from fedkd.models.training import trainer
 from server.classification.client_evaluation import iter_student_chunks
 from tests.errors import assert_refused
 

@@ -13,12 +13,12 @@ from clients.classification.client import ClassifierClient
 from clients.client import Client, load_client
 from fedkd._utils.arrays import GenericArray
 from fedkd._utils.files import read_rows, write_rows
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.keystream import NoiseKey
-from fedkd.privacy.ledger import read_ledger
-from fedkd.protocol.messages import parse_release
-from fedkd.protocol.release import fingerprint
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.keystream import NoiseKey
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.protocol.messages import parse_release
 from tests.clients.conftest import DeployedClient
 from tests.errors import assert_refused
 

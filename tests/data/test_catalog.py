@@ -16,12 +16,12 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from fedkd.app.scenario.load import example_scenarios, load_scenario
 from fedkd.data.catalog import converters
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import RemoteFile, dataset_cache, find_dataset, load_catalog
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.errors import DataError
-from fedkd.scenario.load import example_scenarios, load_scenario
 from fedkd.topics.data.corpus import corpus_files
 from tests.errors import raises, run_cli
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from fedkd.cli.app import app
+from fedkd.app.cli.app import app
+from fedkd.app.scenario.load import load_scenario, parse_scenario
 from fedkd.data.federation import split_federation
 from fedkd.errors import DataError, ScenarioError
-from fedkd.scenario.load import load_scenario, parse_scenario
 from tests.errors import raises
 
 NAMES = ["south", "north", "contest"]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.clients_config import ClientsConfig
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.federation import split_federation
 from fedkd.data.readers.dialogues import join_context
 from fedkd.errors import DataError, ScenarioError
-from fedkd.scenario.config import ClientsConfig
-from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.scenario.load import parse_scenario
-from fedkd.task import make_plan
 from tests.errors import codes, raises
 
 HEADER = ("text", "label", "dialogue_id", "utterance_id")

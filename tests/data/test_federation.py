@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.text import normalize_text
+from fedkd.data.clients_config import ClientsConfig
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.federation import Federation, split_federation
-from fedkd.scenario.config import ClientsConfig
-from fedkd.scenario.data import DataConfig, LabelsConfig
 from tests.errors import codes
 
 MOODS = {"source": "generated:moods", "domain_column": "domain", "transfer": {"max_samples": 1000}}

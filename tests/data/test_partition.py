@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.samples import Samples, hash_order, hash_texts, largest_remainder
 from fedkd.errors import DataError
-from fedkd.scenario.config import ClientsConfig
 from tests.errors import raises
 
 DOMAINS = ("books", "dvd", "kitchen")

@@ -11,10 +11,10 @@ import pytest
 from flwr_datasets import partitioner as peers
 
 from fedkd._utils.seeds import derive_seed
+from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.partitioners import partition_indices
 from fedkd.data.samples import Samples, hash_order
 from fedkd.errors import DataError
-from fedkd.scenario.config import ClientsConfig
 
 KINDS: dict[str, tuple[dict[str, Any], Any]] = {
     "iid": ({}, lambda count, seed: peers.IidPartitioner(count)),

@@ -7,8 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import Corpus
 from fedkd.data.samples import concat_datasets
+from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import (
     ServerDataset,
     ServerSplit,
@@ -16,8 +18,6 @@ from fedkd.data.server_data import (
     split_server_data,
 )
 from fedkd.errors import DataError
-from fedkd.scenario.data import DataConfig, LabelsConfig
-from fedkd.scenario.server import ServerConfig
 from tests.data.test_transfer import labeled_texts, make_dataset, normalized, split_transfer
 from tests.errors import raises
 

@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedkd._utils.text import normalize_text
+from fedkd.data.config import DataConfig
 from fedkd.data.corpus import Corpus
 from fedkd.data.samples import Samples
 from fedkd.data.transfer import TransferSplit, split_transfer_set
 from fedkd.errors import DataError
-from fedkd.scenario.data import DataConfig
 from tests.errors import raises
 
 words = st.text("aAbB \u00a0ａ", min_size=1, max_size=4).filter(str.strip)

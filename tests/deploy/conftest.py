@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from fedkd.app.experiment.prepare import prepare_run
 from fedkd.errors import Notice
-from fedkd.experiment.prepare import prepare_run
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.run_directory import RunDirectory
 from tests.deploy.federation import init_deployment
 from tests.deploy.topic_deployment import make_topic_deployment, topic_scenario
 from tests.system.small import small, write_scenario

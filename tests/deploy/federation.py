@@ -8,11 +8,11 @@ from pathlib import Path
 
 import tomli_w
 
-from fedkd.deploy.demo import enroll_clients
-from fedkd.deploy.enrollment import init_server
-from fedkd.deploy.layout import check_deployable
-from fedkd.scenario.load import read_scenario
-from fedkd.task import get_task
+from fedkd.app.deploy.demo import enroll_clients
+from fedkd.app.deploy.enrollment import init_server
+from fedkd.app.deploy.layout import check_deployable
+from fedkd.app.scenario.load import read_scenario
+from fedkd.app.tasks.task_type import get_task
 
 AGREED_SIZE = 5000
 

@@ -9,12 +9,12 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from clients.app import app
-from fedkd.deploy.approval.decisions import approve_job, receive_job
-from fedkd.deploy.layout import create_job
-from fedkd.engines.inline import InlineGrid
-from fedkd.protocol.job import Job
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.load import read_scenario
+from fedkd.app.deploy.approval.decisions import approve_job, receive_job
+from fedkd.app.deploy.layout import create_job
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.scenario.load import read_scenario
+from fedkd.federation.protocol.job import Job
+from fedkd.federation.run_directory import RunDirectory
 from server.run import run_seed
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from fedkd._utils.files import read_json
-from fedkd.deploy.enrollment import admit
-from fedkd.engines.inline import InlineGrid
+from fedkd.app.deploy.enrollment import admit
+from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import ReleaseError
-from fedkd.protocol.messages import read_refusal, request_content
+from fedkd.federation.protocol.messages import read_refusal, request_content
 from tests.deploy.jobs import approve, deployed_client_app, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.errors import assert_refused

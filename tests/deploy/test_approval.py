@@ -8,16 +8,16 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import hash_directory, read_json, read_jsonl
-from fedkd.deploy.approval.decisions import check_client, pending_jobs, receive_job, review_job
+from fedkd.app.deploy.approval.decisions import check_client, pending_jobs, receive_job, review_job
+from fedkd.app.report.page import write_report
+from fedkd.app.report.results import load_results
+from fedkd.app.report.sections.client_evaluation import federated_headline
+from fedkd.app.scenario.load import read_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import BudgetError, DataError, DeployError, ModelError, ScenarioError
-from fedkd.privacy.accountant import compute_epsilon
-from fedkd.privacy.budget import open_budget
-from fedkd.privacy.ledger import read_ledger
-from fedkd.report.page import write_report
-from fedkd.report.results import load_results
-from fedkd.report.sections.client_evaluation import federated_headline
-from fedkd.scenario.load import read_scenario
-from fedkd.task import make_plan
+from fedkd.federation.privacy.accountant import compute_epsilon
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.ledger import read_ledger
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import (
     DP_SGD,

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
-from fedkd.deploy.certificates import (
+from fedkd.app.deploy.certificates import (
     CA_VALIDITY_DAYS,
     SERVER_VALIDITY_DAYS,
     check_expiry,
@@ -28,8 +28,8 @@ from fedkd.deploy.certificates import (
     make_server_certificate,
     renew_certificates,
 )
-from fedkd.deploy.probe import check_port_free, diagnose, tls_context
-from fedkd.deploy.settings import split_address
+from fedkd.app.deploy.probe import check_port_free, diagnose, tls_context
+from fedkd.app.deploy.settings import split_address
 from fedkd.errors import DeployError
 from tests.errors import raises
 
@@ -212,7 +212,7 @@ def test_renewal_requires_the_issuing_ca_key(tmp_path: Path) -> None:
 def test_connection_rejects_hostname_mismatch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedkd.deploy.certificates.LOOPBACK", ())
+    monkeypatch.setattr("fedkd.app.deploy.certificates.LOOPBACK", ())
     make_server_certificate(tmp_path, make_authority(tmp_path), ["elsewhere.example.org"])
     with tls_server(tmp_path) as port:
         for host in ("127.0.0.1", "localhost"):

@@ -7,13 +7,13 @@ import json
 import numpy as np
 import pytest
 
-from fedkd.deploy.approval.decisions import receive_job, review_job
+from fedkd.app.deploy.approval.decisions import receive_job, review_job
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DeployError, PolicyError, ReleaseError
+from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.methods.feature_distillation import FULL_EMBEDDINGS
-from fedkd.protocol.job import Job
-from fedkd.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
-from fedkd.protocol.release import fingerprint
-from fedkd.subclass.query import encode_membership, query_name
+from fedkd.methods.subclass.query import encode_membership, query_name
 from tests.clients.secagg import make_terms
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews

@@ -10,7 +10,7 @@ import pytest
 
 from fedkd._utils.files import write_json
 from fedkd._utils.processes import is_alive
-from fedkd.deploy import daemon
+from fedkd.app.deploy import daemon
 from fedkd.errors import DeployError
 from tests.errors import raises
 

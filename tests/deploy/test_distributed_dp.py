@@ -8,13 +8,13 @@ from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 
 from clients.classification.secure_aggregation import release_masked
 from clients.faults import ClientCrashError
-from fedkd.classification.prototypes import expected_snr
-from fedkd.deploy.demo import run_demo
+from fedkd.app.deploy.demo import run_demo
+from fedkd.app.tasks.classification.prototypes import expected_snr
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
-from fedkd.privacy.keystream import NoiseStream
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.prototypes import SENSITIVITY
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.prototypes import SENSITIVITY
+from fedkd.federation.run_directory import RunDirectory
 from tests.cache.tiny import complete, outcome, tiny, write_data
 from tests.clients.secagg import make_terms
 from tests.deploy.jobs import approve, run_job, submit

@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json, write_json
-from fedkd.deploy import enrollment
-from fedkd.deploy.enrollment import Invitation, admit, invite, join, remove, rotate_key
-from fedkd.deploy.settings import read_client_settings
+from fedkd.app.deploy import enrollment
+from fedkd.app.deploy.enrollment import Invitation, admit, invite, join, remove, rotate_key
+from fedkd.app.deploy.settings import read_client_settings
 from fedkd.errors import DeployError, LedgerError
-from fedkd.privacy.ledger import Ledger, metrics_entry
-from fedkd.privacy.ledger_comparison import check_signatures
-from fedkd.protocol.receipts import receipt_signer
-from fedkd.protocol.roster import Roster, read_roster
-from fedkd.protocol.signatures import public_key
+from fedkd.federation.privacy.ledger import Ledger, metrics_entry
+from fedkd.federation.privacy.ledger_comparison import check_signatures
+from fedkd.federation.protocol.receipts import receipt_signer
+from fedkd.federation.protocol.roster import Roster, read_roster
+from fedkd.federation.protocol.signatures import public_key
 from tests.deploy.federation import enroll
 from tests.errors import raises
 

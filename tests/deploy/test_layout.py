@@ -14,11 +14,14 @@ from clients.app import client_folder
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils.files import read_json, read_rows
-from fedkd.cli.app import app
-from fedkd.deploy.approval.decisions import start_new_budget
-from fedkd.deploy.layout import (
+from fedkd.app.cli.app import app
+from fedkd.app.deploy.approval.decisions import start_new_budget
+from fedkd.app.deploy.layout import (
     check_deployable,
 )
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.scenario.load import dump_scenario, read_scenario
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import (
     DataError,
     DeployError,
@@ -27,17 +30,14 @@ from fedkd.errors import (
     ReleaseError,
     ScenarioError,
 )
-from fedkd.experiment.prepare import prepare_run
-from fedkd.privacy.description import describe_guarantee
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.policy import read_policy
-from fedkd.protocol.client_config import read_client_config
-from fedkd.protocol.job import Job
-from fedkd.protocol.release import fingerprint
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.adversaries import AttackConfig
-from fedkd.scenario.load import dump_scenario, read_scenario
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation.adversaries import AttackConfig
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.description import describe_guarantee
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.policy import read_policy
+from fedkd.federation.protocol.client_config import read_client_config
+from fedkd.federation.protocol.job import Job
+from fedkd.federation.run_directory import RunDirectory
 from tests.deploy.conftest import CLIENTS, notice_counts
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, server_run, submit
@@ -316,7 +316,7 @@ def test_client_loads_only_plugins_listed_in_client_settings(deployment: Path) -
     client = deployment / "clients" / "food"
     (client / "mine.py").write_text(
         "from typing import Literal\n"
-        "from fedkd.privacy.mechanisms.base import Mechanism\n"
+        "from fedkd.federation.privacy.mechanisms.base import Mechanism\n"
         "class Mine(Mechanism):\n"
         "    name: Literal['mine'] = 'mine'\n"
         "    protection = 'heuristic'\n"

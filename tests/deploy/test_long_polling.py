@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from fedkd.deploy.access import NODE_KEY, LongPolling
+from fedkd.app.deploy.access import NODE_KEY, LongPolling
 
 PULL_PATH, PUSH_PATH = "/v1/fleet/pull-messages", "/v1/runtime/push-messages"
 

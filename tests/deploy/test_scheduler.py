@@ -7,9 +7,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from fedkd.deploy import scheduler
-from fedkd.deploy.node import APPROVED, Heartbeat
-from fedkd.deploy.status import JobStatus
+from fedkd.app.deploy import scheduler
+from fedkd.app.deploy.node import APPROVED, Heartbeat
+from fedkd.app.deploy.status import JobStatus
 from fedkd.errors import DeployError, QuorumError
 from tests.errors import raises
 
@@ -21,7 +21,7 @@ ALL = {"a": READY, "b": READY}
 @pytest.fixture
 def task(monkeypatch):
     task = Mock(**{"done.return_value": False})
-    monkeypatch.setattr(scheduler, "Task", lambda *_: task)
+    monkeypatch.setattr(scheduler, "ForkedCall", lambda *_: task)
     return task
 
 

@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 from flwr.app import RecordDict
 
-from fedkd._flower.serde import encode_content
-from fedkd.deploy.approval.decisions import receive_job
-from fedkd.engines.inline import InlineGrid
+from fedkd.app.deploy.approval.decisions import receive_job
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DeployError, PolicyError
-from fedkd.models import classifier
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.mechanisms.base import TeacherSetup
-from fedkd.protocol.job import Job
-from fedkd.protocol.messages import (
+from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.mechanisms.base import TeacherSetup
+from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.messages import (
     ARRAYS,
     METADATA,
     ROUND,
@@ -27,9 +27,9 @@ from fedkd.protocol.messages import (
     read_refusal,
     request_content,
 )
-from fedkd.protocol.release import fingerprint
-from fedkd.requests import REQUESTS
-from fedkd.subclass.query import encode_membership
+from fedkd.federation.requests import REQUESTS
+from fedkd.methods.subclass.query import encode_membership
+from fedkd.models import classifier
 from tests.clients.secagg import inbox, make_terms
 from tests.deploy.jobs import approve, deployed_client_app, submit
 from tests.deploy.reviews import DP_SGD, deploy_reviews, reviews, write_csv
@@ -243,7 +243,8 @@ def test_dp_sgd_step_size_does_not_depend_on_the_exact_sample_count(tmp_path, mo
     """With equal noise and zero gradients, nothing may distinguish two datasets."""
     monkeypatch.setattr("clients.client.secrets.token_bytes", lambda size: b"\1" * size)
     monkeypatch.setattr(
-        "fedkd.privacy.dp_sgd_training._clipped_sum", lambda net, *_: [0 for _ in net.parameters()]
+        "fedkd.federation.privacy.dp_sgd_training._clipped_sum",
+        lambda net, *_: [0 for _ in net.parameters()],
     )
     replies = []
     for size in (40, 41):

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json, read_rows
-from fedkd.deploy.settings import read_client_settings
-from fedkd.experiment.runner import run_scenario
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.load import parse_scenario
-from fedkd.topics.prepare import baseline_warnings
-from fedkd.topics.protocol.client_config import read_topic_client_config
-from fedkd.topics.report.page import write_topic_report
+from fedkd.app.deploy.settings import read_client_settings
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.topics.prepare import baseline_warnings
+from fedkd.app.tasks.topics.report.page import write_topic_report
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.topics.client_config import read_topic_client_config
 from tests.deploy.conftest import notice_counts
 from tests.deploy.jobs import approve, run_job, server_run, submit
 from tests.deploy.topic_deployment import (

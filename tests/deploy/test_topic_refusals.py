@@ -9,6 +9,8 @@ import pytest
 
 from clients.client import load_client
 from clients.topics.client import TopicClient, load_topic_client
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import (
     DataError,
     DeployError,
@@ -17,11 +19,9 @@ from fedkd.errors import (
     PolicyError,
     ReleaseError,
 )
-from fedkd.protocol.messages import Fields
-from fedkd.protocol.release import fingerprint
-from fedkd.task import make_plan
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.protocol.encoding import MAX_VOCAB_SIZE
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, submit
 from tests.deploy.topic_deployment import (

@@ -17,13 +17,13 @@ import psutil
 import pytest
 from flwr.app import Message
 
-from fedkd._flower.runtime import set_identity
-from fedkd._flower.serde import encode_content
 from fedkd._utils.processes import wait_for_exit
-from fedkd.deploy.worker import Worker
-from fedkd.protocol.client_config import write_agreement
-from fedkd.protocol.messages import parse_description, request_content
-from fedkd.run_directory import RunDirectory
+from fedkd.app.deploy.worker import Worker
+from fedkd.federation._flower.runtime import set_identity
+from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.protocol.client_config import write_agreement
+from fedkd.federation.protocol.messages import parse_description, request_content
+from fedkd.federation.run_directory import RunDirectory
 
 RUN = "runs/small/0123456789ab/0"
 NODE = 7
@@ -107,7 +107,7 @@ def test_worker_exits_when_node_is_killed(tmp_path: Path) -> None:
     code = f"""
 import time
 from pathlib import Path
-from fedkd.deploy.worker import Worker
+from fedkd.app.deploy.worker import Worker
 print(Worker(Path({str(tmp_path)!r}))._process.pid, flush=True)
 time.sleep(300)
 """

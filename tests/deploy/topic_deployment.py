@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.federation.run_directory import RunDirectory
 from tests.deploy.federation import init_deployment
 from tests.system.small import write_scenario
 from tests.topics.small_run import small_topics

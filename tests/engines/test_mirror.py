@@ -9,12 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedkd import registry
-from fedkd._utils import remote_files
+from fedkd._utils import registry, remote_files
+from fedkd._utils.cache.keys import digest
+from fedkd._utils.cache.texts import cached_results, read_results
 from fedkd._utils.remote_files import MIRROR, fetch, publish
-from fedkd.cache.keys import digest
-from fedkd.cache.texts import cached_results, read_results
-from fedkd.teachers.callable import CallableTeacher
+from fedkd.models.teachers.callable import CallableTeacher
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.engines.placement import MachineResources, find_shortage, plan_placement, ray_request
+from fedkd.app.engines.placement import MachineResources, find_shortage, plan_placement, ray_request
+from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError, ScenarioError
-from fedkd.scenario.runtime import ExecutionConfig
 from tests.errors import raises
 from tests.system.small import small
 

@@ -11,11 +11,11 @@ from operator import floordiv
 
 import pytest
 
-from fedkd.engines import workers
-from fedkd.engines.tasks import Task, coordinate, run_tasks
-from fedkd.engines.workers import worker_pool
+from fedkd.app.engines import workers
+from fedkd.app.engines.tasks import Task, coordinate, run_tasks
+from fedkd.app.engines.workers import worker_pool
 from fedkd.errors import EngineError
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.system.small import run, small
 

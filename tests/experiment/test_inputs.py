@@ -8,12 +8,12 @@ from pathlib import Path
 import datasets
 import pytest
 
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.task_type import check_resumable, make_plan
 from fedkd.errors import DataError
-from fedkd.experiment.prepare import prepare_run
-from fedkd.experiment.runner import run_scenario
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import parse_scenario
-from fedkd.task import check_resumable, make_plan
 from tests.errors import raises
 
 FILES = ("d/train.csv", "d/test.csv", "public.jsonl", "cost.csv", "encoder/config.json")

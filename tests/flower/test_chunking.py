@@ -9,10 +9,10 @@ import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
 from flwr.server.superlink.linkstate.utils import dict_to_message, message_to_dict
 
-from fedkd._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
-from fedkd._flower.runtime import set_identity
-from fedkd._flower.serde import encode_content
 from fedkd.errors import DeployError
+from fedkd.federation._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
+from fedkd.federation._flower.runtime import set_identity
+from fedkd.federation._flower.serde import encode_content
 from tests.errors import raises
 
 

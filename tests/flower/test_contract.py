@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 
-from fedkd import _flower
-from fedkd._flower.runtime import set_identity, set_message_id
-from fedkd._flower.serde import content_bytes, decode_content, encode_content
-from fedkd._flower.superlink import FLEET_PREFIX, RUNTIME_PREFIX
+from fedkd.federation import _flower
+from fedkd.federation._flower.runtime import set_identity, set_message_id
+from fedkd.federation._flower.serde import content_bytes, decode_content, encode_content
+from fedkd.federation._flower.superlink import FLEET_PREFIX, RUNTIME_PREFIX
 
 
 def random_content(size: int) -> RecordDict:

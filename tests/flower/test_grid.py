@@ -16,11 +16,11 @@ from flwr.proto.runtime_pb2 import (
     PushAppMessagesResponse,
 )
 
-from fedkd._flower import executor
-from fedkd._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
-from fedkd._flower.executor import UNREADABLE, LongPollingGrid
-from fedkd._flower.runtime import set_identity
-from fedkd.protocol.messages import max_reply_bytes, request_content
+from fedkd.federation._flower import executor
+from fedkd.federation._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
+from fedkd.federation._flower.executor import UNREADABLE, LongPollingGrid
+from fedkd.federation._flower.runtime import set_identity
+from fedkd.federation.protocol.messages import max_reply_bytes, request_content
 
 
 def flaky_server() -> SimpleNamespace:

@@ -21,16 +21,16 @@ from flwr.proto.message_pb2 import Message as ProtoMessage
 from flwr.proto.message_pb2 import Metadata
 from flwr.server.superlink.linkstate import InMemoryLinkState
 
-from fedkd._flower import superlink
-from fedkd._flower.executor import open_run
-from fedkd._flower.serde import encode_content
 from fedkd._utils.files import write_text
-from fedkd.deploy import enrollment, node
-from fedkd.deploy.approval.decisions import pending_jobs
-from fedkd.deploy.server import ServerService
-from fedkd.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, PROTOCOL_VERSION
-from fedkd.deploy.submit import JobClient
+from fedkd.app.deploy import enrollment, node
+from fedkd.app.deploy.approval.decisions import pending_jobs
+from fedkd.app.deploy.server import ServerService
+from fedkd.app.deploy.settings import JOBS_PATH, MEMBER_PATH, PROTOCOL_HEADER, PROTOCOL_VERSION
+from fedkd.app.deploy.submit import JobClient
 from fedkd.errors import DeployError
+from fedkd.federation._flower import superlink
+from fedkd.federation._flower.executor import open_run
+from fedkd.federation._flower.serde import encode_content
 from tests.deploy.federation import enroll
 from tests.errors import assert_refused, raises
 from tests.flower.test_contract import random_content
@@ -96,7 +96,7 @@ def exchange(server, client, content, **options):
 def test_request_is_delivered_again_after_a_crash_or_outage(
     server, client, content, goes_offline, monkeypatch
 ):
-    monkeypatch.setattr("fedkd._flower.executor.SERVER_POLL_SECONDS", 1)
+    monkeypatch.setattr("fedkd.federation._flower.executor.SERVER_POLL_SECONDS", 1)
     with requesting(server, client, content) as replies:
         wait_for(client.connection.receive)
         if goes_offline:
@@ -140,7 +140,7 @@ def test_client_refuses_bad_requests_logs_them_and_keeps_serving(server, client,
 def test_job_waits_for_review_once_there_is_space_and_until_it_is_canceled(client, monkeypatch):
     job, status = "0" * 16, client.monitor.status
     file = client.folder / "state" / job / "job.json"
-    monkeypatch.setattr(node, "Task", lambda *_: Mock(result=lambda: write_text(file, "")))
+    monkeypatch.setattr(node, "ForkedCall", lambda *_: Mock(result=lambda: write_text(file, "")))
     response = httpx.Response(200, request=httpx.Request("GET", "/"))
     monkeypatch.setattr(client.connection.http, "get", lambda _: response)
     for size, listed, pending in ((10**9, [job], []), (0, [job], [job]), (0, [], [])):

@@ -15,7 +15,7 @@ from sklearn.linear_model import LogisticRegression
 from torch import nn
 
 import fedkd
-from fedkd.engines.inline import InlineGrid
+from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import ArgumentError, QuorumError
 from fedkd.flower import DistillationStrategy, reply_with_predictions
 from server.classification.distill import StudentTrainer

@@ -5,7 +5,7 @@ from typing import Literal
 
 import numpy as np
 
-from fedkd.inputs import Inputs
+from fedkd.data.types import Inputs
 from fedkd.models import TrainableModel, serialization
 from fedkd.models.features import FeatureClassifier, Head
 

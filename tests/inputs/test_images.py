@@ -15,15 +15,15 @@ from huggingface_hub import ModelCard
 from PIL import Image
 
 import fedkd
-from fedkd.audit.run import audit_run
+from fedkd.app.audit.run import audit_run
+from fedkd.app.experiment.results import find_student_dir, predict_arguments
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.types.image import Images
+from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.errors import DataError, ModelError
-from fedkd.experiment.results import find_student_dir, predict_arguments
-from fedkd.inputs.image import Images
-from fedkd.inputs.storage import decode_inputs, encode_inputs
+from fedkd.models.onnx_export import export_onnx
 from fedkd.models.vision import classifier
-from fedkd.onnx_export import export_onnx
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure

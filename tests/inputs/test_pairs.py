@@ -11,12 +11,12 @@ import pytest
 import tomli_w
 
 import fedkd
+from fedkd.app.experiment.results import predict_arguments
+from fedkd.app.tasks.task_type import task_from_student
+from fedkd.data.types.text import TextPairs
 from fedkd.errors import DataError, DeployError
-from fedkd.experiment.results import predict_arguments
-from fedkd.inputs.text import TextPairs
+from fedkd.federation.protocol.job import Job
 from fedkd.models.classifier import load_classifier
-from fedkd.protocol.job import Job
-from fedkd.task import task_from_student
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, run_job, submit
 from tests.errors import raises

@@ -9,11 +9,11 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd import registry
-from fedkd.audit.run import audit_run
-from fedkd.classification.calibrate import calibrate_student
+from fedkd._utils import registry
+from fedkd.app.audit.run import audit_run
+from fedkd.app.experiment.results import find_student_dir, predict_arguments
+from fedkd.app.tasks.classification.calibrate import calibrate_student
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.experiment.results import find_student_dir, predict_arguments
 from tests.errors import raises
 
 PLUGIN = Path(__file__).with_name("signals.py")

@@ -13,23 +13,23 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from sklearn.svm import SVC
 
 import fedkd
-from fedkd.audit.run import audit_run
+from fedkd.app.audit.run import audit_run
+from fedkd.app.experiment.profile import ColumnRoles, infer_column_roles
+from fedkd.app.experiment.results import find_student_dir, predict_arguments
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.storage import decode_inputs, encode_inputs
+from fedkd.data.types.table import parse_column
 from fedkd.errors import DataError, StructuredError
-from fedkd.experiment.profile import ColumnRoles, infer_column_roles
-from fedkd.experiment.results import find_student_dir, predict_arguments
-from fedkd.inputs.spec import InputSpec
-from fedkd.inputs.storage import decode_inputs, encode_inputs
-from fedkd.inputs.table import parse_column
 from fedkd.models.classifier import load_classifier
+from fedkd.models.onnx_export import export_onnx
 from fedkd.models.tabular.estimator import ESTIMATORS, SklearnTeacher
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.tabular.preprocessing import TableEncoder
-from fedkd.onnx_export import export_onnx
-from fedkd.scenario.load import parse_scenario
-from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.training.trainer import predict_proba
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.training.trainer import predict_proba
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure

@@ -13,7 +13,7 @@ from fedkd.losses import (
     lelp_loss,
     topic_distillation_loss,
 )
-from fedkd.subclass.assignment import SubclassConfig, subclass_conditionals
+from fedkd.losses.subclass.assignment import SubclassConfig, subclass_conditionals
 from tests.errors import raises
 from tests.second_device import SECOND, SecondDevice
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.subclass.query import FollowUpQuery
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.methods.subclass.query import FollowUpQuery
 
 
 def write_follow_ups(

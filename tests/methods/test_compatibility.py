@@ -6,12 +6,12 @@ from typing import Any, get_args
 
 import pytest
 
+from fedkd.aggregation.config import AggregationConfig
+from fedkd.app.scenario.compatibility import COMPATIBILITY_RULES, CompatibilityRule, Setting
+from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
-from fedkd.methods.compatibility import COMPATIBILITY_RULES, CompatibilityRule, Setting
-from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.scenario.config import MethodSpec
-from fedkd.task import get_task
+from fedkd.methods.spec import MethodSpec
 from tests.errors import raises
 from tests.system.small import small
 

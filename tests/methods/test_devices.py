@@ -11,8 +11,11 @@ import pytest
 import torch
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.inputs import to_inputs
+from fedkd.data.types import to_inputs
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import METHODS, Method
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.knot import KNOT
@@ -21,9 +24,6 @@ from fedkd.models.base import TrainableModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.mlp import MLP, MLPClassifier
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.data import LabelsConfig
 from server.classification.distill import StudentTrainer
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 import torch
 
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.methods.dkd_dist import DIST, DKD, pearson
 from fedkd.methods.kd import KD
-from fedkd.scenario.data import LabelsConfig
 
 NUM_SAMPLES = 50
 

@@ -8,14 +8,14 @@ from pathlib import Path
 import numpy as np
 import torch
 
+from fedkd._utils.registry import load_plugins
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.inputs import to_inputs
+from fedkd.data.types import to_inputs
 from fedkd.methods import base, parse_methods
+from fedkd.methods.spec import MethodSpec
 from fedkd.models.tabular.mlp import MLP
-from fedkd.registry import load_plugins
-from fedkd.scenario.config import MethodSpec
-from fedkd.scenario.data import LabelsConfig
-from fedkd.training.trainer import fit
+from fedkd.models.training.trainer import fit
 from tests.snippets import code_blocks
 
 

@@ -7,8 +7,11 @@ import pytest
 import torch
 
 from fedkd._utils.seeds import derive_seed
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.inputs import to_inputs
+from fedkd.data.types import to_inputs
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.feature_distillation import (
@@ -30,14 +33,11 @@ from fedkd.methods.feature_losses import (
     triplet_angles,
 )
 from fedkd.methods.kd import KD
+from fedkd.methods.spec import MethodSpec
 from fedkd.models.determinism import fork_rng
 from fedkd.models.tabular.mlp import MLP
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import MethodSpec
-from fedkd.scenario.data import LabelsConfig
-from fedkd.training.feature_hooks import FeatureDistillationWrapper
-from fedkd.training.trainer import fit
+from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
+from fedkd.models.training.trainer import fit
 from server.classification.distill import StudentTrainer
 
 NUM_SAMPLES, STUDENT_DIM, TEACHER_DIM = 12, 4, 6

@@ -12,13 +12,13 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation.weights import scheme_weights
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.base import Method
 from fedkd.methods.baselines import CrossEntropy, FedDF, SymmetricKL
 from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import compute_scores
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.base import Transport
 from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve

@@ -7,15 +7,15 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
+from fedkd.methods.spec import MethodSpec
 from fedkd.models.subclass_head import OutputLayout
-from fedkd.scenario.config import MethodSpec
-from fedkd.scenario.data import LabelsConfig
 from tests.errors import raises
 
 from .follow_ups import write_follow_ups

@@ -13,14 +13,14 @@ import torch
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.aggregation import chunks
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses import knot_loss
 from fedkd.methods import knot
 from fedkd.methods.base import Method, Targets
 from fedkd.methods.baselines import DSFL, CrossEntropy, FedDF, FedMD, SymmetricKL
 from fedkd.methods.knot import KNOT
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.ground_cost import LabelSpace
 from tests.oracles import linear_program, reference_probs

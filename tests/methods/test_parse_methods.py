@@ -9,7 +9,7 @@ import pytest
 from fedkd.errors import ScenarioError
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.knot import KNOT
-from fedkd.scenario.config import MethodSpec
+from fedkd.methods.spec import MethodSpec
 from tests.errors import raises
 
 

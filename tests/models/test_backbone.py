@@ -7,12 +7,12 @@ import pytest
 import torch
 import transformers as hf
 
+from fedkd.data.types.image import Images
 from fedkd.errors import ModelError
-from fedkd.inputs.image import Images
 from fedkd.models.classifier import load_classifier
 from fedkd.models.head import capture_inputs, output_layer
+from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
-from fedkd.training import trainer
 from tests.errors import raises
 
 PIXELS = np.random.default_rng(0).integers(0, 100, (20, 16, 16, 3), np.uint8)

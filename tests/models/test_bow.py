@@ -17,7 +17,7 @@ from fedkd.models import classifier
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.tfidf import TfIdf
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences

@@ -18,9 +18,9 @@ from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import classifier as saved
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.training import trainer
-from fedkd.training.calibration import calibrate
-from fedkd.training.trainer import History
+from fedkd.models.training import trainer
+from fedkd.models.training.calibration import calibrate
+from fedkd.models.training.trainer import History
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences
@@ -31,7 +31,7 @@ LOW_LEVEL_EXAMPLE = """
 from pathlib import Path
 
 from fedkd.models.classifier import load_class_names, load_classifier
-from fedkd.training.trainer import predict_proba
+from fedkd.models.training.trainer import predict_proba
 
 folder = Path("this folder")
 classifier = load_classifier(folder)

@@ -15,10 +15,10 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.tokenization import train_tokenizer
 from fedkd.models.hf.transformer import Transformer
-from fedkd.teachers.base import TeacherContext, query_teacher
-from fedkd.teachers.prompt import CausalLMTeacher
-from fedkd.training import trainer
-from fedkd.training.embeddings import embed, head_weights, last_layer
+from fedkd.models.teachers.base import TeacherContext, query_teacher
+from fedkd.models.teachers.prompt import CausalLMTeacher
+from fedkd.models.training import trainer
+from fedkd.models.training.embeddings import embed, head_weights, last_layer
 
 from .conftest import LABELS, make, sentences
 

@@ -10,26 +10,26 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fedkd._utils.registry import load_plugins
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError
 from fedkd.models import MODELS, base, check_model_specs, classifier, parse_model, parse_teachers
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.spec import ModelSpec, TeacherSpec
 from fedkd.models.tabular.estimator import SklearnTeacher
 from fedkd.models.tabular.mlp import MLP
+from fedkd.models.teachers.callable import CallableTeacher
+from fedkd.models.teachers.endpoint import EndpointTeacher
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.teachers.nli import NLITeacher
+from fedkd.models.teachers.predictions_file import PredictionsFileTeacher
+from fedkd.models.teachers.prompt import CausalLMTeacher
+from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from fedkd.models.vision.cnn import CNN
-from fedkd.registry import load_plugins
-from fedkd.scenario.config import ModelSpec, TeacherSpec
-from fedkd.scenario.load import parse_scenario
-from fedkd.task import get_task
-from fedkd.teachers.callable import CallableTeacher
-from fedkd.teachers.endpoint import EndpointTeacher
-from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.teachers.nli import NLITeacher
-from fedkd.teachers.predictions_file import PredictionsFileTeacher
-from fedkd.teachers.prompt import CausalLMTeacher
-from fedkd.training import trainer
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from fedkd._utils.arrays import softmax
+from fedkd.data.types import to_inputs
 from fedkd.errors import DataError, ModelError
-from fedkd.inputs import to_inputs
 from fedkd.models import classifier
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.model import BagOfWords
@@ -19,9 +19,9 @@ from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import Subset
 from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout
 from fedkd.models.tabular.mlp import MLP
-from fedkd.training import trainer
-from fedkd.training.calibration import calibrate
-from fedkd.training.embeddings import embed, head_weights
+from fedkd.models.training import trainer
+from fedkd.models.training.calibration import calibrate
+from fedkd.models.training.embeddings import embed, head_weights
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences

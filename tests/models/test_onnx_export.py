@@ -8,19 +8,19 @@ import numpy as np
 import pytest
 import torch
 
+from fedkd.app.report.onnx_readme import write_onnx_readme
+from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError
-from fedkd.inputs import to_inputs
 from fedkd.models.base import Classifier
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
+from fedkd.models.onnx_export import TOLERANCE, export_onnx
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
 from fedkd.models.tabular.mlp import MLP
-from fedkd.onnx_export import TOLERANCE, export_onnx
-from fedkd.report.onnx_readme import write_onnx_readme
-from fedkd.teachers.base import TeacherContext, query_teacher
-from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.training import trainer
+from fedkd.models.teachers.base import TeacherContext, query_teacher
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.training import trainer
 from tests.errors import raises
 
 from .conftest import LABELS, sentences

@@ -17,15 +17,15 @@ from sklearn.preprocessing import normalize
 from transformers import AutoModelForSequenceClassification as AutoClassifier
 
 import fedkd
+from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json, write_json
-from fedkd.cache.keys import digest
 from fedkd.errors import ModelError
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.hub import local_model_files
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.hf.transformer import Transformer
-from fedkd.onnx_export import TOLERANCE, export_onnx
-from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.models.onnx_export import TOLERANCE, export_onnx
+from fedkd.models.teachers.frozen import FrozenTeacher
 from tests.errors import raises
 from tests.hub import MINILM, SST2, from_hub
 

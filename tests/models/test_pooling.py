@@ -15,7 +15,7 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
-from fedkd.onnx_export import TOLERANCE, export_onnx
+from fedkd.models.onnx_export import TOLERANCE, export_onnx
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences

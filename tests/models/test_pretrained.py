@@ -23,7 +23,7 @@ from fedkd.models.hf.loading import token_limit
 from fedkd.models.hf.sentence_encoder import SentenceEncoder, embed_texts, load_sentence_encoder
 from fedkd.models.hf.tokenization import tokenize, train_tokenizer
 from fedkd.models.hf.transformer import Transformer
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.fake_hub import serve_hub
 

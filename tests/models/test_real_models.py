@@ -8,10 +8,10 @@ import torch
 from fedkd.errors import ModelError
 from fedkd.methods.base import cross_entropy
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.teachers.base import TeacherContext, query_teacher
-from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.teachers.prompt import CausalLMTeacher
-from fedkd.training import trainer
+from fedkd.models.teachers.base import TeacherContext, query_teacher
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.teachers.prompt import CausalLMTeacher
+from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.hub import MINILM, SMOLLM2, SST2, from_hub
 

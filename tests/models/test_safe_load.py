@@ -6,14 +6,14 @@ from pathlib import Path
 
 import numpy as np
 
+from fedkd.data.types import to_inputs
 from fedkd.errors import ScenarioError
-from fedkd.inputs import to_inputs
 from fedkd.models import classifier
 from fedkd.models.base import TrainableModel
 from fedkd.models.safe_load import architecture_hash, check_portable, load_untrusted_weights
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.models.tabular.mlp import MLP
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences

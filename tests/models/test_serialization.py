@@ -10,7 +10,7 @@ from huggingface_hub import ModelCard
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.serialization import README_FILE, update_readme
 from fedkd.models.standalone import make_standalone
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 
 from .conftest import LABELS, make, sentences
 

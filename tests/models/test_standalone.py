@@ -14,13 +14,13 @@ import pytest
 import torch
 
 import fedkd
-from fedkd.classification.calibrate import calibrate_student
+from fedkd.app.tasks.classification.calibrate import calibrate_student
+from fedkd.app.tasks.task_type import task_from_student
 from fedkd.models import standalone
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
-from fedkd.task import task_from_student
 from fedkd.topics.model.files import save_topic_model
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.text_encoder import fit_text_encoder

@@ -14,7 +14,7 @@ from fedkd.errors import ModelError
 from fedkd.models import classifier
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import raises
 
 from .conftest import LABELS, make, sentences

@@ -12,7 +12,7 @@ from scipy.optimize import brentq
 from scipy.stats import norm
 
 from fedkd.errors import FedkdError
-from fedkd.privacy.accountant import (
+from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     calibrate_noise,
     compute_epsilon,

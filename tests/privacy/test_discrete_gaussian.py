@@ -7,9 +7,9 @@ import pytest
 from scipy import stats
 
 from fedkd.errors import PolicyError
-from fedkd.privacy.accountant import compute_epsilon
-from fedkd.privacy.discrete_gaussian import NoiseShare
-from fedkd.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.accountant import compute_epsilon
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.keystream import NoiseStream
 from tests.errors import raises
 
 STREAM = NoiseStream(bytes(32))

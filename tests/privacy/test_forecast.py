@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd.privacy.forecast import (
+from fedkd.federation.privacy.forecast import (
     expected_vote_accuracy,
 )
-from fedkd.privacy.mechanisms.heuristics import Unprotected
-from fedkd.privacy.mechanisms.pate import PATE
+from fedkd.federation.privacy.mechanisms.heuristics import Unprotected
+from fedkd.federation.privacy.mechanisms.pate import PATE
 
 
 def test_expected_vote_accuracy_falls_with_noise_and_rises_with_clients() -> None:

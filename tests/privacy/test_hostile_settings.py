@@ -6,13 +6,13 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from fedkd.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.data.types.storage import read_keys
 from fedkd.errors import DataError, PolicyError
-from fedkd.inputs.storage import read_keys
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.keystream import NoiseStream
-from fedkd.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.privacy.prototypes import SENSITIVITY, Projection, class_sums
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
+from fedkd.federation.privacy.prototypes import SENSITIVITY, Projection, class_sums
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_distributed_dp import charges, deploy

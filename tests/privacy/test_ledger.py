@@ -10,20 +10,20 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import append_jsonl, read_jsonl
+from fedkd.app.report.terminal.ledger import print_ledger
 from fedkd.errors import LedgerError
-from fedkd.privacy.accountant import PrivacyEvent
-from fedkd.privacy.guarantee import Guarantee
-from fedkd.privacy.ledger import (
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.guarantee import Guarantee
+from fedkd.federation.privacy.ledger import (
     Ledger,
     comparable_fields,
     metrics_entry,
     read_ledger,
     release_entry,
 )
-from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
-from fedkd.protocol.release import PrivacyCost, Release
-from fedkd.report.terminal.ledger import print_ledger
-from fedkd.run_directory import run_name
+from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.run_directory import run_name
 from tests.errors import assert_error, raises
 
 

@@ -12,12 +12,16 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fedkd.app.report.terminal.ledger import print_ledger
 from fedkd.errors import FedkdError
-from fedkd.privacy.accountant import PrivacyEvent
-from fedkd.privacy.budget import open_budget, start_new_budget
-from fedkd.privacy.ledger import metrics_entry, open_ledger
-from fedkd.privacy.ledger_comparison import check_ledgers_match, check_signatures, compare_ledgers
-from fedkd.report.terminal.ledger import print_ledger
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.budget import open_budget, start_new_budget
+from fedkd.federation.privacy.ledger import metrics_entry, open_ledger
+from fedkd.federation.privacy.ledger_comparison import (
+    check_ledgers_match,
+    check_signatures,
+    compare_ledgers,
+)
 from tests.privacy.test_ledger import entry
 
 VALUES = (

@@ -11,10 +11,10 @@ from scipy import stats
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.weights import scheme_weights
 from fedkd.errors import ReleaseError
-from fedkd.privacy.secure_aggregation import fixed_point, masking
-from fedkd.privacy.secure_aggregation.shamir import reconstruct_secret, split_secret
-from fedkd.privacy.secure_aggregation.terms import committee_size, plan_tolerance
-from fedkd.scenario.privacy import PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.secure_aggregation import fixed_point, masking
+from fedkd.federation.privacy.secure_aggregation.shamir import reconstruct_secret, split_secret
+from fedkd.federation.privacy.secure_aggregation.terms import committee_size, plan_tolerance
 from tests.errors import raises
 
 SCHEMES = ["uniform", "size", "norm", "bias", "confidence", "entropy", "variance"]

@@ -1,4 +1,4 @@
-"""Run the custom mechanism example in the docstring of ``fedkd.privacy.mechanisms.base``."""
+"""Run the custom mechanism example documented in ``fedkd.federation.privacy.mechanisms.base``."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.experiment.runner import open_engine, run_seed
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
-from fedkd.privacy.mechanisms import base
-from fedkd.scenario.load import load_scenario
+from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.scenario.load import load_scenario
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.federation.privacy.mechanisms import base
 from tests.snippets import code_blocks
 from tests.system.small import small, write_scenario
 

@@ -12,24 +12,30 @@ from scipy.stats import kstest, laplace, norm
 from torch.nn.utils import parameters_to_vector
 
 from clients.gate import _merge_events
+from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError, PolicyError
-from fedkd.inputs import to_inputs
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.dp_sgd_training import _clipped_sum, fit_dp_sgd
+from fedkd.federation.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret
+from fedkd.federation.privacy.mechanisms import MECHANISMS, Mechanism, pate
+from fedkd.federation.privacy.mechanisms.base import TeacherSetup
+from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
+from fedkd.federation.privacy.mechanisms.heuristics import (
+    Argmax,
+    Rounding,
+    Temperature,
+    TopK,
+    Unprotected,
+)
+from fedkd.federation.privacy.mechanisms.pate import PATE
+from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.models.base import TrainableModel
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.determinism import fork_rng
+from fedkd.models.spec import ModelSpec
 from fedkd.models.tabular.mlp import MLP
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.dp_sgd_training import _clipped_sum, fit_dp_sgd
-from fedkd.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret
-from fedkd.privacy.mechanisms import MECHANISMS, Mechanism, get_mechanism, pate
-from fedkd.privacy.mechanisms.base import TeacherSetup
-from fedkd.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.privacy.mechanisms.heuristics import Argmax, Rounding, Temperature, TopK, Unprotected
-from fedkd.privacy.mechanisms.pate import PATE
-from fedkd.privacy.policy import calibrate_policy
-from fedkd.scenario.config import ModelSpec
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import raises
 
 KEY = NoiseKey(0, "client")
@@ -142,7 +148,7 @@ def test_dp_sgd_gradient_has_the_accounted_sensitivity_and_noise(model, monkeypa
         seen.append(torch.cat([p.grad.ravel() for p in optimizer.param_groups[0]["params"]]))
 
     monkeypatch.setattr(torch.optim.SGD, "step", record)
-    monkeypatch.setattr("fedkd.privacy.dp_sgd_training.MICROBATCH_SIZE", 50)
+    monkeypatch.setattr("fedkd.federation.privacy.dp_sgd_training.MICROBATCH_SIZE", 50)
     options = {"max_grad_norm": clip, "key": KEY, "declared_samples": 120}
     for size in (120, 119):
         teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)

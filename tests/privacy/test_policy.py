@@ -8,9 +8,9 @@ import pytest
 from pydantic import ValidationError
 
 from fedkd.errors import PolicyError, ScenarioError
-from fedkd.privacy.description import describe_guarantee, disclaimers, mechanism_label
-from fedkd.privacy.policy import check_policy, merge_policies, read_policy, write_policy
-from fedkd.scenario.privacy import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.privacy.description import describe_guarantee, disclaimers, mechanism_label
+from fedkd.federation.privacy.policy import check_policy, merge_policies, read_policy, write_policy
 from tests.errors import raises
 from tests.system.small import small
 

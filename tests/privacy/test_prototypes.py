@@ -8,8 +8,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from fedkd.privacy import prototypes
-from fedkd.privacy.prototypes import SENSITIVITY, Projection, class_sums, fit_head, fit_projection
+from fedkd.federation.privacy import prototypes
+from fedkd.federation.privacy.prototypes import (
+    SENSITIVITY,
+    Projection,
+    class_sums,
+    fit_head,
+    fit_projection,
+)
 
 
 def floats(*shape):

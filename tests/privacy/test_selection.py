@@ -4,14 +4,14 @@ import tomllib
 
 import pytest
 
+from fedkd.app.report.results import load_results, seed_guarantee
+from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.scenario.load import dump_scenario, parse_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import PolicyError
-from fedkd.privacy.forecast import describe_signal
-from fedkd.privacy.policy import check_policy, merge_policies
-from fedkd.report.results import load_results, seed_guarantee
-from fedkd.report.sections.leakage import describe_leakage
-from fedkd.scenario.load import dump_scenario, parse_scenario
-from fedkd.scenario.privacy import PrivacyConfig, PrivacyPolicy
-from fedkd.task import make_plan
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.privacy.forecast import describe_signal
+from fedkd.federation.privacy.policy import check_policy, merge_policies
 from tests.cache.tiny import complete, tiny
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews

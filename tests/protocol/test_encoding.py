@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ReleaseError
-from fedkd.protocol.encoding import (
+from fedkd.federation.protocol.config import Encoding
+from fedkd.federation.protocol.encoding import (
     decode,
     describe_encoding,
     encode,
     max_quantization_error,
     to_storage_format,
 )
-from fedkd.protocol.release import Release, check_release
-from fedkd.scenario.config import Encoding
+from fedkd.federation.protocol.release import Release, check_release
 from tests.errors import raises
 
 NUM_SAMPLES, NUM_CLASSES = 40, 9

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from flwr.app import ConfigRecord, RecordDict
 
-from fedkd._flower.serde import content_bytes, decode_content, encode_content
 from fedkd.errors import ReleaseError
-from fedkd.protocol.messages import (
+from fedkd.federation._flower.serde import content_bytes, decode_content, encode_content
+from fedkd.federation.protocol.messages import (
     METADATA,
     Failure,
     description_content,
@@ -20,7 +20,7 @@ from fedkd.protocol.messages import (
     refusal_content,
     release_content,
 )
-from fedkd.protocol.release import PrivacyCost, Release
+from fedkd.federation.protocol.release import PrivacyCost, Release
 from tests.errors import raises
 
 EVENT = {"name": "gaussian", "noise": 2.0, "count": 3}

@@ -6,12 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from fedkd._flower.serde import decode_content, encode_content
-from fedkd.deploy.certificates import make_node_key
+from fedkd.app.deploy.certificates import make_node_key
 from fedkd.errors import ReleaseError
-from fedkd.privacy.ledger import comparable_fields, metrics_entry, open_ledger, read_ledger
-from fedkd.protocol.messages import metrics_content
-from fedkd.protocol.receipts import (
+from fedkd.federation._flower.serde import decode_content, encode_content
+from fedkd.federation.privacy.ledger import (
+    comparable_fields,
+    metrics_entry,
+    open_ledger,
+    read_ledger,
+)
+from fedkd.federation.protocol.messages import metrics_content
+from fedkd.federation.protocol.receipts import (
     ClientRegistry,
     Receipt,
     attach_receipt,

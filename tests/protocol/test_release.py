@@ -8,8 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
-from fedkd.protocol.release import MAX_EMBEDDING_DIM, Release, check_release, fingerprint
+from fedkd.federation.protocol.release import MAX_EMBEDDING_DIM, Release, check_release
 from tests.errors import raises
 
 NUM_SAMPLES, NUM_CLASSES, NUM_SUBCLASSES = 6, 2, 3

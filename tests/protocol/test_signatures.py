@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from fedkd.deploy.certificates import make_node_key
+from fedkd.app.deploy.certificates import make_node_key
 from fedkd.errors import DeployError
-from fedkd.protocol.signatures import sign, verify_signature
+from fedkd.federation.protocol.signatures import sign, verify_signature
 from tests.errors import raises
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
-from fedkd.format_version import write_marker
+from fedkd._utils.format_version import write_marker
 from fedkd.metrics.scores import compute_scores, per_class_scores
 
 STARS = ("one star", "two stars", "three stars", "four stars", "five stars")

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.experiment.comparison import load_runs
-from fedkd.report.comparison import compare_runs
-from fedkd.report.comparison_page import comparison_page
-from fedkd.report.page import write_report
-from fedkd.topics.report.page import write_topic_report
+from fedkd.app.experiment.comparison import load_runs
+from fedkd.app.report.comparison import compare_runs
+from fedkd.app.report.comparison_page import comparison_page
+from fedkd.app.report.page import write_report
+from fedkd.app.tasks.topics.report.page import write_topic_report
 from tests.report.fake_audit import write_fake_audit, write_fake_subclasses
 from tests.report.fake_run import METHODS, write_fake_run
 from tests.sweep.fake_results import write_fake_page, write_fake_privacy_page

@@ -10,12 +10,12 @@ import matplotlib as mpl
 import numpy as np
 import pytest
 
-from fedkd.report.charts.clients import draw_partition, project_labels
-from fedkd.report.charts.svg import draw_svg
-from fedkd.report.layout import write_page
-from fedkd.report.page import write_report
-from fedkd.report.results import load_labels, load_predictions, load_results
-from fedkd.report.summary_text import describe_outliers
+from fedkd.app.report.charts.clients import draw_partition, project_labels
+from fedkd.app.report.charts.svg import draw_svg
+from fedkd.app.report.layout import write_page
+from fedkd.app.report.page import write_report
+from fedkd.app.report.results import load_labels, load_predictions, load_results
+from fedkd.app.report.summary_text import describe_outliers
 from fedkd.transport.ground_cost import LabelSpace
 from tests.report.fake_run import CONTROL, METHODS, write_fake_run
 from tests.report.html_page import HOSTILE, Page

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.report.terminal.plan import MAX_CLASSES, Plan, PlannedClient, format_plan
+from fedkd.app.report.terminal.plan import MAX_CLASSES, Plan, PlannedClient, format_plan
 from tests.system.small import small
 
 

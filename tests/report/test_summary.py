@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from scipy import stats
 
+from fedkd.app.report.page import compare_with_controls
+from fedkd.app.report.results import load_results, mean_bytes_sent
+from fedkd.app.report.summary import summarize, summary_to_dict
+from fedkd.app.report.summary_text import headline
+from fedkd.app.tasks.topics.report import summary as topics
 from fedkd.errors import DataError, Notice
 from fedkd.metrics.scores import METRIC_NAMES
-from fedkd.report.page import compare_with_controls
-from fedkd.report.results import load_results, mean_bytes_sent
-from fedkd.report.summary import summarize, summary_to_dict
-from fedkd.report.summary_text import headline
-from fedkd.topics.report import summary as topics
 from tests.errors import raises
 
 

@@ -11,10 +11,10 @@ import pytest
 from rich.cells import cell_len
 
 from fedkd._utils.files import read_json, write_json
-from fedkd.report.results import load_results
-from fedkd.report.summary import summarize
-from fedkd.report.summary_text import print_metrics, print_results
-from fedkd.report.terminal.table import print_table
+from fedkd.app.report.results import load_results
+from fedkd.app.report.summary import summarize
+from fedkd.app.report.summary_text import print_metrics, print_results
+from fedkd.app.report.terminal.table import print_table
 from tests.report.fake_run import METHODS, write_fake_run
 
 HEADER = ["", "accuracy", "Δ to cross-entropy"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DeployError, ScenarioError
-from fedkd.scenario.adversaries import AdversaryConfig, AttackConfig, attacks_by_client
-from fedkd.task import get_task
+from fedkd.federation.adversaries import AdversaryConfig, AttackConfig, attacks_by_client
 from tests.errors import raises
 from tests.system.small import small
 

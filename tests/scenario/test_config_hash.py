@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from fedkd.app.scenario import config_hash
+from fedkd.app.scenario.load import dump_scenario, example_scenarios, load_scenario, parse_scenario
 from fedkd.models.bow.model import BagOfWords
-from fedkd.scenario import config_hash
-from fedkd.scenario.load import dump_scenario, example_scenarios, load_scenario, parse_scenario
 
 BASE: dict[str, Any] = {
     "name": "any",

@@ -9,11 +9,11 @@ import pytest
 import tomli_w
 
 import fedkd
+from fedkd.app.experiment.python_inputs import open_scenario
+from fedkd.app.experiment.settings import flatten_keys
+from fedkd.app.scenario.load import load_scenario, set_value
+from fedkd.app.sweep.plan import plan_sweep
 from fedkd.errors import DataError, ScenarioError
-from fedkd.experiment.python_inputs import open_scenario
-from fedkd.experiment.settings import flatten_keys
-from fedkd.scenario.load import load_scenario, set_value
-from fedkd.sweep.plan import plan_sweep
 from tests.errors import raises, run_cli
 
 FILE = Path("project/s.toml")

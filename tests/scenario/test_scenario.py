@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.errors import ScenarioError
-from fedkd.methods import parse_methods
-from fedkd.models import check_model_specs
-from fedkd.scenario.load import (
+from fedkd.app.scenario.load import (
     add_error_locations,
     example_scenarios,
     load_scenario,
     parse_scenario,
 )
-from fedkd.task import make_plan
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import ScenarioError
+from fedkd.methods import parse_methods
+from fedkd.models import check_model_specs
 from tests.errors import raises
 
 SCENARIOS = list(example_scenarios().values())

@@ -6,10 +6,10 @@ import re
 
 from pydantic import Field
 
-from fedkd.scenario.base import BaseConfig
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.schema import format_schema
-from fedkd.validation import valid_keys_at
+from fedkd._utils.validation import valid_keys_at
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.schema import format_schema
+from fedkd.config import BaseConfig
 
 
 class Color(BaseConfig):

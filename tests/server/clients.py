@@ -7,9 +7,9 @@ from pathlib import Path
 
 from flwr.app import Context, Message, RecordDict
 
-from fedkd.engines.inline import InlineGrid
-from fedkd.protocol.messages import parse_request
-from fedkd.run_directory import RunDirectory
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.federation.protocol.messages import parse_request
+from fedkd.federation.run_directory import RunDirectory
 from server.requests import RequestDispatcher
 from tests.errors import events
 

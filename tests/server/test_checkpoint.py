@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from fedkd.aggregation.chunks import read_teachers
-from fedkd.protocol.release import Release
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.run_directory import RunDirectory
 from server.classification.checkpoint import read_checkpoint, write_checkpoint
 from server.classification.protocol import ClientReplies, ProtocolSettings
 from server.store import PublicSet

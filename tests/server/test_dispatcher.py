@@ -7,14 +7,14 @@ import pytest
 from flwr.app import RecordDict
 
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
-from fedkd.protocol.messages import (
+from fedkd.federation.protocol.messages import (
     Failure,
     metrics_content,
     parse_metrics,
     refusal_content,
     release_content,
 )
-from fedkd.protocol.release import PrivacyCost, Release
+from fedkd.federation.protocol.release import PrivacyCost, Release
 from server.classification.store import PredictionStore
 from server.requests import (
     Request,

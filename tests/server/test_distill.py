@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.experiment.results import MAX_WARNINGS, run_warnings
-from fedkd.run_directory import RunDirectory
+from fedkd.app.experiment.results import MAX_WARNINGS, run_warnings
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes
 from tests.system.small import run, small
 

@@ -6,8 +6,8 @@ import pytest
 
 from fedkd._utils.files import write_json
 from fedkd.errors import QuorumError, ReleaseError
-from fedkd.protocol.messages import description_content, metrics_content
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.protocol.messages import description_content, metrics_content
+from fedkd.federation.run_directory import RunDirectory
 from server.classification.protocol import parse_local_metrics
 from server.protocol import cap_sample_counts, discover_clients
 from tests.errors import events, raises

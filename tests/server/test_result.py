@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedkd.aggregation.config import AggregationConfig
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.methods.knot import KNOT
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.aggregation import AggregationConfig
 from server.classification.result import sharpness_controls
 from server.classification.round import RoundOutcome
 from server.result import link_main_student, stage_seconds, student_hash, traffic_totals

@@ -9,8 +9,8 @@ import pytest
 
 from fedkd._utils.files import write_json
 from fedkd.errors import QuorumError, ReleaseError
-from fedkd.protocol.release import Release
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.run_directory import RunDirectory
 from server.classification.secure_aggregation import eligible_members
 from server.secure_aggregation import MaskedStore, parse_keys, parse_messages
 from server.store import PublicSet

@@ -7,15 +7,25 @@ from pathlib import Path
 import pytest
 from flwr.app import RecordDict
 
-from fedkd._flower.serde import encode_content
 from fedkd._utils.files import read_jsonl, write_json
-from fedkd.deploy.certificates import make_node_key
+from fedkd.app.deploy.certificates import make_node_key
 from fedkd.errors import LedgerError, QuorumError
-from fedkd.privacy.ledger import CHAIN_KEYS, Ledger, comparable_fields, metrics_entry, open_ledger
-from fedkd.privacy.ledger_comparison import check_signatures
-from fedkd.protocol.messages import description_content, get_metric_names, metrics_content
-from fedkd.protocol.receipts import attach_receipt, read_client_registry, receipt_signer
-from fedkd.run_directory import RunDirectory, run_name
+from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.privacy.ledger import (
+    CHAIN_KEYS,
+    Ledger,
+    comparable_fields,
+    metrics_entry,
+    open_ledger,
+)
+from fedkd.federation.privacy.ledger_comparison import check_signatures
+from fedkd.federation.protocol.messages import (
+    description_content,
+    get_metric_names,
+    metrics_content,
+)
+from fedkd.federation.protocol.receipts import attach_receipt, read_client_registry, receipt_signer
+from fedkd.federation.run_directory import RunDirectory, run_name
 from server.protocol import accept_metrics, discover_clients
 from server.requests import Request
 from tests.errors import raises

@@ -12,10 +12,10 @@ import pytest
 
 from fedkd.aggregation.chunks import read_teachers
 from fedkd.errors import ReleaseError
-from fedkd.protocol.encoding import encode
-from fedkd.protocol.release import Release, RowRange
-from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import FollowUpQuery
+from fedkd.federation.protocol.encoding import encode
+from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods.subclass.query import FollowUpQuery
 from server.classification.store import FollowUpStore, PredictionStore
 from server.store import PublicSet, ReleaseStore
 from tests.errors import raises

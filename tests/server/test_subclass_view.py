@@ -10,12 +10,12 @@ import pytest
 import torch
 
 from fedkd._utils.files import read_json, write_json
+from fedkd.app.report.results import load_results
+from fedkd.app.report.sections.subclasses import draw_projection, subclass_section
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Targets, concat_chunks
-from fedkd.methods.decoupled import SubclassTargets
+from fedkd.methods.subclass.decoupled import SubclassTargets
 from fedkd.models.subclass_head import OutputLayout
-from fedkd.report.results import load_results
-from fedkd.report.sections.subclasses import draw_projection, subclass_section
-from fedkd.run_directory import RunDirectory
 from server.classification.subclass_view import (
     choose_examples,
     project_samples,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from fedkd.errors import ReleaseError
-from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import decode_membership, encode_membership, query_name
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods.subclass.query import decode_membership, encode_membership, query_name
 from tests.errors import raises
 
 MEMBERSHIP = np.random.default_rng(0).random((5, 2)).astype(np.float16)

@@ -9,20 +9,20 @@ from hypothesis import strategies as st
 
 from fedkd._utils.arrays import softmax
 from fedkd.errors import ReleaseError, ScenarioError
-from fedkd.subclass.assignment import (
+from fedkd.losses.subclass.assignment import (
     SubclassConfig,
     subclass_conditionals,
     subclass_scores,
     supported_subclasses,
 )
-from fedkd.subclass.basis import (
+from fedkd.losses.subclass.basis import (
     head_directions,
     pca_basis,
     project_out,
     randomized_pca_basis,
     rotate,
 )
-from fedkd.subclass.statistics import chunk_moments, class_moments
+from fedkd.losses.subclass.statistics import chunk_moments, class_moments
 from tests.errors import raises
 
 RNG = np.random.default_rng(0)

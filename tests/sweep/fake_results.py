@@ -7,11 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedkd._utils.files import append_jsonl
-from fedkd.report.metrics import Metric
-from fedkd.sweep.evaluation import TrialResult
-from fedkd.sweep.page import write_sweep_page
-from fedkd.sweep.points import SweepFile, Trial
-from fedkd.sweep.results import EvaluatedTrial, SweepResults
+from fedkd.app.report.metrics import Metric
+from fedkd.app.sweep.evaluation import TrialResult
+from fedkd.app.sweep.page import write_sweep_page
+from fedkd.app.sweep.points import SweepFile, Trial
+from fedkd.app.sweep.results import EvaluatedTrial, SweepResults
 from tests.report.fake_audit import write_fake_audit
 from tests.report.fake_run import write_fake_run
 from tests.system.small import small

@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.errors import FedkdError, ScenarioError
-from fedkd.scenario.load import load_scenario
-from fedkd.scenario.sweep import SweepConfig
-from fedkd.sweep.plan import plan_sweep
-from fedkd.sweep.points import (
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.sweep.plan import plan_sweep
+from fedkd.app.sweep.points import (
     SweepFile,
     describe_size,
     format_params,
@@ -22,6 +21,7 @@ from fedkd.sweep.points import (
     iter_grid,
     to_toml,
 )
+from fedkd.errors import FedkdError, ScenarioError
 from tests.errors import raises
 from tests.system.small import small, write_scenario
 

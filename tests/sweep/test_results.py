@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedkd.sweep.evaluation import TrialResult
-from fedkd.sweep.results import EvaluatedTrial
-from fedkd.sweep.summary import describe_sweep
+from fedkd.app.sweep.evaluation import TrialResult
+from fedkd.app.sweep.results import EvaluatedTrial
+from fedkd.app.sweep.summary import describe_sweep
 from tests.errors import codes
 from tests.report.html_page import Page
 from tests.sweep.fake_results import COST, SCORE, fake_results, write_fake_page

@@ -13,15 +13,15 @@ import psutil
 import pytest
 
 from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
+from fedkd.app.experiment.runner import pending_seeds
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.sweep.plan import plan_sweep
+from fedkd.app.sweep.runner import run_sweep
+from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset
-from fedkd.experiment.runner import pending_seeds
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import load_scenario
-from fedkd.sweep.plan import plan_sweep
-from fedkd.sweep.runner import run_sweep
-from fedkd.task import get_task
+from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import COMMAND, same_result, small, write_scenario
 
 TRANSFER_METRICS = ("transfer/agreement", "transfer/cross_entropy")
@@ -122,7 +122,7 @@ def test_failed_trial_is_reported_and_other_trials_are_ranked(
     plan = plan_sweep(file, grid=["student.hidden_size=[0,8]"])
     broken = plan.trials[1].scenario.folder()
 
-    from fedkd.sweep import evaluation
+    from fedkd.app.sweep import evaluation
 
     run = evaluation.run_scenario
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import optuna
 import pytest
 
-from fedkd.scenario.sweep import SweepConfig
-from fedkd.sweep.points import TrialParams
-from fedkd.sweep.search import run_search
+from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.sweep.points import TrialParams
+from fedkd.app.sweep.search import run_search
 
 SPACE = {
     "student.learning_rate": {"low": 1e-4, "high": 1.0, "log": True},

@@ -13,12 +13,12 @@ from typing import Any
 
 import psutil
 
-from fedkd.deploy import daemon
-from fedkd.deploy.approval.data_version import refresh_data
-from fedkd.deploy.demo import imitate_client
-from fedkd.deploy.submit import JobClient
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
+from fedkd.app.deploy import daemon
+from fedkd.app.deploy.approval.data_version import refresh_data
+from fedkd.app.deploy.demo import imitate_client
+from fedkd.app.deploy.submit import JobClient
+from fedkd.app.scenario.config import Scenario
+from fedkd.federation.run_directory import RunDirectory
 
 
 @dataclass(frozen=True)

@@ -19,8 +19,15 @@ from flwr.clientapp import ClientApp
 
 from clients.app import app
 from clients.faults import ClientCrashError
-from fedkd._flower.serde import decode_content, encode_content
-from fedkd.protocol.messages import ARRAYS, DESCRIPTION, METADATA, METRICS, Failure, refusal_content
+from fedkd.federation._flower.serde import decode_content, encode_content
+from fedkd.federation.protocol.messages import (
+    ARRAYS,
+    DESCRIPTION,
+    METADATA,
+    METRICS,
+    Failure,
+    refusal_content,
+)
 
 # Modifies a valid reply in place, or returns a replacement.
 Corruption = Callable[[RecordDict], RecordDict | None]

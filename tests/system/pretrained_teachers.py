@@ -23,14 +23,14 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 
 from fedkd._utils.files import read_json
-from fedkd.deploy.layout import create_job
+from fedkd.app.deploy.layout import create_job
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.federation.privacy.ledger_comparison import LedgerComparison, compare_ledgers
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
-from fedkd.privacy.ledger_comparison import LedgerComparison, compare_ledgers
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import parse_scenario
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.deploy.federation import enroll
 from tests.deploy.jobs import run_job
 from tests.system.deployment import Deployment

@@ -11,13 +11,13 @@ from flwr.app import Message
 from flwr.clientapp import ClientApp
 
 from fedkd._utils.files import read_json
+from fedkd.app.engines.inline import MessageHook
+from fedkd.app.experiment.runner import open_engine, run_seed
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.engines.inline import MessageHook
-from fedkd.experiment.runner import open_engine, run_seed
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import dump_scenario, parse_scenario
+from fedkd.federation.run_directory import RunDirectory
 
 MIXED_TEACHERS = {
     "model": "bow",
@@ -92,7 +92,7 @@ def same_result(one: RunDirectory, two: RunDirectory) -> bool:
 # Runs the CLI with the default SIGINT handler, because background jobs inherit SIG_IGN.
 COMMAND = (
     "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
-    "from fedkd.cli.app import main; main()"
+    "from fedkd.app.cli.app import main; main()"
 )
 
 

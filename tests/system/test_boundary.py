@@ -7,12 +7,12 @@ from collections import defaultdict
 import numpy as np
 import pytest
 
-from fedkd._flower.serde import decode_content
 from fedkd._utils.files import read_json, read_jsonl, read_rows
-from fedkd.privacy.ledger import comparable_fields
-from fedkd.protocol.messages import parse_release, parse_request
-from fedkd.protocol.release import fingerprint
-from fedkd.task import make_plan
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation._flower.serde import decode_content
+from fedkd.federation.privacy.ledger import comparable_fields
+from fedkd.federation.protocol.messages import parse_release, parse_request
 from tests.system.small import Recorder, run, small
 
 

@@ -9,13 +9,13 @@ from flwr.app import Context, Message
 
 from clients.app import app
 from fedkd._utils.files import read_json
+from fedkd.app.report.page import write_report
+from fedkd.app.report.results import load_results
+from fedkd.app.report.sections.client_evaluation import client_evaluation_section
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ScenarioError
-from fedkd.protocol.messages import metrics_content
-from fedkd.report.page import write_report
-from fedkd.report.results import load_results
-from fedkd.report.sections.client_evaluation import client_evaluation_section
-from fedkd.run_directory import RunDirectory
-from fedkd.task import make_plan
+from fedkd.federation.protocol.messages import metrics_content
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
 from tests.system.small import PowerCutError, run, same_result, small
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.experiment.runner import run_scenario
-from fedkd.run_directory import RunDirectory
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import Recorder, run, same_result, small
 
 pytestmark = pytest.mark.slow  # Each test compares several runs.

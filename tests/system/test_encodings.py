@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.protocol.encoding import Encoding, describe_encoding
+from fedkd.federation.protocol.encoding import Encoding, describe_encoding
 from tests.system.small import run, small
 
 

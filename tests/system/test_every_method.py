@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from fedkd.app.report.results import read_result
 from fedkd.methods import METHODS
-from fedkd.report.results import read_result
 from tests.system.small import run, small
 
 

@@ -12,7 +12,7 @@ from flwr.clientapp import ClientApp
 from clients.app import app
 from fedkd._utils.files import read_json
 from fedkd.errors import QuorumError
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events, raises
 from tests.system.small import run, same_result, small
 

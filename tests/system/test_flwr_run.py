@@ -9,9 +9,9 @@ from pathlib import Path
 from flwr.app import Context, RecordDict
 
 from fedkd._utils.files import read_json
-from fedkd.engines.apps import client_app, server_app
-from fedkd.engines.inline import InlineGrid
-from fedkd.scenario.load import dump_scenario
+from fedkd.app.engines.apps import client_app, server_app
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.scenario.load import dump_scenario
 from tests.system.small import small
 
 ROOT = Path(__file__).resolve().parents[2]

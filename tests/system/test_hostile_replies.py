@@ -10,9 +10,9 @@ import pytest
 from flwr.app import RecordDict
 
 from fedkd._utils.files import read_json
-from fedkd.protocol.messages import release_content
-from fedkd.protocol.release import Release
-from fedkd.scenario.config import Scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.federation.protocol.messages import release_content
+from fedkd.federation.protocol.release import Release
 from server.classification.store import PredictionStore
 from server.requests import Request
 from server.store import PublicSet

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import PowerCutError, power_cut, run, same_result, small
 
 

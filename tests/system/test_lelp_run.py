@@ -10,21 +10,21 @@ from flwr.app import Message
 
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
-from fedkd._flower.serde import decode_content
 from fedkd._utils.files import read_json, read_jsonl, read_rows
+from fedkd.app.experiment.results import predict_arguments
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.load import example_scenarios, load_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
-from fedkd.experiment.results import predict_arguments
-from fedkd.experiment.runner import run_scenario
+from fedkd.federation._flower.serde import decode_content
+from fedkd.federation.privacy.ledger import comparable_fields
+from fedkd.federation.protocol.messages import parse_release, parse_request
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods.subclass.query import describe_query, query_name
 from fedkd.models import classifier
-from fedkd.privacy.ledger import comparable_fields
-from fedkd.protocol.messages import parse_release, parse_request
-from fedkd.protocol.release import fingerprint
-from fedkd.scenario.load import example_scenarios, load_scenario
-from fedkd.subclass.assignment import SubclassConfig
-from fedkd.subclass.query import describe_query, query_name
-from fedkd.task import make_plan
-from fedkd.training import trainer
-from fedkd.training.embeddings import embed, head_weights
+from fedkd.models.training import trainer
+from fedkd.models.training.embeddings import embed, head_weights
 from tests.errors import codes
 from tests.system.small import Recorder, run, small
 

@@ -9,9 +9,9 @@ import pytest
 import fedkd
 from fedkd._utils.files import write_json
 from fedkd._utils.uploads import upload_results
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ScenarioError
-from fedkd.experiment.runner import run_scenario
-from fedkd.task import make_plan
 from tests.errors import raises
 from tests.system.small import small
 

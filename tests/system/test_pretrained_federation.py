@@ -9,11 +9,11 @@ import pytest
 from typer.testing import CliRunner
 
 from fedkd._utils.files import read_json, read_rows
-from fedkd.cli.app import app
-from fedkd.experiment.prepare import prepare_run
-from fedkd.experiment.runner import run_scenario
-from fedkd.privacy.ledger_comparison import compare_ledgers
-from fedkd.run_directory import RunDirectory
+from fedkd.app.cli.app import app
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.federation.privacy.ledger_comparison import compare_ledgers
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, run_cli
 from tests.fake_endpoint import Reply, listing, serve
 from tests.hub import SMOLLM2, from_hub

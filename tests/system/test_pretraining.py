@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ScenarioError
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.task import make_plan
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events, raises
 from tests.system.small import run, small, write_server_csv
 

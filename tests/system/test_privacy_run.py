@@ -9,25 +9,25 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from fedkd._flower.serde import decode_content
 from fedkd._utils.files import read_json, read_rows, write_json
-from fedkd.classification.communication import prediction_bytes
-from fedkd.cli.app import app
+from fedkd.app.cli.app import app
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.results import load_results
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.sweep.plan import plan_sweep
+from fedkd.app.sweep.privacy import privacy_utility
+from fedkd.app.sweep.runner import run_sweep
+from fedkd.app.tasks.classification.communication import prediction_bytes
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import LedgerError, PolicyError
-from fedkd.experiment.runner import run_scenario
-from fedkd.privacy.accountant import PrivacyEvent, calibrate_noise
-from fedkd.privacy.description import describe_guarantee, disclaimers, mechanism_label
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
-from fedkd.protocol.messages import parse_release
-from fedkd.report.results import load_results
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.sweep.plan import plan_sweep
-from fedkd.sweep.privacy import privacy_utility
-from fedkd.sweep.runner import run_sweep
-from fedkd.task import make_plan
+from fedkd.federation._flower.serde import decode_content
+from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.description import describe_guarantee, disclaimers, mechanism_label
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.federation.protocol.messages import parse_release
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, raises, run_cli
 from tests.system.small import PowerCutError, power_cut, run, small, write_scenario
 

@@ -15,13 +15,13 @@ import psutil
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.engines import ray_cluster
-from fedkd.engines.placement import detect_resources
-from fedkd.engines.tasks import Task, run_tasks
+from fedkd.app.engines import ray_cluster
+from fedkd.app.engines.placement import detect_resources
+from fedkd.app.engines.tasks import Task, run_tasks
+from fedkd.app.experiment.runner import open_engine, run_scenario
+from fedkd.app.scenario.config import Scenario
 from fedkd.errors import EngineError
-from fedkd.experiment.runner import open_engine, run_scenario
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
 from tests.system.small import COMMAND, small, write_scenario
 

@@ -13,19 +13,19 @@ from pathlib import Path
 import pytest
 import ray
 
+from fedkd._utils.cache.texts import read_results
 from fedkd._utils.files import read_json
-from fedkd.cache.texts import read_results
-from fedkd.engines import ray as ray_engine
-from fedkd.engines.ray_cluster import connect
-from fedkd.engines.tasks import Task, run_tasks
+from fedkd.app.engines import ray as ray_engine
+from fedkd.app.engines.ray_cluster import connect
+from fedkd.app.engines.tasks import Task, run_tasks
+from fedkd.app.experiment.runner import open_engine, run_scenario
+from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.app.scenario.load import load_scenario, parse_scenario
+from fedkd.app.sweep.plan import plan_sweep
+from fedkd.app.sweep.runner import run_sweep
 from fedkd.errors import EngineError
-from fedkd.experiment.runner import open_engine, run_scenario
-from fedkd.run_directory import completed_seeds
-from fedkd.scenario.load import load_scenario, parse_scenario
-from fedkd.scenario.runtime import ExecutionConfig
-from fedkd.sweep.plan import plan_sweep
-from fedkd.sweep.runner import run_sweep
-from fedkd.training.checkpoints import Checkpoint
+from fedkd.federation.run_directory import completed_seeds
+from fedkd.models.training.checkpoints import Checkpoint
 from tests.errors import raises
 from tests.system.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
 from tests.system.small import MIXED_TEACHERS, run, same_result, small, write_scenario
@@ -42,7 +42,7 @@ from pathlib import Path
 from typing import Literal
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.models.bow.model import BagOfWords
-from fedkd.training.checkpoints import MIN_INTERVAL
+from fedkd.models.training.checkpoints import MIN_INTERVAL
 
 class Observed(CrossEntropy):
     name: Literal["observed"] = "observed"

@@ -16,13 +16,13 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd._utils.processes import wait_for_exit
-from fedkd.deploy import daemon
-from fedkd.deploy.certificates import renew_certificates
-from fedkd.deploy.status import read_status
-from fedkd.deploy.submit import run_remote
+from fedkd.app.deploy import daemon
+from fedkd.app.deploy.certificates import renew_certificates
+from fedkd.app.deploy.status import read_status
+from fedkd.app.deploy.submit import run_remote
+from fedkd.app.tasks.topics.report.page import write_topic_report
 from fedkd.errors import DeployError
-from fedkd.privacy.ledger_comparison import check_signatures, compare_ledgers
-from fedkd.topics.report.page import write_topic_report
+from fedkd.federation.privacy.ledger_comparison import check_signatures, compare_ledgers
 from tests.deploy.federation import enroll
 from tests.deploy.topic_deployment import NAMES, topic_scenario
 from tests.errors import events, raises

@@ -11,15 +11,15 @@ from flwr.app import Context, Message
 
 from clients.app import app
 from fedkd._utils.files import read_json
+from fedkd.app.report.page import write_report
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, ScenarioError
-from fedkd.inputs.storage import load_dataset
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.guarantee import guarantees_by_client
+from fedkd.federation.protocol.messages import parse_request
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.guarantee import guarantees_by_client
-from fedkd.protocol.messages import parse_request
-from fedkd.report.page import write_report
-from fedkd.run_directory import RunDirectory
-from fedkd.task import make_plan
 from tests.errors import events, raises
 from tests.system.rounds_loop import ReferenceClient, fedmd
 from tests.system.small import PowerCutError, power_cut, run, same_result, small

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events
 from tests.system.small import run, small
 

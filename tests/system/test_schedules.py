@@ -13,13 +13,13 @@ import pytest
 
 from clients.app import app
 from fedkd._utils.files import read_json, read_jsonl, write_json
-from fedkd.engines.inline import InlineGrid
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.scenario.config import Scenario
 from fedkd.errors import QuorumError
-from fedkd.experiment.prepare import prepare_run
+from fedkd.federation.faults import FaultKind, FaultsConfig
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.faults import FaultKind, FaultsConfig
 from server.classification.protocol import ClientReplies, run_protocol
 from server.classification.run import protocol_settings
 from server.requests import RequestDispatcher

@@ -12,23 +12,26 @@ from clients.app import app as client_app
 from clients.classification.secure_aggregation import release_masked
 from clients.client import load_client
 from clients.faults import ClientCrashError
-from fedkd._flower.serde import decode_content
 from fedkd._utils.files import read_json, read_jsonl
+from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.weights import scheme_weights
-from fedkd.audit.run import audit_seed
+from fedkd.app.audit.run import audit_seed
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import QuorumError, ReleaseError, ScenarioError
-from fedkd.experiment.runner import run_scenario
+from fedkd.federation._flower.serde import decode_content
+from fedkd.federation.privacy.ledger import comparable_fields
+from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.federation.privacy.secure_aggregation.plan import (
+    SecureAggregationPlan,
+    plan_secure_aggregation,
+)
+from fedkd.federation.protocol.messages import parse_request
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods import parse_methods
 from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.methods.secure_aggregation import SecureAggregationPlan, plan_secure_aggregation
-from fedkd.privacy.ledger import comparable_fields
-from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
-from fedkd.protocol.messages import parse_request
-from fedkd.protocol.predictions import TeacherPredictions
-from fedkd.scenario.aggregation import AggregationConfig
-from fedkd.task import make_plan
 from tests.errors import codes, events, raises
 from tests.system.small import run, small
 

@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_arrays, read_json, read_rows
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.server_data import ServerDataset
 from fedkd.errors import DataError, ModelError, ScenarioError
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.load import load_scenario
-from fedkd.task import make_plan
-from fedkd.training.trainer import fit
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.training.trainer import fit
 from tests.errors import events, raises
 from tests.system.small import Recorder, run, same_result, small, write_server_csv
 

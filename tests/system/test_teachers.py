@@ -14,12 +14,12 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json, read_rows
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.runner import open_engine, run_scenario, run_seed
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DataError, ModelError, ScenarioError
-from fedkd.experiment.prepare import prepare_run
-from fedkd.experiment.runner import open_engine, run_scenario, run_seed
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
-from fedkd.scenario.load import load_scenario
-from fedkd.task import make_plan
 from tests.errors import codes, raises
 from tests.system.small import run, small
 from tests.tiny_bert import write_tiny_bert

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.experiment.runner import run_scenario
+from fedkd.app.experiment.runner import run_scenario
 from tests.system.small import MIXED_TEACHERS, same_result, small
 
 

@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from fedkd.errors import ModelError
-from fedkd.teachers import endpoint
-from fedkd.teachers.base import TeacherContext, query_teacher
-from fedkd.teachers.endpoint import EndpointTeacher, search_answers
+from fedkd.models.teachers import endpoint
+from fedkd.models.teachers.base import TeacherContext, query_teacher
+from fedkd.models.teachers.endpoint import EndpointTeacher, search_answers
 from tests.errors import codes, raises
 from tests.fake_endpoint import Reply, listing, serve
 

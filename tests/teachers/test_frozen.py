@@ -12,9 +12,9 @@ from transformers import AutoConfig, AutoModelForSequenceClassification
 from fedkd.errors import ModelError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.determinism import fork_rng
-from fedkd.teachers.base import TeacherContext, query_teacher
-from fedkd.teachers.frozen import FrozenTeacher
-from fedkd.training import trainer
+from fedkd.models.teachers.base import TeacherContext, query_teacher
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.models.conftest import LABELS, make, sentences
 

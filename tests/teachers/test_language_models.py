@@ -10,9 +10,9 @@ from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processor
 
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
-from fedkd.teachers.base import TeacherContext
-from fedkd.teachers.nli import NLITeacher
-from fedkd.teachers.prompt import CausalLMTeacher
+from fedkd.models.teachers.base import TeacherContext
+from fedkd.models.teachers.nli import NLITeacher
+from fedkd.models.teachers.prompt import CausalLMTeacher
 from tests.errors import raises
 
 WORDS = ["text", "label", "very", "not", "bad", "good", "day"]

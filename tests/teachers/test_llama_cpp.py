@@ -11,9 +11,9 @@ import pytest
 
 from fedkd.errors import ModelError
 from fedkd.models.hf.hub import resolve_model_dir
-from fedkd.teachers.base import TeacherContext, query_teacher
-from fedkd.teachers.endpoint import EndpointTeacher
-from fedkd.teachers.prompt import CausalLMTeacher
+from fedkd.models.teachers.base import TeacherContext, query_teacher
+from fedkd.models.teachers.endpoint import EndpointTeacher
+from fedkd.models.teachers.prompt import CausalLMTeacher
 from tests.errors import raises
 from tests.hub import SMOLLM2, from_hub
 from tests.tiny_gguf import write_gguf

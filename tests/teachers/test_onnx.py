@@ -9,9 +9,9 @@ import onnx
 import pytest
 from transformers import BertTokenizer
 
-from fedkd.cache.keys import digest
+from fedkd._utils.cache.keys import digest
 from fedkd.errors import ModelError
-from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.models.teachers.frozen import FrozenTeacher
 from tests.errors import raises
 
 TEXTS = ["bad", "so good", "good", "so so bad", "bad"]

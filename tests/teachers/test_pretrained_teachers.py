@@ -14,16 +14,21 @@ import pyarrow.parquet as pq
 import pytest
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.cache.keys import digest
+from fedkd._utils.cache.keys import digest
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ModelError, PolicyError, ScenarioError
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import check_teacher
 from fedkd.models import parse_model, parse_teacher
-from fedkd.privacy.policy import check_teacher
-from fedkd.protocol.release import fingerprint
-from fedkd.scenario.config import ModelSpec
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.teachers.base import LabelMappedTeacher, TeacherContext, parse_predictions, query_teacher
-from fedkd.teachers.callable import CallableTeacher
-from fedkd.teachers.predictions_file import PredictionsFileTeacher
+from fedkd.models.spec import ModelSpec
+from fedkd.models.teachers.base import (
+    LabelMappedTeacher,
+    TeacherContext,
+    parse_predictions,
+    query_teacher,
+)
+from fedkd.models.teachers.callable import CallableTeacher
+from fedkd.models.teachers.predictions_file import PredictionsFileTeacher
 from tests.errors import raises
 
 LABELS = ("bad", "good")

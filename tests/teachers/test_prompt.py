@@ -13,9 +13,9 @@ import pytest
 from fedkd._utils.files import read_json, write_json
 from fedkd.errors import ModelError
 from fedkd.models.hf.loading import InferenceConfig
-from fedkd.teachers import prompt
-from fedkd.teachers.base import TeacherContext, query_teacher, sample_few_shot
-from fedkd.teachers.prompt import CausalLMTeacher
+from fedkd.models.teachers import prompt
+from fedkd.models.teachers.base import TeacherContext, query_teacher, sample_few_shot
+from fedkd.models.teachers.prompt import CausalLMTeacher
 from tests.errors import codes, raises
 from tests.models.conftest import LABELS, sentences
 from tests.teachers.test_language_models import probability

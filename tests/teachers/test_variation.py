@@ -9,7 +9,7 @@ import pytest
 import fedkd
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.robust import check_variation
-from fedkd.run_directory import RunDirectory
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events
 from tests.models.conftest import sentences
 

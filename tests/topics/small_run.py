@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from fedkd.scenario.config import Scenario
-from fedkd.scenario.load import parse_scenario
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
 
 
 def small_topics(out: Path, **changes: Any) -> Scenario:

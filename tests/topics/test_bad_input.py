@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json, read_rows
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, QuorumError, ScenarioError
-from fedkd.experiment.prepare import prepare_run
-from fedkd.experiment.runner import run_scenario
-from fedkd.task import make_plan
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics
 

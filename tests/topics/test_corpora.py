@@ -9,16 +9,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.app.tasks.topics.prepare import read_corpus, split_corpus
 from fedkd.errors import DataError, ScenarioError
-from fedkd.scenario.load import parse_scenario
-from fedkd.scenario.topics import PreprocessingConfig
-from fedkd.task import make_plan
+from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.corpus import build_corpus, load_corpus
 from fedkd.topics.data.documents import TokenizedDocuments
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.predict import filter_to_vocabulary
 from fedkd.topics.model.settings import check_num_topics
-from fedkd.topics.prepare import read_corpus, split_corpus
 from tests.errors import codes, raises
 from tests.topics.small_run import small_topics
 

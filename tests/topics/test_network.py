@@ -11,7 +11,8 @@ import torch
 from fedkd._utils.arrays import softmax
 from fedkd.errors import DataError, ModelError
 from fedkd.models.determinism import fork_rng
-from fedkd.scenario.topics import TopicModelConfig
+from fedkd.models.training.trainer import train_val_split
+from fedkd.topics.config import TopicModelConfig
 from fedkd.topics.model.files import load_topic_model, save_topic_model
 from fedkd.topics.model.inference import infer_posterior, topic_word_scores, word_distributions
 from fedkd.topics.model.inputs import DocumentInputs
@@ -32,7 +33,6 @@ from fedkd.topics.model.training import (
     train_network,
     validation_loss,
 )
-from fedkd.training.trainer import train_val_split
 from tests.errors import raises
 from tests.topics.synthetic import (
     EMBEDDING_DIM,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.tasks.task_type import get_task, make_plan
 from fedkd.errors import FedkdError, QuorumError
-from fedkd.experiment.runner import run_scenario
-from fedkd.run_directory import RunDirectory
-from fedkd.task import get_task, make_plan
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics
 

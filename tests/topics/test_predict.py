@@ -13,11 +13,11 @@ from typer.testing import CliRunner
 
 import fedkd
 from fedkd._utils.files import read_json, read_rows
-from fedkd.cli.app import app
+from fedkd.app.cli.app import app
+from fedkd.app.experiment.results import predict_arguments
 from fedkd.errors import ModelError
-from fedkd.experiment.results import predict_arguments
 from fedkd.models.determinism import single_thread
-from fedkd.scenario.topics import PreprocessingConfig, TopicModelConfig
+from fedkd.topics.config import PreprocessingConfig, TopicModelConfig
 from fedkd.topics.data.corpus import build_vectorizer, load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.factory import train_model

@@ -9,13 +9,11 @@ import pytest
 
 from clients.topics.client import TopicClient
 from fedkd._utils.files import read_json
+from fedkd.app.experiment.runner import run_scenario
 from fedkd.errors import ReleaseError
-from fedkd.experiment.runner import run_scenario
-from fedkd.protocol.release import Release
-from fedkd.topics.method import TopicQuery
-from fedkd.topics.model.network import build_network
-from fedkd.topics.protocol.predictions import predict_for_query
-from fedkd.topics.protocol.release import (
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.topics.predictions import predict_for_query
+from fedkd.federation.topics.release import (
     ExpectedRelease,
     check_evaluation_metrics,
     check_predictions,
@@ -23,7 +21,9 @@ from fedkd.topics.protocol.release import (
     check_training_metrics,
     check_word_counts,
 )
-from fedkd.topics.protocol.vocabulary import pack_words
+from fedkd.federation.topics.vocabulary import pack_words
+from fedkd.topics.method import TopicQuery
+from fedkd.topics.model.network import build_network
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics
 from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_architecture, make_documents

@@ -8,11 +8,11 @@ from clients.app import app
 from clients.client import load_client
 from clients.topics.client import load_topic_client
 from fedkd._utils.files import read_json, read_rows
-from fedkd.engines.inline import InlineGrid
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
-from fedkd.experiment.prepare import prepare_run
-from fedkd.experiment.runner import run_scenario
-from fedkd.protocol.release import fingerprint
 from server.run import run_seed
 from tests.errors import raises
 from tests.topics.small_run import small_topics

@@ -14,12 +14,14 @@ from flwr.app import Context, Message
 from clients.app import app
 from clients.client import load_client
 from clients.topics.client import load_topic_client
-from fedkd._flower.serde import decode_content
 from fedkd._utils.files import hash_directory, read_json
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, PolicyError, ReleaseError, ScenarioError
-from fedkd.experiment.runner import run_scenario
-from fedkd.privacy.policy import write_policy
-from fedkd.protocol.messages import (
+from fedkd.federation._flower.serde import decode_content
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import (
     REFUSED,
     Failure,
     Fields,
@@ -31,10 +33,8 @@ from fedkd.protocol.messages import (
     refusal_content,
     release_content,
 )
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.scenario.rounds import RoundsConfig
-from fedkd.task import make_plan
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, raises
 from tests.system.small import PowerCutError, power_cut
 from tests.topics.small_run import small_topics

@@ -5,13 +5,13 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd._flower.serde import decode_content
 from fedkd._utils.files import read_arrays, read_json, read_jsonl, read_rows
-from fedkd.experiment.runner import run_scenario
-from fedkd.scenario.load import load_scenario
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.tasks.topics.report.summary import print_topic_table
+from fedkd.federation._flower.serde import decode_content
+from fedkd.federation.topics.vocabulary import unpack_words
 from fedkd.topics.model.files import load_topic_model
-from fedkd.topics.protocol.vocabulary import unpack_words
-from fedkd.topics.report.summary import print_topic_table
 from tests.topics.small_run import small_topics
 
 REPLIES = {

@@ -6,9 +6,7 @@ import numpy as np
 import pytest
 
 from fedkd.errors import QuorumError, ReleaseError
-from fedkd.scenario.topics import TopicsConfig, VocabularyConfig
-from fedkd.topics.data.vocabulary import Vocabulary
-from fedkd.topics.protocol.encoding import (
+from fedkd.federation.topics.encoding import (
     MAX_VOCAB_SIZE,
     decode_beta,
     decode_top_k,
@@ -16,12 +14,14 @@ from fedkd.topics.protocol.encoding import (
     encode_top_k,
     mean_distribution,
 )
-from fedkd.topics.protocol.vocabulary import (
+from fedkd.federation.topics.vocabulary import (
     build_shared_vocabulary,
     build_vocabulary,
     pack_words,
     unpack_words,
 )
+from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.data.vocabulary import Vocabulary
 from tests.errors import raises
 
 

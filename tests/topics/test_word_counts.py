@@ -13,22 +13,23 @@ from clients.client import Client, load_client
 from clients.gate import word_release_cost
 from clients.topics.client import load_topic_client
 from fedkd._utils.files import read_arrays, read_json, read_rows
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.terminal.ledger import print_ledger
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError
-from fedkd.experiment.prepare import prepare_run
-from fedkd.experiment.runner import run_scenario
-from fedkd.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.privacy.guarantee import guarantees_by_client
-from fedkd.privacy.keystream import NoiseKey
-from fedkd.privacy.laplace_threshold import WordNoise
-from fedkd.privacy.ledger import read_ledger
-from fedkd.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
-from fedkd.privacy.policy import merge_policies, write_policy
-from fedkd.protocol.release import PrivacyCost, fingerprint
-from fedkd.report.terminal.ledger import print_ledger
-from fedkd.run_directory import RunDirectory
-from fedkd.scenario.privacy import PrivacyPolicy
-from fedkd.task import make_plan
-from fedkd.topics.protocol.vocabulary import (
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.guarantee import guarantees_by_client
+from fedkd.federation.privacy.keystream import NoiseKey
+from fedkd.federation.privacy.laplace_threshold import WordNoise
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.federation.privacy.policy import merge_policies, write_policy
+from fedkd.federation.protocol.release import PrivacyCost
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.topics.vocabulary import (
     document_frequencies,
     release_word_counts,
     unpack_words,

@@ -7,16 +7,16 @@ from contextlib import contextmanager
 import pytest
 import torch
 
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd
+from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
-from fedkd.privacy.accountant import PrivacyEvent
-from fedkd.privacy.dp_sgd_training import fit_dp_sgd
-from fedkd.privacy.keystream import NoiseKey
+from fedkd.models.training import checkpoints, trainer
+from fedkd.models.training.checkpoints import Checkpoint, checkpointing, copy_weights
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import train_network
-from fedkd.training import checkpoints, trainer
-from fedkd.training.checkpoints import Checkpoint, checkpointing, copy_weights
 from tests.models.conftest import make, sentences
 from tests.system.small import run, same_result, small
 from tests.topics.synthetic import make_architecture, make_documents

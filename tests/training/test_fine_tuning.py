@@ -14,10 +14,10 @@ from fedkd.models.classifier import load_classifier
 from fedkd.models.head import LinearProbe
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.standalone import make_standalone
-from fedkd.training import trainer
-from fedkd.training.checkpoints import checkpointing, copy_weights
-from fedkd.training.embeddings import last_layer
-from fedkd.training.feature_hooks import FeatureDistillationWrapper
+from fedkd.models.training import trainer
+from fedkd.models.training.checkpoints import checkpointing, copy_weights
+from fedkd.models.training.embeddings import last_layer
+from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from tests.models.conftest import LABELS, make, sentences
 from tests.training.test_checkpoints import Killed, classifier, count_epochs
 

@@ -9,21 +9,21 @@ import pytest
 import torch
 
 from fedkd._utils.files import read_json
+from fedkd._utils.runtime import RuntimeConfig
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError, QuorumError, ScenarioError
 from fedkd.models import runtime
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
-from fedkd.scenario.runtime import RuntimeConfig
-from fedkd.task import make_plan
-from fedkd.teachers.frozen import FrozenTeacher
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.training import trainer
 from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.inference import evaluate_likelihood
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import train_network
-from fedkd.training import trainer
 from tests.errors import raises
 from tests.models.conftest import LABELS, make, sentences
 from tests.second_device import SECOND, SecondDevice

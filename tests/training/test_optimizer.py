@@ -8,7 +8,7 @@ from scipy import sparse
 from torch import nn
 
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
-from fedkd.training.optimizer import Optimizer
+from fedkd.models.training.optimizer import Optimizer
 
 
 def test_annealing_matches_torch_cosine_schedule():

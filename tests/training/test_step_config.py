@@ -13,8 +13,8 @@ from fedkd.models import classifier
 from fedkd.models.base import StepConfig
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
-from fedkd.training import trainer
-from fedkd.training.optimizer import Optimizer
+from fedkd.models.training import trainer
+from fedkd.models.training.optimizer import Optimizer
 from tests.models.conftest import LABELS, make, sentences
 
 TEXTS, Y_TRUE = sentences(24)

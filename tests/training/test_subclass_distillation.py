@@ -8,7 +8,10 @@ import torch
 from torch.nn import functional as F
 
 from fedkd.models.subclass_head import OutputLayout
-from fedkd.training.subclass_distillation import subclass_auxiliary_loss, subclass_training_loss
+from fedkd.models.training.subclass_distillation import (
+    subclass_auxiliary_loss,
+    subclass_training_loss,
+)
 
 RNG = torch.Generator().manual_seed(0)
 

@@ -16,7 +16,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import eval_batches, training_batches
-from fedkd.training import trainer
+from fedkd.models.training import trainer
 from tests.errors import raises
 from tests.models.conftest import LABELS, make, sentences
 

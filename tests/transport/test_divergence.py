@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import Tensor
 
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.divergence import SinkhornDivergence
 from fedkd.transport.solver import ClosedFormTransport, build_transport
 from tests.oracles import linear_program

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 import torch
 
+from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
-from fedkd.scenario.data import LabelsConfig
 from fedkd.transport.ground_cost import LabelSpace
 from fedkd.transport.solver import (
     ClosedFormTransport,

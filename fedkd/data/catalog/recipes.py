@@ -11,7 +11,7 @@ from pathlib import Path
 from pydantic import Field
 
 from fedkd._utils.files import read_text_or_none
-from fedkd.scenario.base import BaseConfig
+from fedkd.config import BaseConfig
 
 DATA_ENV_VAR, FINGERPRINT_FILE = "FEDKD_DATA", ".recipe"
 

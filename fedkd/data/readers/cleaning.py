@@ -13,10 +13,10 @@ from fedkd._utils.text import to_text
 from fedkd.data.readers.dialogues import join_context
 from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
+from fedkd.data.types import get_input_type
+from fedkd.data.types.table import TableRows
+from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice
-from fedkd.inputs import get_input_type
-from fedkd.inputs.table import TableRows
-from fedkd.inputs.text import Texts
 
 HOLD_OUT_HINT = "To test on held-out training samples, set only `data.source = { train = '…' }`."
 _INTEGRAL_FLOAT = re.compile(r"(-?(?:0|[1-9]\d*))\.0+", re.ASCII)

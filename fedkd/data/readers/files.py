@@ -24,10 +24,10 @@ from fedkd.data.readers.tables import (
     RawTable,
     to_python_values,
 )
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.storage import INPUTS_SUFFIX, load_dataset
 from fedkd.data.vectors import read_vectors
 from fedkd.errors import DataError, closest
-from fedkd.inputs.spec import InputSpec
-from fedkd.inputs.storage import INPUTS_SUFFIX, load_dataset
 
 _SIGNATURES = {  # lowercased magic bytes -> (file type, hint)
     b"\x1f\x8b": ("a gzip archive", "Decompress it."),

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fedkd.data.readers.tables import ColumnNames, RawTable
-from fedkd.inputs.image import Images
+from fedkd.data.types.image import Images
 
 IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".pgm", ".ppm")
 METADATA_FILES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")

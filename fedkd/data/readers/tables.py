@@ -11,11 +11,11 @@ from typing import Any, Literal
 from numpy import float64
 
 from fedkd._utils.arrays import GenericArray
+from fedkd.data.config import ReaderConfig
 from fedkd.data.samples import unknown_name_error
+from fedkd.data.types import get_input_type
+from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError
-from fedkd.inputs import get_input_type
-from fedkd.inputs.base import Inputs
-from fedkd.scenario.data import ReaderConfig
 
 INPUT_ROLE = "input:"  # precedes a column's name, which could itself be "label" or "domain"
 NPZ_SUFFIX = ".npz"

@@ -17,7 +17,8 @@ from torch.nn import functional as F
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.text import IGNORED, TOKEN
-from fedkd.inputs.text import TextPairs
+from fedkd.config import PositiveInt
+from fedkd.data.types.text import TextPairs
 from fedkd.models.base import (
     LOWERCASE_KEY,
     DenseNetwork,
@@ -40,7 +41,6 @@ from fedkd.models.serialization import (
     read_weights,
     save_classifier,
 )
-from fedkd.scenario.base import PositiveInt
 
 HIDDEN_INIT_STD = 0.1
 _SNIPPET = rf"""import re, unicodedata

@@ -16,7 +16,7 @@ from sklearn.feature_extraction import FeatureHasher
 from fedkd._utils.arrays import Float32Array, Int32Array
 from fedkd._utils.imports import import_optional
 from fedkd._utils.text import TOKEN, tokenize
-from fedkd.inputs.text import TextPairs
+from fedkd.data.types.text import TextPairs
 
 FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were trained on
 PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"

@@ -15,8 +15,8 @@ from torch.nn import functional as F
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
+from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError
-from fedkd.inputs.text import TextPairs
 from fedkd.models.base import (
     Epochs,
     ExportSpec,

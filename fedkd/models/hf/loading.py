@@ -16,6 +16,8 @@ from pydantic import Field
 from safetensors import safe_open
 
 from fedkd._utils.imports import import_optional
+from fedkd._utils.runtime import default_device
+from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ModelError
 from fedkd.models.base import Precision
 from fedkd.models.hf.hub import (
@@ -27,8 +29,7 @@ from fedkd.models.hf.hub import (
     find_dir_with,
     model_load_error,
 )
-from fedkd.models.runtime import default_device, explain_out_of_memory
-from fedkd.scenario.base import BaseConfig, PositiveInt
+from fedkd.models.runtime import explain_out_of_memory
 
 NO_TOKEN_LIMIT = 2**30
 GGUF_SUFFIX = ".gguf"

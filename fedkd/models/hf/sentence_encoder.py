@@ -15,16 +15,17 @@ import torch
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import modification_stamp, read_json_or_none
 from fedkd._utils.progress import track
-from fedkd.cache.texts import cached_embeddings
+from fedkd._utils.runtime import current_runtime, default_device
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import loading
 from fedkd.models.hf.hub import find_base_model, model_files, resolve_model_dir
 from fedkd.models.hf.tokenization import static_tokenizer
 from fedkd.models.inputs import eval_batches
-from fedkd.models.runtime import current_runtime, default_device, use_hardware
+from fedkd.models.runtime import use_hardware
 
 EVAL_BATCH_SIZE = 64
 # Incomplete batches are filled with repeated texts, so a larger token budget would make small

@@ -23,8 +23,8 @@ from torch.nn.utils.rnn import pad_sequence
 
 from fedkd._utils.arrays import Int32Array, Int64Array
 from fedkd._utils.progress import track
+from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError
-from fedkd.inputs.text import TextPairs
 from fedkd.models.base import MAX_TOKENS_KEY, PROMPT_KEY, ExportSpec
 from fedkd.models.hf.loading import import_transformers
 from fedkd.models.serialization import CARD

@@ -19,9 +19,11 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.imports import import_optional
+from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
+from fedkd.config import PositiveFloat, PositiveInt
+from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError, ScenarioError
-from fedkd.inputs.text import TextPairs
 from fedkd.models.base import (
     BatchSize,
     Epochs,
@@ -46,9 +48,8 @@ from fedkd.models.hf.loading import (
     wrap_load_errors,
 )
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
-from fedkd.models.runtime import default_device, explain_out_of_memory
+from fedkd.models.runtime import explain_out_of_memory
 from fedkd.models.serialization import read_metadata, save_classifier
-from fedkd.scenario.base import PositiveFloat, PositiveInt
 
 HEAD_DIRS = POOLING_DIR, _, _ = "1_Pooling", "2_LayerNorm", "3_Dense"
 _STOCK = "sentence_transformers.sentence_transformer.modules"

@@ -13,12 +13,12 @@ from pydantic import Field
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.seeds import derive_seed
+from fedkd.config import PositiveInt
 from fedkd.models.base import SPEC_KEY, Epochs, ExportSpec, LearningRate, Patience, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
-from fedkd.scenario.base import PositiveInt
 
 
 class MLP(TrainableModel):

@@ -10,8 +10,8 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.imports import import_optional
-from fedkd.inputs.spec import InputSpec
-from fedkd.inputs.table import TableRows
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import TableRows
 
 MAX_CATEGORIES = 100  # per column
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32

@@ -16,21 +16,22 @@ from pydantic import Field, model_validator
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Float32Array
+from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import hash_directory, read_json_or_none
 from fedkd._utils.imports import import_optional
 from fedkd._utils.progress import track
+from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
-from fedkd.cache.texts import cached_embeddings
-from fedkd.inputs.image import Images
+from fedkd.config import PositiveInt
+from fedkd.data.types.image import Images
 from fedkd.models import serialization as files
 from fedkd.models.base import Classifier, Epochs, ExportSpec, LearningRate, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.hf import hub, loading
 from fedkd.models.inputs import eval_batches
-from fedkd.models.runtime import default_device, use_hardware
+from fedkd.models.runtime import use_hardware
 from fedkd.models.vision.classifier import ImageClassifier
-from fedkd.scenario.base import PositiveInt
 
 EVAL_BATCH_SIZE = 16
 

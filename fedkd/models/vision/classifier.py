@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
-from fedkd.inputs.image import Images
+from fedkd.data.types.image import Images
 from fedkd.models.base import ExportSpec
 from fedkd.models.serialization import CARD
 

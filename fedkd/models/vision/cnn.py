@@ -12,13 +12,13 @@ import torch
 from pydantic import Field
 from torch import Tensor, nn
 
+from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
+from fedkd.config import PositiveInt
 from fedkd.models import serialization as files
 from fedkd.models.base import DenseNetwork, Epochs, LearningRate, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
-from fedkd.models.runtime import default_device
 from fedkd.models.vision.classifier import ImageClassifier
-from fedkd.scenario.base import PositiveInt
 
 
 class CNN(TrainableModel):

@@ -21,7 +21,7 @@ from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, closest
-from fedkd.scenario.topics import PreprocessingConfig
+from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.documents import TokenizedDocuments, encode_labels
 from fedkd.topics.data.generated import NAME, generate_topic_corpus
 from fedkd.topics.data.octis import CORPUS_FILE, VOCABULARY_FILE, is_octis, read_octis

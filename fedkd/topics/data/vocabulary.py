@@ -9,7 +9,7 @@ import numpy as np
 from scipy.sparse import csr_array
 from sklearn.feature_extraction.text import CountVectorizer
 
-from fedkd.protocol.release import fingerprint
+from fedkd.data.types.storage import fingerprint
 
 
 @dataclass(frozen=True)

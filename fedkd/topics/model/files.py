@@ -8,8 +8,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 from fedkd._utils.files import read_json, write_text
+from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.errors import ModelError
-from fedkd.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.models.serialization import (
     METADATA_FILE,
     ONNX_USAGE,

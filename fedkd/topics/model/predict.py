@@ -12,12 +12,11 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json
-from fedkd._utils.text import alphabetic_words
-from fedkd.inputs.spec import InputSpec
+from fedkd._utils.text import alphabetic_words, sanitize
+from fedkd.data.types.spec import InputSpec
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.report.formatting import sanitize
-from fedkd.student import Prediction, find_text_column
+from fedkd.models.student import Prediction, find_text_column
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.files import load_topic_model

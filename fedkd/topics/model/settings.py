@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, ModelError
-from fedkd.protocol.release import fingerprint
-from fedkd.scenario.topics import TopicInputs, TopicModelConfig
+from fedkd.topics.config import TopicInputs, TopicModelConfig
 
 # Default minimum numbers of steps. With fewer, topics stay incoherent even on a small corpus.
 # Teachers with few documents do not improve on test data when trained longer.

@@ -16,11 +16,11 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float16Array, FloatArray
-from fedkd.cache.texts import cached_embeddings
+from fedkd._utils.cache.texts import cached_embeddings
 from fedkd.errors import ModelError, Notice, rescope_error_key
+from fedkd.models.coverage import measure_text_loss
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
-from fedkd.text_loss import measure_text_loss
 from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa
 
 FINGERPRINT_KEY = "encoder_fingerprint"

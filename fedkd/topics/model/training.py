@@ -14,6 +14,8 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.progress import Progress
 from fedkd.errors import DataError, ModelError
 from fedkd.models.determinism import fork_rng
+from fedkd.models.training.checkpoints import Checkpoint, copy_weights
+from fedkd.models.training.trainer import train_val_split
 from fedkd.topics.model.inputs import DocumentInputs, SparseBowBatch
 from fedkd.topics.model.network import (
     ForwardOutput,
@@ -23,8 +25,6 @@ from fedkd.topics.model.network import (
     reconstruction_loss,
 )
 from fedkd.topics.model.settings import TrainingSettings
-from fedkd.training.checkpoints import Checkpoint, copy_weights
-from fedkd.training.trainer import train_val_split
 
 LossTerms = dict[str, Tensor]
 VALIDATION_FRACTION, EVAL_BATCH_SIZE = 0.1, 1024

@@ -1,0 +1,227 @@
+"""Lookup of methods, privacy mechanisms, models and input types by the names used in scenarios.
+
+A :class:`Registry` searches its table of built-in classes, then the scenario's plugin files
+(:func:`load_plugins`), then the entry points of installed packages. Classes are imported on demand,
+so a broken third-party class only affects scenarios that use it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.util
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+from pkgutil import resolve_name
+from types import ModuleType
+from typing import Any, Generic, TypeVar, get_args
+
+from pydantic import BaseModel, ValidationError
+
+from fedkd._utils.remote_files import fetch_input
+from fedkd._utils.session import current_session
+from fedkd._utils.validation import suggest, translate_errors
+from fedkd.errors import ScenarioError
+
+ConfigT = TypeVar("ConfigT", bound=BaseModel)
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Plugin:
+    """An imported plugin file and the SHA-256 hash of its contents at import time."""
+
+    module: ModuleType
+    sha256: str
+
+
+_plugins: dict[Path, Plugin] = {}
+
+
+@dataclass(frozen=True)
+class Registry(Generic[T]):
+    """A mapping from the names used in scenarios to subclasses of one base class.
+
+    Attributes:
+        package: Entry point group for third-party classes, such as ``"fedkd.methods"``.
+        base: Base class of all registered classes.
+        builtin_paths: The ``"module:Class"`` path of each built-in class, by name.
+        key: Field that declares the name, as in ``name: Literal["majority"] = "majority"``.
+    """
+
+    package: str
+    base: type[T]
+    builtin_paths: Mapping[str, str]
+    key: str = "name"
+
+    def find(self, name: str) -> type[T] | None:
+        """Return the class registered under ``name``, or None if there is none.
+
+        Raises:
+            ScenarioError: If the entry point with this name cannot be loaded.
+        """
+        if name in self.builtin_paths:
+            builtin: type[T] = resolve_name(self.builtin_paths[name])
+            return builtin
+        return self._plugin_classes().get(name) or self._load_entry_point(name)
+
+    def parse(self: Registry[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
+        """Instantiate the class named in a scenario table. See :func:`parse_config`."""
+        return parse_config(self._class_for(table, path), table, path)
+
+    def check(self: Registry[ConfigT], table: Mapping[str, Any], path: str) -> None:
+        """Validate a partial config table, ignoring missing keys and constraints between keys."""
+        kind = self._class_for(table, path)
+        try:
+            kind(**table)
+        except ValidationError as error:
+            details = [f for f in error.errors() if f["loc"] and f["type"] != "missing"]
+            if details:
+                raise translate_errors(details, kind, path) from error
+
+    def _class_for(self, table: Mapping[str, Any], path: str) -> type[T]:
+        return self.require(str(table[self.key]), f"{path}.{self.key}")
+
+    def require(self, name: str, key: str) -> type[T]:
+        """Return a registered class, or raise :class:`ScenarioError` for the setting ``key``."""
+        kind = self.find(name)
+        if kind is None:
+            noun = self.package.rpartition(".")[2].removesuffix("s")
+            raise ScenarioError(
+                f"Unknown {noun} $value in $key.",
+                key=key,
+                value=name,
+                code="unknown_name",
+                suggestion=suggest(name, self.names()),
+                hint=f"Available {noun}s: {', '.join(self.names())}.",
+            )
+        return kind
+
+    def names(self) -> tuple[str, ...]:
+        """Return all registered names, sorted."""
+        installed = metadata.entry_points(group=self.package).names
+        return tuple(sorted({*self.builtin_paths, *self._plugin_classes(), *installed}))
+
+    def classes(self) -> dict[str, type[T]]:
+        """Return all registered classes by name, skipping entry points that fail to load."""
+        classes = self._plugin_classes() | self.built_in()
+        for point in metadata.entry_points(group=self.package):
+            with suppress(ScenarioError):
+                if installed := self._load_entry_point(point.name):
+                    classes[point.name] = installed
+        return classes
+
+    def built_in(self) -> dict[str, type[T]]:
+        """Return the built-in classes, sorted by name."""
+        return {name: resolve_name(path) for name, path in sorted(self.builtin_paths.items())}
+
+    def _plugin_classes(self) -> dict[str, type[T]]:
+        in_memory = current_session().classes.items()
+        return {name: kind for name, kind in in_memory if issubclass(kind, self.base)} | {
+            str(name): value
+            for plugin in _plugins.values()
+            for value in vars(plugin.module).values()
+            if isinstance(value, type) and issubclass(value, self.base)
+            for name in self._declared_names(value)
+        }
+
+    def _declared_names(self, kind: type) -> tuple[str, ...]:
+        if issubclass(kind, BaseModel):
+            return get_args(kind.model_fields[self.key].annotation)
+        return (vars(kind)[self.key],) if self.key in vars(kind) else ()
+
+    def _load_entry_point(self, name: str) -> type[T] | None:
+        for point in metadata.entry_points(group=self.package, name=name):
+            try:
+                value: Any = point.load()
+                if not (isinstance(value, type) and issubclass(value, self.base)):
+                    raise TypeError(f"not a subclass of {self.base.__name__}")
+            except Exception as error:
+                raise ScenarioError(
+                    f"Cannot load the entry point $key from $value: {error!r}.",
+                    key=name,
+                    value=point.value,
+                    hint=f"Fix or reinstall {point.dist.name if point.dist else 'its package'}.",
+                ) from error
+            return value
+        return None
+
+
+def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
+    """Validate a scenario table as an instance of ``kind``.
+
+    Raises:
+        ScenarioError: If the table is invalid. Keys are prefixed with ``path``, e.g. "method.0".
+    """
+    try:
+        return kind(**table)
+    except ValidationError as error:
+        raise translate_errors(error.errors(), kind, path) from error
+
+
+def load_plugins(files: Iterable[str | Path], copies: Mapping[str, str] = {}) -> tuple[str, ...]:
+    """Import each plugin file, or its entry in ``copies``, once and return the absolute paths.
+
+    Raises:
+        ScenarioError: If a file is missing or cannot be imported.
+    """
+    paths = tuple(Path(file).resolve() for file in files)
+    for path in paths:
+        source = fetch_input(copies.get(str(path), str(path)))
+        if path not in _plugins:
+            _plugins[path] = _import_file(path, source)
+        _plugins[path].module.__file__ = str(source)  # A Ray worker outlives a run's copies.
+    return tuple(str(path) for path in paths)
+
+
+def loaded_plugins() -> dict[str, str]:
+    """Map the plugin files that this process has imported to their copies on this node."""
+    return {str(path): str(plugin.module.__file__) for path, plugin in _plugins.items()}
+
+
+def plugin_hash(file: str | Path) -> str | None:
+    """Return the SHA-256 hash of a plugin at import time, or None if it was not imported."""
+    plugin = _plugins.get(Path(file).resolve())
+    return None if plugin is None else plugin.sha256
+
+
+def plugin_modules(files: Iterable[str]) -> list[ModuleType]:
+    """Return the modules of those plugin files that have been imported."""
+    return [_plugins[path].module for path in map(Path, files) if path in _plugins]
+
+
+def patching_plugins() -> list[ModuleType]:
+    """Return the imported plugins that define no configuration class, so act by side effects."""
+    return [
+        plugin.module
+        for plugin in _plugins.values()
+        if not any(
+            isinstance(value, type(BaseModel)) and value.__module__ == plugin.module.__name__
+            for value in vars(plugin.module).values()
+        )
+    ]
+
+
+def _import_file(original: Path, path: Path) -> Plugin:
+    """Import a file under a unique module name, so that it cannot shadow another module."""
+    name = f"fedkd_plugin_{path.stem}_{hashlib.sha256(str(original).encode()).hexdigest()[:8]}"
+    spec = importlib.util.spec_from_file_location(name, path)
+    if spec is None or spec.loader is None or not path.is_file():
+        hint = "Paths in a scenario file are relative to that file."
+        raise ScenarioError(
+            "The plugin $value is not a Python file.", key="plugins", value=str(path), hint=hint
+        )
+    sha256 = hashlib.sha256(path.read_bytes()).hexdigest()
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[name] = module
+    try:
+        spec.loader.exec_module(module)
+    except Exception as error:
+        del sys.modules[name]
+        raise ScenarioError(
+            f"Cannot import the plugin $value: {error!r}.", key="plugins", value=str(path)
+        ) from error
+    return Plugin(module, sha256)

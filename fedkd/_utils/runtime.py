@@ -1,0 +1,76 @@
+"""The active device, thread and reproducibility settings."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Literal
+
+from pydantic import Field
+
+from fedkd.config import BaseConfig, PositiveInt
+from fedkd.errors import ScenarioError
+
+if TYPE_CHECKING:
+    import torch
+
+
+class RuntimeConfig(BaseConfig):
+    """Device, CPU threads and reproducibility of training and inference."""
+
+    device: Literal["auto", "cpu", "cuda", "mps"] = Field(
+        "auto",
+        description="Device of transformers, encoders and topic models. 'auto' uses FEDKD_DEVICE "
+        "if that variable is set, or else the first available of CUDA, MPS and the CPU.",
+    )
+    threads: PositiveInt | None = Field(
+        None,
+        description="CPU threads per large model; small models use one. Defaults to "
+        "OMP_NUM_THREADS or the available cores, and to 1 with `deterministic`.",
+    )
+    deterministic: bool = Field(
+        False, description="Use deterministic algorithms and, by default, float32 and one thread."
+    )
+
+    @property
+    def numerics(self) -> RuntimeConfig:
+        """The settings that identify a result. Threads only count if it must be reproducible."""
+        threads = (self.threads or 1) if self.deterministic else None
+        return RuntimeConfig(device=self.device, threads=threads, deterministic=self.deterministic)
+
+
+RUNTIME: ContextVar[RuntimeConfig | None] = ContextVar("runtime", default=None)
+
+
+def current_runtime() -> RuntimeConfig:
+    """Return the hardware settings of the active run, or the defaults."""
+    return RUNTIME.get() or RuntimeConfig()
+
+
+@contextmanager
+def use_runtime(config: RuntimeConfig) -> Iterator[None]:
+    """Activate hardware settings. An outer context wins, so a resumed run can change them."""
+    token = RUNTIME.set(RUNTIME.get() or config)
+    try:
+        yield
+    finally:
+        RUNTIME.reset(token)
+
+
+def default_device() -> torch.device:
+    """Resolve ``run.device``, or raise :class:`ScenarioError` if it is unavailable."""
+    import torch  # noqa: PLC0415 (slow to import)
+
+    key, name = "run.device", str(current_runtime().device)
+    if name == "auto":
+        key, name = "FEDKD_DEVICE", os.environ.get("FEDKD_DEVICE") or name
+    available = [kind for kind in ("cuda", "mps", "cpu") if getattr(torch, kind).is_available()]
+    # Ray's driver and CPU tasks do not see the GPUs, which are reserved for other tasks.
+    on_ray = getattr(current_runtime(), "backend", None) == "ray"
+    is_unreserved = on_ray and name == "cuda" and not os.environ.get("CUDA_VISIBLE_DEVICES")
+    if name not in ("auto", *available) and not is_unreserved:
+        message = f"$key is $value, but PyTorch can only use {' or '.join(available)} here."
+        raise ScenarioError(message, key=key, value=name, hint="Set it to 'auto'.")
+    return torch.device(name if name in available else available[0])

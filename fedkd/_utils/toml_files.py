@@ -1,0 +1,81 @@
+"""Validation of TOML files, with the line number of each invalid key."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from fedkd._utils.validation import translate_errors
+from fedkd.errors import FedkdError, ScenarioError
+
+Config = TypeVar("Config", bound=BaseModel)
+
+
+def validate_file(
+    model: type[Config],
+    values: Mapping[str, Any],
+    origin: str,
+    text: str,
+    *,
+    overrides: Sequence[str] = (),
+    error_type: type[FedkdError] = ScenarioError,
+) -> Config:
+    """Validate the contents of a TOML file, reporting each error with its key and line.
+
+    Args:
+        model: The configuration class of the whole file.
+        values: The parsed contents, with any overrides applied.
+        origin: The file name to show in errors.
+        text: The TOML source, used to find line numbers.
+        overrides: The applied ``key=value`` overrides, whose errors are not blamed on the file.
+        error_type: The exception class to raise.
+    """
+    try:
+        return model(**values)
+    except ValidationError as cause:
+        error = error_type.from_errors([translate_errors(cause.errors(), model)])
+        raise _locate(error, origin, text, overrides) from cause
+
+
+def _locate(error: FedkdError, origin: str, text: str, overrides: Sequence[str]) -> FedkdError:
+    """Add the scenario file and line to each error not caused by a command-line override."""
+    for leaf in error.flatten():
+        location = leaf.key.split(".") if leaf.key else []
+        if not is_overridden(location, overrides):
+            leaf.file, leaf.line = origin, find_line(text, location)
+    return error
+
+
+def is_overridden(location: Sequence[str], overrides: Sequence[str]) -> bool:
+    """Return whether an override sets the key at ``location`` or one of its parents."""
+    keys = (override.partition("=")[0].strip().split(".") for override in overrides)
+    return any(list(location[: len(key)]) == key for key in keys)
+
+
+def find_line(text: str, location: Sequence[str]) -> int | None:
+    """Return the line number of a key path in TOML source, or of its closest existing parent.
+
+    For example, ``["method", "1", "weights"]`` is looked up under the second ``[[method]]``.
+    """
+    lines = [line.split("#")[0].strip() for line in text.splitlines()]
+    line, table = -1, ""
+    for part in location if lines else ():
+        if part.isdecimal():
+            repeats = [i for i in range(line, len(lines)) if lines[i] == lines[line]]
+            if lines[line].startswith("[[") and int(part) < len(repeats):
+                line = repeats[int(part)]
+            continue
+        key = re.compile(rf"(?:^\[*\s*(?:[\w-]+\.)*|[{{,]\s*){re.escape(part)}\b")
+        inside = True  # within the parent table or one of its subtables
+        for index in range(max(line, 0), len(lines)):
+            if index > line and lines[index].startswith("["):
+                inside = table in lines[index]
+            if inside and key.search(lines[index]):
+                line, table = index, part
+                break
+        if line < 0:  # the table is not in the file; do not match the same key in another table
+            return None
+    return None if line < 0 else line + 1

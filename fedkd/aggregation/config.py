@@ -1,0 +1,48 @@
+"""The ``[aggregation]`` table: combining teacher predictions into distillation targets."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from fedkd.config import BaseConfig
+
+RobustRule = Literal["none", "median", "trimmed-mean", "geometric-median", "expguard", "agreement"]
+
+
+class AggregationConfig(BaseConfig):
+    """Server-side correction and weighting of teacher predictions before distillation.
+
+    A ``[[method]]`` can override these settings in a nested ``aggregation`` table.
+    """
+
+    prior_correction: Literal["none", "mean-prediction", "bias"] = Field(
+        "mean-prediction",
+        description="Divide each teacher's predictions by its class prior, estimated on the "
+        "transfer set (mean-prediction) or on random text (bias).",
+    )
+    prior_strength: Annotated[float, Field(ge=0, le=1)] | Literal["tuned"] = Field(
+        "tuned",
+        description="Exponent of the prior correction, from 0 (none) to 1 (full). 'tuned' picks "
+        "the largest value with negligible accuracy loss, estimated without labels.",
+    )
+    instance_weights: Literal["open-set", "none"] = Field(
+        "open-set",
+        description="Weight each teacher by how typical a sample is of its client's data. Clients "
+        "then also send open-set odds and class frequencies, unless they use a privacy mechanism.",
+    )
+    robust: RobustRule = Field(
+        "none",
+        description="Byzantine-robust aggregation rule. The medians and trimmed-mean replace the "
+        "weighted mean, expguard down-weights teachers far from the others, and agreement excludes "
+        "teachers that agree with no others.",
+    )
+    max_client_weight: Annotated[float, Field(gt=0, le=1)] = Field(
+        1.0, description="Cap on a client's size-based weight. The excess goes to other clients."
+    )
+
+    def for_method(self, aggregation: AggregationConfig | None) -> AggregationConfig:
+        """Return the aggregation settings with a distillation method's overrides applied."""
+        changes = {} if aggregation is None else aggregation.model_dump(exclude_unset=True)
+        return AggregationConfig(**(self.model_dump() | changes))

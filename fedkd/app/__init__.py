@@ -1,0 +1,1 @@
+"""The application layer: scenarios, engines, deployment, reports and the command line."""

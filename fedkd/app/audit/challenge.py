@@ -1,0 +1,128 @@
+"""Sampling of class-matched members and non-members for membership inference."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.seeds import make_rng
+from fedkd.data.samples import Samples
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
+
+NUM_CONTROLS = 10  # maximum number of non-members per few-shot example
+
+
+@dataclass(frozen=True)
+class ChallengeSet:
+    """Members and non-members of a client's training set, with equal class distributions.
+
+    Attributes:
+        members: Indices into the private samples.
+        nonmembers: Indices into the test samples, or the private samples for a few-shot teacher.
+        label: Labels of the members, followed by those of the non-members.
+        inputs: Samples in the same order as ``label``.
+    """
+
+    members: Int64Array
+    nonmembers: Int64Array
+    label: Int64Array
+    inputs: Inputs
+
+
+def sample_challenge_set(
+    private: Samples,
+    held_out: Samples,
+    public: Inputs,
+    *,
+    unseen: Int64Array,
+    max_samples: int,
+    seed: int,
+    client: str,
+) -> ChallengeSet:
+    """Sample equally many members and non-members of each class. The result may be empty.
+
+    Samples that occur in more than one of ``private``, ``held_out`` and ``public`` are excluded.
+
+    Args:
+        private: The client's private samples.
+        held_out: Samples that no teacher was trained on.
+        public: The transfer set.
+        unseen: Indices of the teacher's validation samples, which are also excluded.
+        max_samples: Maximum number of members.
+        seed: Seed of the run.
+        client: Client name, which selects the random stream.
+    """
+    sides = (private, held_out)
+    keys = [side.inputs.duplicate_keys() for side in sides]
+    labels = [side.label for side in sides]
+    ambiguous = (set(keys[0]) & set(keys[1])) | set(public.duplicate_keys())
+    rng = make_rng(seed, client, 0, "suspects")
+    orders = [
+        np.array([i for i in rng.permutation(len(side)) if side[i] not in ambiguous], np.int64)
+        for side in keys
+    ]
+    orders[0] = orders[0][~np.isin(orders[0], unseen)]
+    samples: tuple[list[Int64Array], list[Int64Array]] = ([], [])
+    for label in np.intersect1d(labels[0][orders[0]], labels[1][orders[1]]):
+        indices = [order[side[order] == label] for side, order in zip(labels, orders, strict=True)]
+        count = min(map(len, indices))
+        for side, order in zip(samples, indices, strict=True):
+            side.append(order[:count])
+    members, nonmembers = (np.concatenate([np.empty(0, np.int64), *side]) for side in samples)
+    if len(members) > max_samples:
+        # Keep the same positions in both sets so that the labels stay matched.
+        positions = np.sort(rng.permutation(len(members))[:max_samples])
+        members, nonmembers = members[positions], nonmembers[positions]
+    return ChallengeSet(
+        members,
+        nonmembers,
+        np.concatenate([labels[0][members], labels[1][nonmembers]]),
+        concat_inputs([private.inputs[members], held_out.inputs[nonmembers]]),
+    )
+
+
+def sample_few_shot_challenge(
+    private: Samples,
+    public: Inputs,
+    *,
+    examples: Int64Array,
+    max_samples: int,
+    seed: int,
+    client: str,
+) -> ChallengeSet:
+    """Build a challenge set whose members are the few-shot examples in a teacher's prompt.
+
+    Each member is matched with up to ten other private samples of its class. Classes with too few
+    other samples and samples that occur in the transfer set are excluded.
+
+    Args:
+        private: The client's private samples.
+        public: The transfer set.
+        examples: Indices of the few-shot examples in ``private``.
+        max_samples: Maximum number of non-members, although each member gets at least one.
+        seed: Seed of the run.
+        client: Client name, which selects the random stream.
+    """
+    keys = private.inputs.duplicate_keys()
+    label = private.label
+    skip = set(public.duplicate_keys())
+    members = np.array([i for i in examples if keys[i] not in skip], np.int64)
+    skip |= {keys[i] for i in members}
+    rng = make_rng(seed, client, 0, "controls")
+    others = np.array([r for r in rng.permutation(len(keys)) if keys[r] not in skip], np.int64)
+    by_label = {
+        c: (members[label[members] == c], others[label[others] == c])
+        for c in np.unique(label[members])
+    }
+    sides = [side for side in by_label.values() if len(side[1]) >= len(side[0])]
+    count = sum(len(side[0]) for side in sides)
+    ratio = min([NUM_CONTROLS, *(len(other) // len(shots) for shots, other in sides)])
+    ratio = max(1, min(ratio, max_samples // max(count, 1)))
+    empty = np.empty(0, np.int64)
+    members = np.concatenate([empty, *(shots for shots, _ in sides)])
+    nonmembers = np.concatenate([empty, *(other[: ratio * len(shots)] for shots, other in sides)])
+    indices = np.concatenate([members, nonmembers])
+    return ChallengeSet(members, nonmembers, label[indices], private.inputs[indices])

@@ -1,0 +1,93 @@
+"""Run membership inference attacks against every client's teacher."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.seeds import derive_seed
+from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
+from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
+
+ClientResults = dict[str, dict[str, AttackResult]]
+
+
+@dataclass(frozen=True)
+class AttackInputs:
+    """Inputs to the membership inference attacks on one client.
+
+    Attributes:
+        num_members: Number of members, which precede the non-members.
+        label: True labels, shape (num_samples,).
+        target_probs: Predictions as seen by the server, shape (num_samples, num_classes).
+        other_probs: The other clients' predictions, stacked. Empty under secure aggregation.
+        shadow_probs: The shadow models' predictions, shape (num_models, num_samples, num_classes).
+        pooled: Whether to include this client in the metrics pooled over clients.
+        odds: Open-set odds as seen by the server, shape (num_samples,). Constant if there are none.
+    """
+
+    num_members: int
+    label: Int64Array
+    target_probs: Float64Array
+    other_probs: Float64Array
+    shadow_probs: Float64Array
+    pooled: bool = True
+    odds: Float64Array | None = None
+
+    def scores(self) -> Iterator[tuple[str, Float64Array]]:
+        """Yield the name and per-sample membership scores of each applicable attack."""
+        yield "confidence", confidence_scores(self.target_probs, self.label)
+        if len(self.other_probs):
+            yield "cooperative-lira", lira_scores(self.target_probs, self.other_probs, self.label)
+        if len(self.shadow_probs):
+            yield "distilled-lira", lira_scores(self.target_probs, self.shadow_probs, self.label)
+        if self.odds is not None and np.ptp(self.odds):
+            yield "open-set", self.odds * self.target_probs[np.arange(len(self.label)), self.label]
+
+
+def run_membership_attacks(
+    inputs: Mapping[str, AttackInputs],
+    *,
+    delta: float,
+    seed: int,
+    claimed: Mapping[str, float] = MappingProxyType({}),
+    num_seeds: int = 1,
+) -> tuple[ClientResults, dict[str, AttackResult]]:
+    """Run and evaluate all applicable membership inference attacks on each client.
+
+    Args:
+        inputs: Attack inputs by client. Clients lacking members or non-members are skipped.
+        delta: Default δ for the epsilon lower bounds.
+        seed: Seed of the run.
+        claimed: The δ of each client's privacy guarantee, which overrides ``delta``.
+        num_seeds: Number of runs audited together, for the Bonferroni correction.
+
+    Returns:
+        Results by client and attack, and results by attack pooled over clients.
+    """
+    by_client: ClientResults = {}
+    pools: dict[str, list[tuple[Float64Array, Float64Array]]] = {}
+    attacks = [
+        (client, attack, (scores[: data.num_members], scores[data.num_members :]))
+        for client, data in inputs.items()
+        if 0 < data.num_members < len(data.label)
+        for attack, scores in data.scores()
+    ]
+    for client, attack, sides in attacks:
+        by_client.setdefault(client, {})[attack] = evaluate_attack(
+            *sides,
+            delta=claimed.get(client, delta),
+            seed=derive_seed(seed, client, 0, attack),
+            num_attacks=num_seeds * len(attacks),
+        )
+        if inputs[client].pooled:
+            pools.setdefault(attack, []).append(sides)
+    pooled = {}
+    for attack, pool in pools.items():
+        members, nonmembers = (np.concatenate(side) for side in zip(*pool, strict=True))
+        pooled[attack] = evaluate_attack(members, nonmembers, delta=delta, seed=seed)
+    return by_client, pooled

@@ -1,0 +1,135 @@
+"""Query the teachers of a completed run on known members and non-members."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.files import write_arrays, write_text
+from fedkd._utils.progress import Progress
+from fedkd.app.audit.challenge import ChallengeSet, sample_challenge_set, sample_few_shot_challenge
+from fedkd.app.audit.membership import AttackInputs
+from fedkd.app.audit.shadow_models import shadow_predictions
+from fedkd.app.engines.apps import import_app_module
+from fedkd.data.samples import Samples
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.storage import load_dataset
+from fedkd.federation.protocol.encoding import decode
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models import TrainableModel
+
+AGGREGATE_NAME = "sum"
+PROBE_MODULE = "clients.classification.probe"
+_README = """Created by `fedkd audit` after the run and used only for auditing.
+
+probes.npz contains the indices of each client's private (member/…) and held-out (nonmember/…)
+samples and the predictions that the teachers would have released for them (probs/…). None of this
+was sent to the server. It simulates a server that plants these samples in the transfer set.
+"""
+
+
+@dataclass(frozen=True)
+class ReceivedPredictions:
+    """One client's predictions as stored by the server, with their indices in the transfer set."""
+
+    probs: Float64Array
+    indices: Int64Array
+
+
+def collect_attack_inputs(
+    folder: RunDirectory,
+    client_dirs: Mapping[str, Path],
+    predictions: Mapping[str, ReceivedPredictions],
+    student: TrainableModel,
+    *,
+    few_shot: Mapping[str, Int64Array],
+    max_samples: int,
+    seed: int,
+    num_classes: int,
+    secure_aggregation: bool,
+) -> dict[str, AttackInputs]:
+    """Query the teachers on known members and non-members; save the outputs under ``audit/``.
+
+    Args:
+        folder: Run directory of one seed.
+        client_dirs: Directories of the clients whose training samples are known, by name.
+        predictions: Released predictions, from which the shadow models are distilled.
+        student: Configuration of the shadow models.
+        few_shot: Indices of each prompted teacher's few-shot examples. These teachers are slow,
+            so they are only queried on the challenge set of their client.
+        max_samples: Maximum number of members per challenge set.
+        seed: Seed of the run.
+        num_classes: Number of classes.
+        secure_aggregation: Whether the attacker sees only the aggregate of all clients.
+    """
+    transfer, probe = folder.public_inputs("transfer"), import_app_module(PROBE_MODULE)
+    private = {c: Samples.of(**load_dataset(p / "private.jsonl")) for c, p in client_dirs.items()}
+    sizes = list(map(len, private.values()))
+    sets = {}
+    for client, path in client_dirs.items():
+        if client in few_shot:
+            sample = partial(sample_few_shot_challenge, private[client], examples=few_shot[client])
+        else:
+            test = Samples.of(**load_dataset(path / "test.jsonl", missing_ok=True))
+            unseen = probe.validation_indices(path)
+            sample = partial(sample_challenge_set, private[client], test, unseen=unseen)
+        sets[client] = sample(transfer, max_samples=max_samples, seed=seed, client=client)
+    samples = concat_inputs(challenge.inputs for challenge in sets.values())
+    ends = np.cumsum([len(challenge.inputs) for challenge in sets.values()], dtype=np.int64)
+    spans = [slice(end - len(s.inputs), end) for end, s in zip(ends, sets.values(), strict=True)]
+    teacher_probs = np.zeros((len(client_dirs), len(samples), num_classes))
+    odds = np.ones(teacher_probs.shape[:2])
+    with Progress("querying teachers", len(client_dirs), stage=True) as progress:
+        for index, (client, path) in enumerate(client_dirs.items()):
+            rows = spans[index] if client in few_shot else slice(None)
+            if batch := samples[rows]:
+                teacher_probs[index, rows] = decode(probe.probe(path, batch), num_classes)
+                odds[index, rows] = probe.probe_odds(path, batch)
+            progress.advance(postfix=client)
+    _write_probes(folder.root / "audit", sets, teacher_probs)
+    attacked = [client for client in sets if client in predictions and sets[client].inputs]
+    shadows = {}
+    with Progress("training shadow models", len(attacked), stage=True) as progress:
+        for client in attacked:
+            seen, name = predictions[client], AGGREGATE_NAME if secure_aggregation else client
+            public, candidates = transfer[seen.indices], sets[client].inputs
+            shadows[client] = shadow_predictions(
+                student, public, seen.probs, candidates, seed=seed, client=name
+            )
+            progress.advance(postfix=client)
+    inputs, means = {}, [probe.probe_odds(path, transfer).mean() for path in client_dirs.values()]
+    for index, (client, challenge) in enumerate(sets.items()):
+        queried = [i for i, other in enumerate(client_dirs) if i == index or other not in few_shot]
+        probs, target = teacher_probs[queried, spans[index]], queried.index(index)
+        # This approximates the clients' instance weights, which also have per-class scales.
+        weights = np.array([sizes[i] * odds[i, spans[index]] / means[i] for i in queried])
+        total = weights.sum(axis=0)
+        inputs[client] = AttackInputs(
+            num_members=len(challenge.members),
+            label=challenge.label,
+            target_probs=np.einsum("kn,knc->nc", weights / total, probs)
+            if secure_aggregation
+            else probs[target],
+            other_probs=probs[:0] if secure_aggregation else np.delete(probs, target, axis=0),
+            shadow_probs=shadows.get(client, probs[:0]),
+            pooled=client not in few_shot,
+            odds=total if secure_aggregation else odds[index, spans[index]],
+        )
+    return inputs
+
+
+def _write_probes(
+    path: Path, sets: Mapping[str, ChallengeSet], teacher_probs: Float64Array
+) -> None:
+    write_text(path / "README.txt", _README)
+    arrays: dict[str, AnyArray] = {}
+    for (client, challenge), probs in zip(sets.items(), teacher_probs, strict=True):
+        arrays[f"member/{client}"] = challenge.members
+        arrays[f"nonmember/{client}"] = challenge.nonmembers
+        arrays[f"probs/{client}"] = probs.astype(np.float32)
+    write_arrays(path / "probes.npz", arrays)

@@ -1,0 +1,288 @@
+"""Run privacy attacks on the data that clients sent in completed runs; write ``audit.json``.
+
+Evaluating membership inference requires ground truth, so it is only available for simulations.
+Each teacher is queried on private and held-out samples through the normal release path, as if the
+server had planted them in the transfer set. These predictions are saved under ``audit/`` in the run
+directory and are never sent to the server.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import read_json, read_jsonl, write_json
+from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd._utils.progress import LogFunction
+from fedkd.app.audit.attacks.canary import CANARY_NOTE, audit_class_sums
+from fedkd.app.audit.attacks.embeddings import compare_embeddings
+from fedkd.app.audit.attacks.label_distribution import infer_label_distributions
+from fedkd.app.audit.attacks.scoring import AttackResult
+from fedkd.app.audit.claimed_epsilon import EpsilonBounds, compare_epsilons, used_mechanisms
+from fedkd.app.audit.membership import AttackInputs, ClientResults, run_membership_attacks
+from fedkd.app.audit.probes import (
+    AGGREGATE_NAME,
+    PROBE_MODULE,
+    ReceivedPredictions,
+    collect_attack_inputs,
+)
+from fedkd.app.engines.apps import import_app_module
+from fedkd.app.scenario.load import load_scenario
+from fedkd.data.types.storage import load_dataset
+from fedkd.errors import AuditError, DataError, Notice
+from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.federation.privacy.guarantee import guarantees_by_client
+from fedkd.federation.protocol.encoding import decode, prediction_mask
+from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods import parse_methods
+from fedkd.models import is_pretrained, parse_model
+
+AUDIT_FILE = "audit.json"
+DELTA = 1e-5
+MAX_SAMPLES = 2000
+_AGGREGATE_NOTE = "Secure aggregation was used, so all attacks target the aggregate of all clients."
+
+
+@dataclass(frozen=True)
+class AuditResult:
+    """Results of the privacy audit of one seed.
+
+    Attributes:
+        secure_aggregation: Whether the server saw only the aggregate of all clients.
+        label_inference: Errors of the inferred class distributions, by client.
+        embeddings: Results of the nearest-neighbor attack on embeddings, by client.
+        membership: Membership inference results, by client and attack.
+        pooled: Membership inference results pooled over clients, by attack.
+        epsilon: Empirical and guaranteed bounds on epsilon, by client.
+        notes: Caveats for interpreting the results.
+    """
+
+    seed: int
+    secure_aggregation: bool
+    label_inference: Mapping[str, Mapping[str, float]]
+    embeddings: Mapping[str, Mapping[str, float | str]]
+    membership: ClientResults
+    pooled: Mapping[str, AttackResult]
+    epsilon: Mapping[str, EpsilonBounds]
+    notes: tuple[str, ...]
+
+    @property
+    def violations(self) -> list[str]:
+        """One message for each client whose privacy guarantee is refuted by an attack."""
+        return [
+            f"{client}: the attack shows epsilon of at least {bounds.lower:.3f}, "
+            f"but the accountant guarantees at most {bounds.upper:.3f}"
+            for client, bounds in self.epsilon.items()
+            if bounds.is_violated
+        ]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the content of ``audit.json``."""
+        membership = {
+            client: {
+                attack: result.to_dict() | {"epsilon_upper": self.epsilon[client].upper}
+                for attack, result in results.items()
+            }
+            for client, results in self.membership.items()
+        }
+        return {
+            VERSION_KEY: FORMAT_VERSION,
+            "seed": self.seed,
+            "delta": DELTA,
+            "seen": "sum" if self.secure_aggregation else "clients",
+            "label_inference": self.label_inference,
+            "embeddings": self.embeddings,
+            "membership": membership,
+            "membership_pooled": {name: result.to_dict() for name, result in self.pooled.items()},
+            "epsilon": {client: vars(bounds) for client, bounds in self.epsilon.items()},
+            "violations": self.violations,
+            "notes": list(self.notes),
+        }
+
+
+def audit_run(
+    run: Path, *, max_samples: int = MAX_SAMPLES, log: LogFunction = lambda line: None
+) -> list[tuple[RunDirectory, AuditResult]]:
+    """Audit every completed seed and write its ``audit.json``.
+
+    Args:
+        run: Output directory of a seed, a configuration, a scenario or a sweep.
+        max_samples: Maximum number of members, and of non-members, per client.
+        log: Called with each seed's directory before it is audited.
+
+    Raises:
+        DataError: If no seed has completed.
+    """
+    results, folders = [], find_seeds(run)
+    for folder in folders:
+        log(str(folder.root))
+        result = audit_seed(folder, max_samples, num_seeds=len(folders))
+        write_json(folder.root / AUDIT_FILE, result.to_dict())
+        results.append((folder, result))
+    return results
+
+
+def check_no_violations(results: Iterable[AuditResult]) -> None:
+    """Raise :class:`AuditError` if an empirical epsilon exceeds the guaranteed epsilon."""
+    broken = [f"seed {result.seed}, {line}" for result in results for line in result.violations]
+    if broken:
+        raise AuditError(
+            f"A differential privacy guarantee is violated ({'; '.join(broken)}).",
+            code="epsilon_violation",
+            hint="This indicates a bug in a privacy mechanism or accountant.",
+        )
+
+
+def find_seeds(run: Path) -> list[RunDirectory]:
+    """Return the run directories of all completed seeds under ``run``."""
+    seeds = [seed for seed in started_seeds(run) if seed.done] or list(completed_seeds(run))
+    for seed in seeds:
+        seed.check_format()
+    return seeds
+
+
+def audit_seed(
+    folder: RunDirectory, max_samples: int = MAX_SAMPLES, *, num_seeds: int = 1
+) -> AuditResult:
+    """Run all attacks on one seed, with epsilon bounds corrected for ``num_seeds`` audited runs."""
+    entries = list(folder.records("ledger"))
+    if any(entry["kind"] == "topics" for entry in entries):
+        message = "Only classification runs can be audited, but $value is a topic modeling run."
+        raise DataError(message, key="run", value=str(folder.root))
+    scenario = load_scenario(folder.scenario)
+    seed, guarantees = int(read_json(folder.result)["seed"]), guarantees_by_client(entries)
+    if (privacy := scenario.privacy) and uses_prototypes(privacy):
+        results = audit_class_sums(entries, seed, num_seeds)
+        bounds, secure = compare_epsilons(results, guarantees), privacy.secure_aggregation
+        return AuditResult(seed, secure, {}, {}, results, {}, bounds, (CANARY_NOTE,))
+    if not scenario.data.has_test_set:
+        message = "An audit needs private data and a labeled test set, but $value has no test set."
+        hint = "`fedkd ledger` shows what the clients sent."
+        raise DataError(message, key="run", value=str(folder.root), code="no_test_set", hint=hint)
+    manifest = read_json(folder.manifest)
+    counts = {
+        client: np.asarray(info["label_counts"], np.float64)
+        for client, info in manifest["clients"].items()
+        if info.get("label_counts")
+    }
+    clients, num_classes = list(manifest["clients"]), len(manifest["class_names"])
+    predictions, aggregated = read_predictions(folder, clients, num_classes)
+    notes = [Notice(_AGGREGATE_NOTE, code="aggregate_only")] if aggregated else []
+    if not predictions:
+        notes.append(Notice("The run has no client predictions to attack.", code="no_predictions"))
+    if any("class_prior" in entry["arrays"] for entry in entries):
+        message = "Clients with instance weights also sent their exact class distribution."
+        notes.append(Notice(message, code="class_prior_released"))
+    inputs: dict[str, AttackInputs] = {}
+    embeddings = {}
+    client_dirs = {client: folder.client(index) for index, client in enumerate(clients)}
+    if all((path / "private.jsonl").is_file() for path in client_dirs.values()):
+        few_shot = {
+            client: import_app_module(PROBE_MODULE).few_shot_indices(client_dirs[client])
+            for client, info in manifest["clients"].items()
+            if is_pretrained(info["teacher"])
+        }
+        notes += [_describe_members(client, len(indices)) for client, indices in few_shot.items()]
+        inputs = collect_attack_inputs(
+            folder,
+            {p: path for p, path in client_dirs.items() if p not in few_shot or len(few_shot[p])},
+            predictions,
+            parse_model(scenario.student, "student"),
+            few_shot=few_shot,
+            max_samples=max_samples,
+            seed=seed,
+            num_classes=num_classes,
+            secure_aggregation=aggregated,
+        )
+        methods = parse_methods(scenario.method)
+        splits = [split for method in methods for _, split in method.requirements.follow_ups]
+        embeddings = attack_embeddings(folder, clients, splits, seed)
+    else:
+        message = "Membership inference was skipped because the client directories are missing."
+        notes.append(Notice(message, code="no_client_directories"))
+    deltas = {client: g.delta for client, g in guarantees.items() if g.delta}
+    membership, pooled = run_membership_attacks(
+        inputs, delta=DELTA, seed=seed, claimed=deltas, num_seeds=num_seeds
+    )
+    probs = {client: received.probs for client, received in predictions.items() if client in counts}
+    return AuditResult(
+        seed=seed,
+        secure_aggregation=aggregated,
+        label_inference=infer_label_distributions(probs, counts, used_mechanisms(entries)),
+        embeddings=embeddings,
+        membership=membership,
+        pooled=pooled,
+        epsilon=compare_epsilons(membership, guarantees),
+        notes=tuple(notes),
+    )
+
+
+def _describe_members(client: str, num_shots: int) -> Notice:
+    if not num_shots:
+        message = f"The training data of the pretrained teacher of {client} is unknown."
+        return Notice(message, code="unknown_members", client=client)
+    message = f"For {client}, only the {num_shots} few-shot examples count as members."
+    return Notice(message, code="few_shot_members", client=client)
+
+
+def read_predictions(
+    folder: RunDirectory, clients: Sequence[str], num_classes: int
+) -> tuple[dict[str, ReceivedPredictions], bool]:
+    """Return the stored predictions by client, and whether they are the secure aggregate."""
+    total = folder.transfer_predictions / AGGREGATE_NAME
+    aggregated = (total / "probs.npy").is_file() and AGGREGATE_NAME not in clients
+    predictions = {}
+    for client in clients:
+        path = total if aggregated else folder.transfer_predictions / client
+        if not (path / "probs.npy").is_file():
+            continue
+        chunks = sorted(entry["row_range"] for entry in read_jsonl(path / "received.jsonl"))
+        if chunks:
+            indices = np.concatenate([np.arange(*chunk) for chunk in chunks])
+            array = np.load(path / "probs.npy", mmap_mode="r")
+            # With `rounds.samples_per_round`, the file contains only this round's samples.
+            stored = array[indices - chunks[0][0] // len(array) * len(array)]
+            mask = prediction_mask(stored)
+            probs = decode(stored[mask], num_classes).astype(np.float64)
+            predictions[client] = ReceivedPredictions(probs, indices[mask])
+    return predictions, aggregated
+
+
+def attack_embeddings(
+    folder: RunDirectory, clients: Sequence[str], splits: Sequence[SubclassConfig], seed: int
+) -> dict[str, dict[str, float | str]]:
+    """Run the nearest-neighbor attack on each client that released embeddings.
+
+    The attack is skipped if the methods' ``splits`` project the embeddings differently.
+    """
+    spaces = {split.null_projection: split for split in splits}
+    metrics: dict[str, dict[str, float | str]] = {}
+    for index, client in enumerate(clients):
+        files = sorted((folder.transfer_predictions / client).glob("embeddings-*.npy"))
+        if not files:
+            continue
+        if len(spaces) != 1:
+            metrics[client] = {"n": 0, "reason": "the methods use different embedding spaces"}
+            continue
+        released = np.load(files[0], mmap_mode="r").astype(np.float64)
+        released = released[np.isfinite(released).all(axis=1)]
+        (split,) = spaces.values()
+        private, held_out = (
+            _embed(folder.client(index), part, split) for part in ("private", "test")
+        )
+        metrics[client] = compare_embeddings(released, private, held_out, seed)
+    return metrics
+
+
+def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
+    inputs = load_dataset(client / f"{part}.jsonl", missing_ok=True)["inputs"][:MAX_SAMPLES]
+    if not inputs:
+        return np.empty((0, 1))
+    vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs, split)
+    return vectors

@@ -1,0 +1,344 @@
+"""The entry point and core commands of the command-line interface."""
+
+from __future__ import annotations
+
+import errno
+import json
+import logging
+import os
+import shutil
+import sys
+from contextlib import nullcontext
+from io import TextIOWrapper
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+import typer.core
+import typer.main
+
+from fedkd import __version__
+from fedkd._utils.garbage_collection import tune_gc
+from fedkd._utils.logs import configure_logging
+from fedkd._utils.progress import LogFunction, disable_progress, spinner
+from fedkd.app.cli.arguments import MethodName, Overrides, Quiet, RunPath, ScenarioFile, StudentPath
+from fedkd.app.cli.cache import cache
+from fedkd.app.cli.calibrate import calibrate
+from fedkd.app.cli.catalog import datasets, scenarios
+from fedkd.app.cli.compare import compare
+from fedkd.app.cli.deploy import app as deploy_app
+from fedkd.app.cli.export import export
+from fedkd.app.cli.init import init
+from fedkd.app.cli.listing import list_results, show
+from fedkd.app.cli.push import push
+from fedkd.app.cli.sweep import sweep
+from fedkd.errors import FedkdError
+
+logger = logging.getLogger(__name__)
+
+
+class _Argument(typer.core.TyperArgument):
+    """Work around typer 0.20 dropping the help text of arguments with click 8.5."""
+
+    def __init__(self, *, help: str | None = None, **settings: Any) -> None:
+        super().__init__(help=help, **settings)
+        self.help = help
+
+
+vars(typer.main)["TyperArgument"] = _Argument
+app = typer.Typer(
+    name="fedkd",
+    no_args_is_help=True,
+    suggest_commands=False,  # click already suggests commands.
+    pretty_exceptions_enable=False,
+)
+app.add_typer(deploy_app, name="deploy", no_args_is_help=True)
+_INTERRUPTED = 130  # Exit code after Ctrl-C.
+
+
+def _print_version(requested: bool) -> None:
+    if requested:
+        typer.echo(f"fedkd {__version__}")
+        raise typer.Exit
+
+
+@app.callback()
+def start(
+    *,
+    version: Annotated[
+        bool,
+        typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version."),
+    ] = False,
+    verbose: Annotated[
+        bool, typer.Option("--verbose", "-v", help="Show debug logs and error tracebacks.")
+    ] = False,
+) -> None:
+    """Federated knowledge distillation: train a student from clients' private teacher models."""
+    configure_logging(logging.DEBUG if verbose else logging.INFO)
+
+
+@app.command()
+def run(
+    file: ScenarioFile,
+    *,
+    overrides: Overrides = None,
+    fresh: Annotated[
+        bool, typer.Option(help="Delete existing results instead of resuming. Keeps the cache.")
+    ] = False,
+    quiet: Quiet = False,
+    backend: Annotated[
+        str | None, typer.Option(help="Override run.backend: inline, ray or remote.")
+    ] = None,
+    server: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="Server address (remote backend).")
+    ] = None,
+    ca: Annotated[
+        Path | None, typer.Option(envvar="FEDKD_CA", help="CA certificate (remote backend).")
+    ] = None,
+    token: Annotated[
+        Path | None, typer.Option(envvar="FEDKD_TOKEN_FILE", help="Token file (remote backend).")
+    ] = None,
+) -> None:
+    """Run a scenario: train the teachers, distill the students and write a report."""
+    from fedkd.app.scenario.load import add_error_locations, load_scenario
+
+    changes = [*(overrides or []), *([] if backend is None else [f"run.backend={backend}"])]
+    scenario = load_scenario(file, changes)
+    log: LogFunction = (lambda line: None) if quiet else typer.echo
+    log(f"running {scenario.name}")  # Give feedback before the slow imports.
+    if scenario.run.backend == "remote":
+        from fedkd.app.deploy.submit import run_remote
+
+        if server is None or ca is None or token is None:
+            raise FedkdError(
+                "The remote backend requires --server, --ca and --token.",
+                code="missing_remote_options",
+                hint="Use ca.crt and control.token from the server's deployment directory.",
+            )
+        with add_error_locations(file, changes):
+            submitted = run_remote(scenario, server, ca, token, log=log)
+        typer.echo("\n".join(f"result   {path} (in the server directory)" for path in submitted))
+        return
+    from fedkd.app.experiment.integrity import report_corruption
+    from fedkd.app.experiment.results import run_warnings
+    from fedkd.app.experiment.reuse import describe_reuse
+    from fedkd.app.experiment.runner import run_scenario
+    from fedkd.app.tasks.task_type import get_task
+
+    progress = disable_progress() if quiet else nullcontext()
+    with progress, add_error_locations(file, changes), report_corruption(scenario.folder()):
+        results = run_scenario(scenario, fresh=fresh, log=log)
+        if reused := describe_reuse(results.seeds):
+            log(f"reused   {reused}")
+        get_task(scenario).print_table(results.folder)
+        for text in run_warnings(results.seeds):
+            typer.echo(f"warning  {text}", err=True)
+    typer.echo(f"report   {results.report}")
+    for folder in results.seeds:
+        typer.echo(f"result   {folder.result}")
+
+
+@app.command()
+def redistill(
+    run_folder: RunPath,
+    overrides: Overrides = None,
+    exclude: Annotated[
+        list[str] | None, typer.Option(metavar="CLIENT", help="Leave out this client's releases.")
+    ] = None,
+) -> None:
+    """Distill new students from a finished run's stored releases, contacting no client."""
+    typer.echo(f"distilling from {run_folder}")
+    from fedkd.app.experiment.integrity import report_corruption
+    from fedkd.app.experiment.redistill import redistill_run
+    from fedkd.app.scenario.load import load_scenario
+    from fedkd.app.tasks.task_type import get_task
+    from fedkd.federation.run_directory import completed_seeds
+
+    sources = completed_seeds(run_folder)
+    typer.echo(f"releases {sources[0].root.parent}")  # the newest, if there are several
+    scenario = load_scenario(sources[0].scenario, overrides or [])
+    with report_corruption(run_folder):
+        results = redistill_run(sources, scenario, exclude or [])
+    get_task(scenario).print_table(results.folder)
+    for text in results.warnings:
+        typer.echo(f"warning  {text}", err=True)
+    typer.echo(f"report   {results.report}")
+
+
+@app.command()
+def check(file: ScenarioFile, overrides: Overrides = None) -> None:
+    """Validate a scenario and print its execution plan without running it."""
+    from fedkd.app.scenario.load import add_error_locations, load_scenario
+
+    scenario = load_scenario(file, overrides or [])
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
+    with spinner("reading the data"), add_error_locations(file, overrides or []):
+        from fedkd.app.experiment.reuse import add_cache_forecast
+        from fedkd.app.report.terminal.plan import format_plan
+        from fedkd.app.tasks.task_type import make_plan
+
+        plan = add_cache_forecast(make_plan(scenario))
+    typer.echo(format_plan(plan, width))
+    if scenario.sweep is not None and scenario.sweep.axes:
+        from fedkd.app.sweep.plan import check_sweep
+        from fedkd.app.sweep.points import SweepFile
+
+        source = SweepFile(file, tuple(overrides or ()))
+        typer.echo(f"sweep        {check_sweep(source, scenario, scenario.sweep, 2000).size}")
+
+
+@app.command()
+def predict(
+    run_folder: StudentPath,
+    inputs: Annotated[
+        list[str], typer.Argument(help="Data files, texts, or one value per input column.")
+    ],
+    method: MethodName = None,
+    plugin: Annotated[list[Path] | None, typer.Option(help="File defining a custom model.")] = None,
+    column: Annotated[str | None, typer.Option("--text", help="Text column of data files.")] = None,
+) -> None:
+    """Predict the classes or topics of new samples with a trained student."""
+
+    with spinner("loading the student"):
+        from fedkd._utils.registry import load_plugins
+        from fedkd.app.experiment.integrity import report_corruption
+        from fedkd.app.experiment.results import predict_arguments
+
+        load_plugins(plugin or ())
+        with report_corruption(run_folder):
+            lines = predict_arguments(run_folder, inputs, method, column)
+    for line in lines:
+        typer.echo(line)
+
+
+@app.command()
+def report(run_folder: RunPath) -> None:
+    """Regenerate summary.json and report.html, and print the results table."""
+
+    with spinner("reading the results"):
+        from fedkd.app.experiment.results import open_results
+
+    with open_results(run_folder) as (task, folder):
+        with spinner("writing the report"):
+            page = task.write_report(folder)
+        task.print_table(folder)
+    typer.echo(f"report   {page}")
+
+
+@app.command()
+def audit(
+    run_folder: RunPath,
+    max_members: Annotated[
+        int, typer.Option(help="Maximum number of training samples to attack per client.")
+    ] = 2000,
+) -> None:
+    """Run membership and class distribution inference attacks on a completed run."""
+    typer.echo(f"auditing {run_folder}")
+    from fedkd.app.audit.run import audit_run, check_no_violations
+    from fedkd.app.experiment.integrity import report_corruption
+    from fedkd.app.report.sections.audit import print_audit
+    from fedkd.app.tasks.task_type import task_from_results
+
+    with report_corruption(run_folder):
+        audited = audit_run(run_folder, max_samples=max_members, log=typer.echo)
+    for folder, result in audited:
+        print_audit(result.to_dict())
+        typer.echo(f"audit    {folder.root / 'audit.json'}")
+    for configuration in dict.fromkeys(folder.root.parent for folder, _ in audited):
+        typer.echo(f"report   {task_from_results(configuration).write_report(configuration)}")
+    check_no_violations(result for _, result in audited)
+
+
+@app.command()
+def ledger(
+    run_folder: Annotated[Path, typer.Argument(metavar="RUN", help="Run or client directory.")],
+    entries: Annotated[bool, typer.Option(help="Print every entry, not only the totals.")] = False,
+    client: Annotated[list[Path] | None, typer.Option(help="Ledger copied from a client.")] = None,
+    verify: Annotated[
+        Path | None,
+        typer.Option(metavar="KEYS", help="Verify signatures with roster.json or KEYS/NAME.pub."),
+    ] = None,
+) -> None:
+    """Print each client's releases and privacy cost. Fail if client and server ledgers differ."""
+    from fedkd.app.experiment.integrity import report_corruption
+    from fedkd.app.experiment.results import find_ledger_dirs
+    from fedkd.app.report.terminal.ledger import print_ledger
+    from fedkd.federation.privacy.ledger import get_ledger_path
+    from fedkd.federation.privacy.ledger_comparison import (
+        check_ledgers_match,
+        check_signatures,
+        compare_ledgers,
+    )
+
+    with report_corruption(run_folder):
+        for folder in find_ledger_dirs(run_folder):
+            comparison = compare_ledgers(folder, client or ())
+            typer.echo(f"{folder}")
+            print_ledger(comparison, entries=entries)
+            if verify is not None:
+                for path in (folder, *(client or ())):
+                    file = get_ledger_path(path) if path.is_dir() else path
+                    signed, unsigned = check_signatures(file, verify)
+                    typer.echo(f"{file}: {signed} entries signed by clients, {unsigned} unsigned")
+            check_ledgers_match(comparison)
+
+
+@app.command()
+def schema(
+    key: Annotated[
+        str | None, typer.Argument(help="Key or table, such as labels.geometry or method.knot.")
+    ] = None,
+    *,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON Schema for editors.")] = False,
+) -> None:
+    """List the keys of a scenario with their defaults, or explain one of them."""
+    from fedkd.app.cli.schema import explain_key, json_schema, scenario_lines
+
+    if as_json:
+        typer.echo(json.dumps(json_schema(), indent=1, ensure_ascii=False))
+    elif key is None:
+        typer.echo("\n".join(scenario_lines()))
+    else:
+        typer.echo("\n".join(explain_key(key)))
+
+
+app.command()(init)
+app.command()(scenarios)
+app.command()(datasets)
+app.command("list")(list_results)
+app.command()(show)
+app.command()(compare)
+app.command()(calibrate)
+app.command()(export)
+app.command()(push)
+app.command()(sweep)
+app.command()(cache)
+
+
+def main() -> None:
+    """Run the command-line interface, printing user errors without a traceback."""
+    tune_gc()
+    os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
+    # A parent notebook may have set a backend that is not installed in this environment.
+    os.environ["MPLBACKEND"] = "agg"
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, TextIOWrapper):  # An unencodable character must not abort a run.
+            stream.reconfigure(errors="backslashreplace")
+    try:
+        app()
+    except FedkdError as error:
+        logger.debug("The command failed.", exc_info=True)
+        typer.secho(f"fedkd: {error}", err=True, fg=typer.colors.RED)
+        sys.exit(2)
+    except OSError as error:
+        logger.debug("The command failed.", exc_info=True)
+        if error.errno == errno.ENOSPC:
+            message = "The disk is full. Free some space and run the command again."
+        else:
+            message = f"{error.strerror}: {error.filename}." if error.filename else str(error)
+        typer.secho(f"fedkd: {message}", err=True)
+        sys.exit(1)
+    except SystemExit as exit_request:
+        if exit_request.code == _INTERRUPTED:
+            typer.secho("fedkd: Interrupted. Run the same command to resume.", err=True)
+        raise

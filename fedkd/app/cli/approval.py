@@ -1,0 +1,62 @@
+"""The ``fedkd deploy`` commands with which a client's operator decides on jobs and data."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+app = typer.Typer()
+Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Client directory.")]
+JobId = Annotated[str, typer.Argument(metavar="JOB", help="Job ID, as shown by `review`.")]
+
+
+@app.command()
+def review(
+    folder: Folder,
+    job: Annotated[str, typer.Argument(help="Job ID. Defaults to all waiting jobs.")] = "",
+) -> None:
+    """Show what a job asks of this client and what changed since the last approval."""
+    from fedkd.app.deploy.approval.decisions import pending_jobs, review_job
+
+    jobs = [job] if job else pending_jobs(folder)
+    for job_id in jobs:
+        _print([*review_job(folder, job_id), ""])
+    typer.echo(
+        "Next: `fedkd deploy approve DIR JOB` or `reject`." if jobs else "No job is waiting."
+    )
+
+
+@app.command()
+def approve(folder: Folder, job: JobId) -> None:
+    """Let this client serve a job until its policy or data version changes."""
+    from fedkd.app.deploy.approval.decisions import approve_job
+
+    _print([*approve_job(folder, job), f"Approved job {job}."])
+
+
+@app.command()
+def reject(folder: Folder, job: JobId) -> None:
+    """Refuse a job or withdraw its approval."""
+    from fedkd.app.deploy.approval.decisions import reject_job
+
+    reject_job(folder, job)
+    typer.echo(f"Rejected job {job}.")
+
+
+@app.command()
+def refresh(folder: Folder) -> None:
+    """Switch to the current private data, deleting old teachers. Spent budget still counts."""
+    from fedkd.app.deploy.approval.data_version import refresh_data
+
+    typer.echo(f"Started data version {refresh_data(folder)}. The next job trains a new teacher.")
+
+
+def _print(lines: Iterable[str]) -> None:
+    from fedkd._utils.text import sanitize
+
+    for line in lines:  # The coordinator chose some of this text.
+        typer.echo(textwrap.fill(sanitize(line), 80, subsequent_indent="      "))

@@ -1,0 +1,45 @@
+"""``fedkd calibrate``: temperature scaling for a trained student."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fedkd.app.cli.arguments import MethodName, StudentPath
+from fedkd.errors import ModelError
+
+
+def calibrate(
+    run_folder: StudentPath,
+    data: Annotated[str, typer.Argument(help="Labeled validation data not used in training.")],
+    target: Annotated[
+        Path | None, typer.Argument(help="Output directory. Defaults to STUDENT-calibrated.")
+    ] = None,
+    *,
+    text: Annotated[str, typer.Option(help="Name of the text column.")] = "text",
+    label: Annotated[str, typer.Option(help="Name of the label column.")] = "label",
+    method: MethodName = None,
+) -> None:
+    """Calibrate a student by temperature scaling. Its predicted classes do not change."""
+    from fedkd.app.experiment.integrity import report_corruption
+    from fedkd.app.experiment.results import find_student_dir
+    from fedkd.app.tasks.classification.calibrate import calibrate_student
+    from fedkd.app.tasks.task_type import task_from_student
+
+    with report_corruption(run_folder):
+        student = find_student_dir(run_folder, method)
+        if task_from_student(student).name != "classification":
+            message = "Only classifiers can be calibrated, but $value is a topic model."
+            raise ModelError(message, key="student", value=str(student))
+        path = student if student.name else student.absolute()  # Path(".") has no name.
+        folder = target or path.with_name(f"{path.name}-calibrated")
+        result, warnings = calibrate_student(student, data, folder, text, label)
+    for warning in warnings:
+        typer.echo(f"warning  {warning}", err=True)
+    typer.echo(f"student  {folder}")
+    typer.echo(
+        f"Accuracy is {result.accuracy:.0%} on {result.num_samples} samples. Mean confidence "
+        f"changed from {result.confidence_before:.0%} to {result.confidence_after:.0%}."
+    )

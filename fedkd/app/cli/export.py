@@ -1,0 +1,104 @@
+"""``fedkd export``: export a run's metrics or a trained student."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from fedkd.app.cli.arguments import MethodName, StudentPath
+from fedkd.errors import DataError, ScenarioError
+
+if TYPE_CHECKING:
+    from fedkd.app.report.summary import Summary
+
+
+class ExportFormat(StrEnum):
+    """Output formats for the metrics of a run."""
+
+    CSV = "csv"
+    PARQUET = "parquet"
+    LATEX = "latex"
+    SVG = "svg"
+    PDF = "pdf"
+    MLFLOW = "mlflow"
+    TENSORBOARD = "tensorboard"
+    WANDB = "wandb"
+
+
+def export(
+    folder: StudentPath,
+    file: Annotated[
+        Path | None, typer.Argument(help="Output path. Defaults to a path in or next to RUN.")
+    ] = None,
+    *,
+    to: Annotated[ExportFormat | None, typer.Option(help="Export metrics in this format.")] = None,
+    onnx: Annotated[bool, typer.Option("--onnx", help="Export the student to ONNX.")] = False,
+    method: MethodName = None,
+) -> None:
+    """Export metrics to a table, plot or experiment tracker, or export a student to ONNX."""
+    if onnx and to is not None:
+        raise ScenarioError("$key cannot be combined with --onnx.", key="--to", value=str(to))
+    if to is not None:
+        typer.echo(_export_metrics(folder, file, to))
+    elif onnx:
+        typer.echo(_export_student(folder, file, method))
+    else:
+        hint = f"Available formats: {', '.join(ExportFormat)}."
+        raise ScenarioError("Either $key FORMAT or --onnx is required.", key="--to", hint=hint)
+
+
+def _export_student(folder: Path, file: Path | None, method: str | None) -> str:
+    from fedkd.app.experiment.integrity import report_corruption
+    from fedkd.app.experiment.results import find_student_dir
+    from fedkd.app.tasks.task_type import task_from_student
+
+    with report_corruption(folder):
+        student = find_student_dir(folder, method)
+        path = student if student.name else student.absolute()  # Path(".") has no name.
+        target = file or path.with_name(f"{path.name}-onnx") / "model.onnx"
+        return task_from_student(student).export_student(student, target)
+
+
+def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> str:
+    from fedkd._utils.files import check_writable
+    from fedkd.app.experiment.listing import is_running
+    from fedkd.app.experiment.results import open_results
+    from fedkd.app.experiment.trackers import TRACKERS, student_records
+
+    if (run_folder / "fedkd.json").is_file():
+        message = "$value is a student directory, which has no metrics to export."
+        hint = "Pass the run directory, or use --onnx to export the student."
+        raise DataError(message, key="folder", value=str(run_folder), hint=hint)
+    with open_results(run_folder) as (task, folder):
+        if is_running(folder):
+            message, hint = "The run $value is still in progress.", "Wait for it to finish."
+            raise DataError(message, key="run", value=str(run_folder), hint=hint)
+        metrics = task.load_metrics(folder)
+        records = student_records(folder, metrics) if to in TRACKERS else ()
+    if to in TRACKERS:
+        path = file or folder / to
+        check_writable(path, is_dir=True)
+        return f"records  {path}  ({TRACKERS[to](records, path)})"
+    target = file or folder / f"metrics.{'tex' if to is ExportFormat.LATEX else to}"
+    check_writable(target)
+    _write_metrics(metrics, target, to)
+    return f"metrics  {target}"
+
+
+def _write_metrics(metrics: Summary, target: Path, to: ExportFormat) -> None:
+    from fedkd._utils.files import write_text
+    from fedkd.app.report.export.tables import latex_table, write_csv, write_parquet
+
+    if to is ExportFormat.CSV:
+        write_csv(metrics, target)
+    elif to is ExportFormat.PARQUET:
+        write_parquet(metrics, target)
+    elif to is ExportFormat.LATEX:
+        write_text(target, latex_table(metrics))
+    else:
+        from fedkd.app.report.export.figures import write_figure
+
+        write_figure(metrics, target, to)

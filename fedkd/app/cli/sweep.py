@@ -1,0 +1,48 @@
+"""``fedkd sweep``: hyperparameter sweeps."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Annotated
+
+import typer
+
+from fedkd._utils.progress import LogFunction, disable_progress
+from fedkd.app.cli.arguments import Overrides, Quiet, ScenarioFile
+
+
+def sweep(
+    file: ScenarioFile,
+    *,
+    overrides: Overrides = None,
+    grid: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY=[VALUE,…]", help="Values to try. Repeat for more keys."),
+    ] = None,
+    workers: Annotated[
+        int | None, typer.Option(min=1, help="Parallel runs. Defaults to run.num_workers.")
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Allow more than 500 runs.")] = False,
+    quiet: Quiet = False,
+) -> None:
+    """Run a hyperparameter sweep and report the best configuration."""
+    log: LogFunction = (lambda line: None) if quiet else typer.echo
+    log(f"sweeping {file}")  # Give feedback before the slow imports.
+    from fedkd.app.experiment.results import run_warnings
+    from fedkd.app.sweep.plan import plan_sweep
+    from fedkd.app.sweep.runner import run_sweep
+    from fedkd.app.sweep.summary import print_sweep_table
+
+    plan = plan_sweep(file, overrides or [], grid=grid or [], workers=workers, allow_large=yes)
+    with disable_progress() if quiet else nullcontext():
+        results = run_sweep(plan, log=log)
+    print_sweep_table(results, plan.source)
+    for index in results.ranking[:1]:
+        for text in run_warnings(results.trials[index].trial.folders):
+            typer.echo(f"warning  {text}", err=True)
+    for outcome in results.trials:
+        if outcome.result.error:
+            typer.echo(f"failed   {outcome.trial.name}: {outcome.result.error}", err=True)
+    typer.echo(f"report   {results.folder / 'report.html'}")
+    if any(outcome.result.error for outcome in results.trials):
+        raise typer.Exit(1)

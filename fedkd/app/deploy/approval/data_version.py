@@ -1,0 +1,91 @@
+"""Versions of a client's private data, which only its operator advances.
+
+Teachers and releases are reused by version number. File hashes only serve to stop a client whose
+files were edited without a refresh from approving jobs with an outdated teacher.
+"""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import chdir
+from pathlib import Path
+
+from fedkd._utils.files import (
+    file_lock,
+    hash_directory,
+    hash_file,
+    list_files,
+    read_json_or_none,
+    write_json,
+)
+from fedkd._utils.registry import load_plugins
+from fedkd.app.deploy.settings import STATE_DIR, read_client_settings
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import DataError
+from fedkd.federation.client_settings import ClientSettings
+from fedkd.federation.privacy.budget import LOCK_FILE
+from fedkd.federation.privacy.ledger import LEDGER_FILE
+from fedkd.federation.protocol.client_config import AGREEMENT_FILE
+from fedkd.models import is_pretrained, parse_teacher
+from fedkd.models.spec import ModelSpec
+from fedkd.models.teachers.base import PretrainedTeacher
+
+VERSION_FILE, DATA_DIR, TEACHERS_DIR = "data-version.json", "data", "teachers"
+
+
+def load_settings(folder: Path) -> ClientSettings:
+    """Read ``client.toml``, import its plugins and make its teacher's paths absolute."""
+    settings = read_client_settings(folder)
+    plugins = load_plugins(folder / file for file in settings.plugins)
+    teacher = settings.teacher.settings
+    for key in ("name", "path"):
+        if isinstance(teacher.get(key), str) and (folder / teacher[key]).exists():
+            teacher[key] = str(folder.resolve() / teacher[key])
+            settings = settings.model_copy(update={"teacher": ModelSpec(**teacher)})
+    return settings.model_copy(update={"plugins": plugins})
+
+
+def current_version(folder: Path, settings: ClientSettings) -> tuple[int, str]:
+    """Return the number of the client's data version and the local hash of its files.
+
+    Raises:
+        DataError: If the files changed without a refresh, after the client's first reply.
+    """
+    number, recorded = read_json_or_none(folder / STATE_DIR / VERSION_FILE) or (0, "")
+    actual = _hash_inputs(folder, settings)
+    if number and actual != recorded and (folder / STATE_DIR / LEDGER_FILE).is_file():
+        raise DataError(
+            "The private data or pretrained teacher differs from data version $value.",
+            value=number,
+            code="inputs_changed",
+            hint="Run `fedkd deploy refresh DIR` to use the new files, or restore the old ones.",
+        )
+    return number + (actual != recorded), actual
+
+
+def refresh_data(folder: Path) -> int:
+    """Start a new data version and return its number. The spent privacy budget still counts.
+
+    This withdraws all approvals and deletes the old data's copy, teachers and cached features.
+    """
+    state, actual = folder / STATE_DIR, _hash_inputs(folder, load_settings(folder))
+    with file_lock(state / LOCK_FILE):
+        (state / AGREEMENT_FILE).unlink(missing_ok=True)
+        number: int = (read_json_or_none(state / VERSION_FILE) or (0,))[0] + 1
+        write_json(state / VERSION_FILE, (number, actual))
+        for name in (DATA_DIR, TEACHERS_DIR, "cache"):
+            shutil.rmtree(state / name, ignore_errors=True)
+    return number
+
+
+def _hash_inputs(folder: Path, settings: ClientSettings) -> str:
+    paths = [Path(settings.data.path)] if settings.data.path else []
+    with chdir(folder):
+        if is_pretrained(settings.teacher.model):
+            teacher = parse_teacher(settings.teacher, "teacher")
+            paths += teacher.files() if isinstance(teacher, PretrainedTeacher) else ()
+        hashes = sorted(map(hash_file, list_files(paths).values()))
+        if settings.data.path and paths[0].is_dir():  # An image's directory is its label.
+            hashes.append(hash_directory(paths[0], ""))
+    options = settings.data.model_dump_json(exclude={"path", "test"}, exclude_defaults=True)
+    return fingerprint([options, *hashes])

@@ -1,0 +1,208 @@
+"""A client's received jobs, and the logged decisions of its operator and standing policy."""
+
+from __future__ import annotations
+
+import logging
+from datetime import UTC, datetime
+from pathlib import Path
+
+from fedkd._utils.files import (
+    append_jsonl,
+    file_lock,
+    read_json_or_none,
+    read_jsonl,
+    read_text_or_none,
+    write_text,
+)
+from fedkd.app.deploy.approval.data_version import current_version, load_settings
+from fedkd.app.deploy.approval.plan import JobPlan, parse_job
+from fedkd.app.deploy.approval.review import describe_changes, describe_plan
+from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
+from fedkd.app.tasks.task_type import get_task
+from fedkd.data.types import get_input_type
+from fedkd.errors import DeployError, Notice, PolicyError, closest
+from fedkd.federation.client_settings import PrivateFile
+from fedkd.federation.privacy import budget
+from fedkd.federation.privacy.description import describe_guarantee
+from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
+from fedkd.federation.protocol.client_config import (
+    REFUSALS_FILE,
+    approved_runs,
+    is_approved,
+    write_agreement,
+)
+from fedkd.federation.protocol.job import JOB_FILE, Job
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.models import is_pretrained, parse_teacher
+
+logger = logging.getLogger(__name__)
+
+DECISIONS_FILE = "approvals.jsonl"
+MAX_ROUTINE_EPOCHS, MAX_ROUTINE_STEPS = 1000, 2000  # Per job, over all seeds and rounds.
+
+
+def receive_job(folder: Path, data: bytes) -> bool:
+    """Store a job from the server, apply the standing policy and return whether it is approved.
+
+    The reason for withholding approval may describe private data, so it is only logged.
+
+    Raises:
+        DeployError: If the job is malformed.
+    """
+    job, state = Job.from_bytes(data), folder / STATE_DIR
+    file = state / job.id / JOB_FILE
+    if not file.is_file():  # Never replace what the operator may have reviewed.
+        write_text(file, job.to_bytes().decode())
+    try:
+        is_open = _decisions(folder).get(job.id, True) and not is_approved(state, job.id)
+        load_settings(folder)  # Imports the plugins that the policy may name.
+        if is_open and read_client_policy(folder).approval.automatic:
+            approve_job(folder, job.id, automatic=True)
+    except Exception as error:  # A crafted job must not stop the node.
+        logger.warning("Job %s is not approved: %r", job.id, error)
+    return is_approved(state, job.id)
+
+
+def pending_jobs(folder: Path) -> list[str]:
+    """Return the IDs of the open jobs that are neither approved nor rejected, oldest first."""
+    read_client_settings(folder)  # A mistyped directory must not look like an empty queue.
+    decided, listed = _decisions(folder), read_json_or_none(folder / OPEN_JOBS_FILE)
+    jobs = (job for job in _received(folder) if listed is None or job in listed)
+    return [j for j in jobs if decided.get(j, True) and not is_approved(folder / STATE_DIR, j)]
+
+
+def review_job(folder: Path, job_id: str) -> list[str]:
+    """Describe a job's releases, cost and changes, or why it is refused. Nothing is changed."""
+    job = _read_job(folder, job_id)
+    earlier = [other for other, yes in _decisions(folder).items() if yes and other != job_id]
+    lines = [f"Job {job_id}, submitted {job.submitted}"]
+    lines += [f"  Its public data is in {STATE_DIR}/{job_id}/{JOB_FILE}."]
+    lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
+    try:
+        return [*lines, *describe_plan(JobPlan(folder, job))]
+    except Exception as error:  # A crafted job must not hide the others.
+        key = getattr(error, "key", None)
+        return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
+
+
+def approve_job(folder: Path, job_id: str, *, automatic: bool = False) -> list[str]:
+    """Let the client serve a job until its policy or data version changes; describe the job.
+
+    Raises:
+        FedkdError: If the job is unknown, the policy forbids it or the private data is unusable.
+    """
+    job, state = _read_job(folder, job_id), folder / STATE_DIR
+    with file_lock(state / budget.LOCK_FILE):
+        plan = JobPlan(folder, job)
+        if automatic:
+            _check_routine(plan)
+        plan.write()
+        by = "policy" if automatic else "operator"
+        _log_decision(folder, job_id, approved=True, by=by, models=plan.models)
+        runs = {*approved_runs(state, plan.policy_text), *(f"{job_id}/{s}" for s in job.public)}
+        write_agreement(state, plan.policy_text, sorted(runs))
+    return [] if automatic else list(describe_plan(plan))
+
+
+def reject_job(folder: Path, job_id: str) -> None:
+    """Refuse a job, or withdraw its approval. The standing policy does not override this."""
+    _read_job(folder, job_id)
+    state, policy = folder / STATE_DIR, read_text_or_none(folder / POLICY_FILE)
+    with file_lock(state / budget.LOCK_FILE):
+        _log_decision(folder, job_id, approved=False, by="operator")
+        runs = [run for run in approved_runs(state, policy) if not run.startswith(job_id)]
+        write_agreement(state, policy, runs)
+
+
+def check_client(folder: Path) -> list[str]:
+    """Validate a client's settings and policy, and resume it if paused. This approves nothing."""
+    settings, policy = load_settings(folder), read_client_policy(folder)
+    if settings.data.path or not is_pretrained(settings.teacher.model):
+        PrivateFile.find(folder, "data.path", settings.data.path)
+    teacher = parse_teacher(settings.teacher, "teacher")
+    teacher.check_files()
+    if settings.data.input_type:
+        teacher.check_inputs(get_input_type(settings.data.input_type), "teacher.model")
+    (folder / STATE_DIR / REFUSALS_FILE).unlink(missing_ok=True)
+    return [
+        f"client {settings.name}, data version {current_version(folder, settings)[0]}",
+        f"privacy: {describe_guarantee(policy)}",
+        budget.describe_budget(folder / STATE_DIR, policy),
+        f"jobs to review: {', '.join(pending_jobs(folder)) or 'none'}",
+    ]
+
+
+def start_new_budget(folder: Path, reason: str) -> str:
+    """Start a new privacy budget for the client's current data and describe the outcome."""
+    settings, texts = load_settings(folder), tuple[str, ...]()
+    approved = [job_id for job_id, yes in _decisions(folder).items() if yes]
+    if settings.data.path:
+        if not (jobs := approved or _received(folder)):
+            raise DeployError("This client has not received a job yet.", code="no_jobs")
+        job = _read_job(folder, jobs[-1])
+        scenario = parse_job(job, folder)
+        setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
+        file = PrivateFile.find(folder, "data.path", settings.data.path)
+        texts = tuple(setup.read_private(file)[0].inputs.content_keys())
+    is_lost = budget.is_ledger_lost(folder / STATE_DIR)
+    if not budget.start_new_budget(folder / STATE_DIR, settings.name, reason, texts):
+        return Notice(
+            "An earlier privacy budget covered some of these samples, so its spending still "
+            "counts. To allow more, raise epsilon in policy.toml.",
+            code="budget_carried_over",
+        )
+    if is_lost:
+        return Notice(
+            "Started a new privacy budget. The ledger is missing, so earlier releases are not "
+            "counted. If they used these samples, subtract their cost from epsilon in policy.toml.",
+            code="ledger_lost",
+        )
+    return Notice("Started a new privacy budget with nothing spent.", code="budget_started")
+
+
+def _check_routine(plan: JobPlan) -> None:
+    """Raise :class:`PolicyError` for a job whose risk only the operator can judge."""
+    # Never look at the disk: approval would reveal which files exist, and names contain hashes.
+    log = read_jsonl(plan.state / DECISIONS_FILE)
+    latest = {entry["job"]: entry.get("models", ()) for entry in log}
+    for model in set(plan.models).difference(*latest.values()):
+        message = "The job loads the model $value, which needs explicit approval once."
+        raise PolicyError(message, value=model, code="new_model")
+    rounds, seeds = plan.scenario.rounds or RoundsConfig(count=1), len(plan.seeds)
+    epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
+    steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)
+    if epochs > MAX_ROUTINE_EPOCHS or steps > MAX_ROUTINE_STEPS:
+        message = f"{epochs:,} extra epochs and {steps:,} DP-SGD steps need explicit approval."
+        raise PolicyError(message, code="expensive_job")
+    sums = {path.parent.name for path in plan.state.glob("*/secure")} - {plan.job.id}
+    if plan.seeds[0].config.secure_aggregation and sums:
+        message = "Secure aggregates can be subtracted, so a second one needs explicit approval."
+        raise PolicyError(message, code="repeated_sum")
+
+
+def _received(folder: Path) -> list[str]:
+    files = sorted((folder / STATE_DIR).glob(f"*/{JOB_FILE}"), key=lambda f: f.stat().st_mtime_ns)
+    return [file.parent.name for file in files]
+
+
+def _read_job(folder: Path, job_id: str) -> Job:
+    if job_id not in (received := _received(folder)):
+        raise DeployError(
+            "This client has not received job $value.",
+            key="JOB",
+            value=job_id,
+            suggestion=closest(job_id, received),
+            hint="Run `fedkd deploy review DIR` to see the waiting jobs.",
+        )
+    return Job.from_bytes((folder / STATE_DIR / job_id / JOB_FILE).read_bytes())
+
+
+def _decisions(folder: Path) -> dict[str, bool]:
+    """Return whether the latest decision on each stored job was an approval."""
+    log, received = read_jsonl(folder / STATE_DIR / DECISIONS_FILE), set(_received(folder))
+    return {entry["job"]: entry["approved"] for entry in log if entry["job"] in received}
+
+
+def _log_decision(folder: Path, job_id: str, **decision: object) -> None:
+    time = datetime.now(UTC).isoformat(timespec="seconds")
+    append_jsonl(folder / STATE_DIR / DECISIONS_FILE, {"time": time, "job": job_id, **decision})

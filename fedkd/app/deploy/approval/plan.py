@@ -1,0 +1,299 @@
+"""Check a job against a client's policy, and write the directories from which it is served.
+
+Every check that a coordinator can influence uses public or operator-declared values, because the
+coordinator sees whether a job is approved.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Sequence
+from contextlib import chdir
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.cache.keys import digest
+from fedkd._utils.files import read_json, read_text_or_none, write_json
+from fedkd.app.deploy.approval.data_version import (
+    DATA_DIR,
+    TEACHERS_DIR,
+    VERSION_FILE,
+    current_version,
+    load_settings,
+)
+from fedkd.app.deploy.layout import check_deployable
+from fedkd.app.deploy.settings import STATE_DIR, check_model_section
+from fedkd.app.experiment.prepare import build_client_config, needs_ground_cost
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.scenario.paths import resolve_paths
+from fedkd.app.tasks.task_type import ClientSetup, get_task
+from fedkd.data.samples import Samples
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.storage import fingerprint, write_dataset
+from fedkd.data.types.table import TableRows
+from fedkd.data.types.text import Texts
+from fedkd.errors import DataError, DeployError, Notice, PolicyError
+from fedkd.federation.client_settings import PrivateFile
+from fedkd.federation.privacy import policy as policies
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, get_mechanism
+from fedkd.federation.privacy.forecast import plan_spending
+from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
+from fedkd.federation.protocol.client_config import (
+    CLIENT_CONFIG_FILE,
+    FORECAST_FILE,
+    ClientConfig,
+    check_transfer_size,
+)
+from fedkd.federation.protocol.job import Job
+from fedkd.federation.protocol.signatures import PEERS_DIR
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.models import is_pretrained
+from fedkd.models.base import TrainableModel
+
+TEXTS_DIR, MECHANISM_FILE = "texts", "mechanism.json"
+_MIN_TEST_SAMPLES = 20
+# Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
+_JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
+_JOB_FIELDS |= {"student", "rounds", "runtime", "code_version", "instance_weights"}
+
+
+@dataclass(frozen=True)
+class SeedPlan:
+    """A client's directory, configuration and task-specific setup for one seed of a job."""
+
+    run_dir: Path
+    config: ClientConfig
+    setup: ClientSetup
+
+    @property
+    def teacher_dir(self) -> Path:
+        """Directory of the teacher, which other jobs may share."""
+        return (self.run_dir / self.config.teacher_dir).resolve()
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether an earlier job trained the teacher."""
+        return any(any(self.teacher_dir.glob(p)) for p in ("teacher.json", "topics/*/metrics.json"))
+
+
+class JobPlan:
+    """A client's planned releases for a job. Creating a plan changes nothing.
+
+    Attributes:
+        policy: The stricter of the client's and the job's policy, limited to the job's requests.
+        mechanism: The privacy mechanism of new teachers, calibrated to the remaining budget.
+        epsilon: The client's total epsilon after the job, or None without DP.
+        notes: Data quality warnings for the operator.
+
+    Raises:
+        FedkdError: If the job is invalid, the policy forbids it or the private data is unusable.
+    """
+
+    def __init__(self, folder: Path, job: Job) -> None:
+        self.folder, self.state, self.job = folder.resolve(), folder.resolve() / STATE_DIR, job
+        self.settings = settings = load_settings(folder)
+        self.policy_text = read_text_or_none(folder / policies.POLICY_FILE)
+        self.scenario = scenario = parse_job(job, folder)
+        task, privacy = get_task(scenario), scenario.privacy or PrivacyConfig()
+        check_model_section(settings, task.client_config_key)
+        setups = {s: task.client_setup(scenario, settings, p) for s, p in job.public.items()}
+        first, self.requested = setups[scenario.seeds[0]], privacy.for_client(-1, settings.name)
+        self.own_policy = policies.read_client_policy(folder)
+        self.policy = first.resolve_policy(policies.merge_policies(self.own_policy, self.requested))
+        self._check_policy(secure=privacy.secure_aggregation)
+        self.notes: list[str] = []
+        self._keys: dict[str, Sequence[str]] = {}
+        self._read_data(first)
+        self.version = current_version(folder, settings)
+        self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
+        new = [seed for seed in self.seeds if not seed.is_trained]
+        self.mechanism, self.epsilon = plan_spending(
+            self.policy,
+            open_budget(self.state, "").ledger,
+            num_queries=sum(seed.setup.num_queries for seed in new),
+            num_trainings=len(new) * (scenario.rounds or RoundsConfig(count=1)).num_trainings,
+            num_classes=len(self.seeds[0].config.class_names),
+        )
+
+    @property
+    def models(self) -> list[str]:
+        """Hub IDs, paths and custom sizes of the models that the job makes this client load."""
+        student, topics = self.seeds[0].config.student, self.scenario.topics
+        if topics:
+            return [] if re.fullmatch(r"lsa:\d+", topics.encoder) else [topics.encoder]
+        values = student.settings if student and self.policy.allow_student_evaluation else {}
+        keys = sorted(values.keys() - TrainableModel.model_fields.keys())
+        return [", ".join(f"{key} = {values.get(key)}" for key in ("model", *keys))] if keys else []
+
+    def write(self) -> None:
+        """Validate the teacher and write each seed's directory. Hold the client's lock."""
+        for seed in self.seeds:
+            run_dir, config = seed.run_dir, seed.config
+            with chdir(self.folder):
+                self.notes += seed.setup.write(run_dir, config, self.private, self.test)
+            public = self.job.public[config.seed]
+            for name, inputs in (("transfer", public.transfer), ("test", public.test)):
+                write_dataset(run_dir / TEXTS_DIR / f"{name}.jsonl", inputs)
+            for name, dataset in (("private", self.private), ("test", self.test)):
+                self._link_dataset(run_dir / f"{name}.jsonl", dataset)
+            file = seed.teacher_dir / MECHANISM_FILE
+            if not seed.is_trained:
+                write_json(file, MechanismSpec.from_mechanism(self.mechanism).model_dump())
+                forecast = {"approved": seed.setup.num_queries, "drawn": {}}
+                write_json(seed.teacher_dir / FORECAST_FILE, forecast)
+            update = {"mechanism": MechanismSpec(**read_json(file))}
+            policies.write_policy(run_dir, self.policy.model_copy(update=update))
+            config.write(run_dir)
+            if config.secure_aggregation:  # Marks the job for the standing policy.
+                (run_dir.parent / "secure").mkdir(exist_ok=True)
+        write_json(self.state / VERSION_FILE, self.version)
+
+    def _check_policy(self, *, secure: bool) -> None:
+        rules, settings, topics = self.own_policy.approval, self.settings, self.scenario.topics
+        policies.check_teacher(self.policy, settings.teacher)
+        if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
+            message = "The client's policy requires $key, which the job does not enable."
+            raise PolicyError(message, key="privacy.secure_aggregation", value=False)
+        count = len({f.stem for f in (self.folder / PEERS_DIR).glob("*.pub")} & {*self.job.clients})
+        if secure and count < len(self.job.clients):
+            message = f"Secure aggregation needs {len(self.job.clients)} peer keys, not $value."
+            hint = "Accept the current roster on this client."
+            raise DataError(message, value=count, code="missing_peer_keys", hint=hint)
+        if secure:
+            plan_tolerance(self.requested, count).check(self.policy, count)
+        words = topics.vocabulary if topics and topics.vocabulary.strategy != "public" else None
+        if words and words.min_client_df < rules.min_client_df:
+            message = f"$key is $value, but the client's policy requires {rules.min_client_df}."
+            key, hint = "topics.vocabulary.min_client_df", "See [approval] in policy.toml."
+            raise PolicyError(message, key=key, value=words.min_client_df, hint=hint)
+        if words and words.epsilon and words.delta > self.policy.delta:  # Noise lifts rare words.
+            message = f"$key is $value, but the client's policy allows {self.policy.delta:g}."
+            raise PolicyError(message, key="topics.vocabulary.delta", value=words.delta)
+
+    def _read_data(self, setup: ClientSetup) -> None:
+        data, size = self.settings.data, self.settings.data.num_samples
+        self.private = self.test = Samples.of(Texts())
+        if data.path or not is_pretrained(self.settings.teacher.model):
+            uses_dp = get_mechanism(self.policy).unit or self.policy.vocabulary_epsilon
+            names_needed = not self.scenario.topics and (uses_dp or data.on_bad_rows == "drop")
+            for key, needed in (("num_samples", uses_dp), ("class_names", names_needed)):
+                if needed and getattr(data, key) is None:
+                    message = "Declare $key in client.toml, so that a job cannot probe the data."
+                    hint = "The declared value is public. A rounded size is good enough."
+                    raise DataError(message, key=f"data.{key}", code="missing_key", hint=hint)
+            file = PrivateFile.find(self.folder, "data.path", data.path)
+            self.private = self._read_file(setup, file, "private")
+            size = size or len(self.private)
+        policies.check_policy(self.policy, size)
+        if data.test is not None:
+            file = PrivateFile.find(self.folder, "data.test", data.test)
+            self.test = self._read_file(setup, file, "test")
+            if (count := len(self.test)) < _MIN_TEST_SAMPLES:
+                text = f"Metrics over only {count} test samples can reveal individual predictions."
+                self.notes.append(Notice(text, code="small_test_set", count=count))
+
+    def _read_file(self, setup: ClientSetup, file: PrivateFile, name: str) -> Samples:
+        samples, notes = setup.read_private(file)
+        self.notes += notes
+        # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
+        self._keys[name] = samples.inputs.content_keys()
+        inputs, public = samples.inputs, self.job.public[self.scenario.seeds[0]].transfer
+        if isinstance(inputs, TableRows) and isinstance(public, TableRows):
+            inputs, invalid = inputs.with_numeric(public.numeric)
+            for column in invalid:  # Under DP, a refusal would reveal a single cell.
+                if not get_mechanism(self.policy).unit and self.settings.data.on_bad_rows != "drop":
+                    message = f"The column $value of {file.raw_path} must hold numbers or be empty."
+                    raise DataError(message, key="data.input_columns", value=column)
+                text = f"Invalid numbers in column {column!r} of {file.raw_path} count as missing."
+                self.notes.append(Notice(text, code="invalid_numbers"))
+        return replace(samples, inputs=InputSpec.of(public).conform(inputs, file.raw_path))
+
+    def _link_dataset(self, link: Path, dataset: Samples) -> None:
+        """Point ``link`` to the client's single copy of a private dataset."""
+        keys = self._keys.get(link.stem)
+        file = self.state / DATA_DIR / f"{digest([dataset, keys])}.jsonl"
+        if not file.is_file():
+            write_dataset(file, dataset.inputs, keys, label=dataset.label.tolist())
+        for part in file.parent.glob(f"{file.stem}.*"):
+            link.with_suffix(part.suffix).unlink(missing_ok=True)
+            link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))
+
+    def _plan_seed(self, seed: int, setup: ClientSetup) -> SeedPlan:
+        settings, public = self.settings, self.job.public[seed]
+        config = build_client_config(
+            self.scenario,
+            seed,
+            settings.name,
+            class_names=public.class_names,
+            teacher=settings.teacher,
+            texts=TEXTS_DIR,
+            plugins=settings.plugins,
+            deployed=True,
+        )
+        config = replace(
+            config,
+            adversary=settings.adversary,
+            declared_samples=settings.data.num_samples,
+            label_set=public.label_sets.get(settings.name),
+            num_augmented=public.num_augmented,
+        )
+        if needs_ground_cost(config):
+            cost = public.ground_cost or (1 - np.eye(len(public.class_names))).tolist()
+            config = replace(config, ground_cost=tuple(map(tuple, cost)))
+        teacher_dir = f"../../{TEACHERS_DIR}/{self._teacher_id(config, setup)}"
+        run_dir = self.state / self.job.id / str(seed)
+        earlier = run_dir / CLIENT_CONFIG_FILE
+        if earlier.is_file() and read_json(earlier)["teacher_dir"] != teacher_dir:
+            message = "Job $value was approved for another data version or teacher."
+            hint = "Ask the coordinator to submit the scenario again."
+            raise DeployError(message, value=self.job.id, code="outdated_job", hint=hint)
+        return SeedPlan(run_dir, replace(config, teacher_dir=teacher_dir), setup)
+
+    def _teacher_id(self, config: ClientConfig, setup: ClientSetup) -> str:
+        """Name a teacher after its public inputs and the data version, never the data itself."""
+        mechanism, rounds = get_mechanism(self.policy), config.rounds or RoundsConfig(count=1)
+        num_charged = rounds.count if mechanism.spends_per_release else rounds.num_trainings
+        inputs = [
+            self.version[0],
+            config.to_dict(exclude=_JOB_FIELDS),
+            config.instance_weights and self.policy.permits_instance_weights,
+            setup.teacher_inputs,
+            (mechanism.model_dump(), self.requested.epsilon),
+            config.pretrain_teacher and self.policy.allow_pretraining,
+            mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
+            bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.
+        ]
+        if config.secure_aggregation and mechanism.protection == "noisy-sums":
+            inputs.append(self.job.id)  # A replayed share of noise would cancel between two sums.
+        transfer = self.job.public[config.seed].transfer
+        settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)
+        return fingerprint([settings, *transfer.content_keys()])[:32]
+
+
+def parse_job(job: Job, folder: Path) -> Scenario:
+    """Validate an untrusted job's scenario. Its model paths are relative to ``folder``."""
+    # Validate before resolving paths, so that the outcome cannot depend on which files exist.
+    scenario = parse_scenario(deepcopy(job.scenario), "job")
+    check_deployable(scenario, job.clients)
+    formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
+    sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
+    relabeled = {client for table in scenario.labels.override for client in table.clients}
+    forged = any(set(public.label_sets) != relabeled for public in job.public.values())
+    if (
+        set(job.public) != set(scenario.seeds)
+        or len(formats) > 1
+        or any(InputSpec.of(inputs) != InputSpec.of(sets[0]) for inputs in sets)
+        or forged
+        or scenario.run.input_dir
+    ):
+        raise DeployError("The job's data does not match its settings.", code="malformed_job")
+    for public in job.public.values():
+        check_transfer_size(len(public.transfer) - public.num_augmented)
+    return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")

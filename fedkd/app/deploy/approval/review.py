@@ -1,0 +1,89 @@
+"""Describe what a job asks of a client, and what changed since the client's last approval."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+from fedkd._utils.cache.keys import digest
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.experiment.settings import flatten_keys
+from fedkd.errors import Notice
+from fedkd.federation.privacy.budget import describe_budget
+from fedkd.federation.privacy.description import describe_guarantee, describe_trust
+from fedkd.federation.protocol.job import Job
+from fedkd.federation.requests import REQUESTS
+
+
+def describe_plan(plan: JobPlan) -> Iterator[str]:
+    """List every reply that a job can obtain, its privacy cost and any warnings."""
+    policy, config = plan.policy, plan.seeds[0].config
+    details = [seed.setup.describe_releases() for seed in plan.seeds]
+    yield f"The server can ask for{f', in each of {len(details)} seeds' if details[1:] else ''}:"
+    for kind in policy.effective_requests:
+        replies = (seed.get(kind, REQUESTS[kind].reply_description or kind) for seed in details)
+        for text in filter(None, dict.fromkeys(replies)):
+            yield Notice(f"  {kind}: {text}", code="release", kind=kind)
+    if config.instance_weights and policy.permits_instance_weights and plan.private:
+        text = "  instance weights: each sample's similarity to the private data; class frequencies"
+        yield Notice(text, code="release", kind="instance_weights")
+    opt_ins = {
+        "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
+        "allow_pretraining": config.pretrain_teacher,
+        "allow_student_evaluation": config.student is not None,
+    }
+    for key in filter(opt_ins.get, opt_ins):
+        allowed = bool(getattr(policy, key))
+        state = "allowed" if allowed else f"declined unless policy.toml sets {key} = true"
+        feature = key.removeprefix("allow_").replace("_", " ")
+        yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
+    yield from (f"This client loads the model {name}" for name in plan.models)
+    yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
+    if config.secure_aggregation:
+        yield f"  {describe_trust(plan.requested)}"
+    yield f"Privacy: {describe_guarantee(policy)}"
+    yield f"  {describe_budget(plan.state, policy)}"
+    if plan.epsilon is not None:
+        text = f"  epsilon including this job's new teachers: {plan.epsilon:.4g}"
+        yield Notice(text, code="forecast", epsilon=plan.epsilon)
+    sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
+    yield f"Data version {plan.version[0]}: {sizes}"
+    for seed in plan.seeds:
+        teacher = "reused; earlier releases are replayed" if seed.is_trained else "new"
+        text = f"  teacher of seed {seed.config.seed}: {teacher}"
+        yield Notice(text, code="teacher", reused=seed.is_trained)
+    # Under DP, an operator who acted on this count would reveal what the noise hides.
+    public = (inputs for p in plan.job.public.values() for inputs in (p.transfer, p.test))
+    keys = {key for inputs in public for key in inputs.duplicate_keys()}
+    count = len(keys.intersection(plan.private.inputs.duplicate_keys()))
+    if count and not plan.mechanism.unit:
+        text = f"{count} public samples are also private ones, which eases membership inference."
+        yield Notice(text, code="public_duplicates", count=count)
+    yield from dict.fromkeys(plan.notes)
+
+
+def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:
+    """List the settings and public datasets that differ from ``previous``, or all of them."""
+    new, old = _terms(job), _terms(previous) if previous else {}
+    keys = [key for key in new | old if new.get(key) != old.get(key)]
+    since = f"Changes since approved job {previous.id}" if previous else "Settings"
+    yield f"{since}:{'' if keys else ' none'}"
+    for key in keys:
+        before = f"{old.get(key, 'not set')} -> " if previous else ""
+        yield Notice(f"  {key}: {before}{new.get(key, 'not set')}", code="change", key=key)
+
+
+def _terms(job: Job) -> dict[str, str]:
+    terms = {k: json.dumps(value, ensure_ascii=False) for k, value in flatten_keys(job.scenario)}
+    terms["participants"] = ", ".join(job.clients)
+    for seed, public in job.public.items():
+        if schema := public.transfer.schema:
+            terms["input schema"] = json.dumps(schema, ensure_ascii=False)
+        for name, value in public.model_dump(exclude_defaults=True).items():
+            is_long = isinstance(value, tuple | str) and name != "class_names"
+            terms[f"seed {seed} {name}"] = (
+                f"{len(getattr(public, name))} rows, hash {digest(value)[:16]}"
+                if is_long
+                else json.dumps(value, ensure_ascii=False)
+            )
+    return terms

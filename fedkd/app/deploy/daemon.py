@@ -1,0 +1,106 @@
+"""Start, find and stop the service process of a deployment directory, and rotate its log."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import psutil
+
+from fedkd._utils.files import file_lock, read_json_or_none
+from fedkd._utils.logs import configure_logging
+from fedkd._utils.processes import is_alive, terminate_tree
+from fedkd.app.deploy.certificates import check_expiry
+from fedkd.errors import DeployError
+
+LOG_FILE, STATUS_FILE = "logs/fedkd.log", "status.json"
+LOG_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S%z"
+MAX_LOG_BYTES, NUM_OLD_LOGS = 10_000_000, 5
+SERVE_COMMAND = (sys.executable, "-P", "-m", "fedkd", "deploy", "serve")
+
+
+@contextmanager
+def service_process(folder: Path) -> Iterator[None]:
+    """Set this process up as the only service of a directory, given by its absolute path."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    os.chdir(folder)
+    os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_HOME=str(folder / "state" / "flwr"))
+    os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+    logger = logging.getLogger(__name__)
+    configure_logging(logger.getEffectiveLevel(), LOG_TIME_FORMAT)
+    for warning in check_expiry(folder):
+        logger.warning(warning)
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(file_lock(folder / ".service.lock", wait=False))
+        except BlockingIOError as error:
+            message, hint = "A service is running in $value.", "Stop it with `fedkd deploy down`."
+            raise DeployError(message, key="DIR", value=str(folder), hint=hint) from error
+        yield
+
+
+def find_process(folder: Path) -> psutil.Process | None:
+    """Return the running service, regardless of how it was started."""
+    record = read_json_or_none(folder / STATUS_FILE) or {}
+    try:
+        process = psutil.Process(record["pid"])
+        # The service works in its directory, which tells it from a process that reuses its ID.
+        is_service = folder.samefile(process.cwd()) and process.cmdline() == record["command"]
+    except (KeyError, OSError, psutil.Error):
+        return None
+    return process if is_service and is_alive(process) else None
+
+
+def up(folder: Path, timeout: float = 180) -> bool:
+    """Start the service in the background and wait until it is ready; return False if it was.
+
+    Raises:
+        DeployError: If it exits, reports an error or times out. No process is left behind.
+    """
+    if find_process(folder):
+        return False
+    (log := folder / LOG_FILE).parent.mkdir(exist_ok=True)
+    (folder / STATUS_FILE).unlink(missing_ok=True)
+    with log.open("ab") as file:
+        command = [*SERVE_COMMAND, str(folder.resolve())]
+        child = psutil.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
+        )
+    deadline = time.monotonic() + timeout
+    try:
+        while not (status := read_json_or_none(folder / STATUS_FILE) or {}).get("ready"):
+            if status.get("error") or child.poll() is not None or time.monotonic() > deadline:
+                tail = log.read_text("utf-8", errors="replace").splitlines()[-5:]
+                message = "\n  ".join([f"The service did not start. From {log}:", *tail])
+                raise DeployError(message, code=status.get("error_code") or "start_failed")
+            time.sleep(0.1)
+    except BaseException:
+        terminate_tree(child)
+        raise
+    return True
+
+
+def down(folder: Path) -> bool:
+    """Stop the service and its descendants, and return whether it was running."""
+    if process := find_process(folder):
+        terminate_tree(process)
+    return process is not None
+
+
+def rotate_log(file: Path) -> None:
+    """Move a full log to ``FILE.1``. It is truncated in place, since processes have it open."""
+    if file.is_file() and file.stat().st_size > MAX_LOG_BYTES:
+        for index in range(NUM_OLD_LOGS - 1, 0, -1):
+            if (old := Path(f"{file}.{index}")).is_file():
+                old.replace(f"{file}.{index + 1}")
+        shutil.copy(file, f"{file}.1")
+        os.truncate(file, 0)

@@ -1,0 +1,96 @@
+"""A complete federation on one machine, enrolled with the same steps as a real one."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import tomli_w
+
+from fedkd._utils.files import count_rows, read_json, write_text
+from fedkd._utils.progress import LogFunction
+from fedkd.app.deploy import daemon, enrollment
+from fedkd.app.deploy.approval.decisions import approve_job, receive_job
+from fedkd.app.deploy.layout import check_deployable
+from fedkd.app.deploy.settings import CLIENT_FILE, read_client_settings
+from fedkd.app.deploy.submit import JobClient
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import read_scenario
+from fedkd.app.tasks.task_type import get_task
+from fedkd.federation.privacy.config import PrivacyConfig
+from fedkd.federation.privacy.policy import POLICY_FILE
+from fedkd.federation.protocol.job import JOB_FILE
+from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models import filter_settings, is_pretrained
+from fedkd.models.spec import ModelSpec
+
+
+def enroll_clients(root: Path, sizes: Mapping[str, int], *, topics: bool = False) -> list[Path]:
+    """Enroll clients of these sizes with ``root/server``, and return their new directories."""
+    server, folders = root / "server", [root / "clients" / name for name in sizes]
+    for folder in folders:
+        file = enrollment.invite(server, folder.name)
+        fingerprint = enrollment.Invitation.read(file).fingerprint
+        application = enrollment.join(folder, file, fingerprint, topics=topics)
+        enrollment.admit(server, application, sizes[folder.name])
+    for folder in folders:
+        enrollment.trust(folder, server / ROSTER_FILE, read_roster(server).fingerprint)
+    return folders
+
+
+def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: int) -> None:
+    """Give a deployed client the data, model and consents of client ``index`` of a simulation."""
+    settings, source = read_client_settings(folder), run.client(index).resolve()
+    data: dict[str, object] = {}
+    for key, file in (("path", source / "private.jsonl"), ("test", source / "test.jsonl")):
+        if size := count_rows(file):
+            data |= {key: str(file)} | ({"num_samples": size} if key == "path" else {})
+    if not scenario.topics:
+        data["class_names"] = read_json(run.manifest)["class_names"]
+    model = (scenario.topics or scenario).teacher.for_client(index, settings.name)
+    if isinstance(model, ModelSpec) and is_pretrained(model.model):
+        data.pop("num_samples", None)  # The teacher was not trained on these samples.
+    values = {"name": settings.name, "server": settings.server, "data": data}
+    table = model.model_dump(exclude_none=True)
+    values |= {"topics": table} if scenario.topics else {"teacher": filter_settings(table)}
+    write_text(folder / CLIENT_FILE, tomli_w.dumps(values))
+    policy = (scenario.privacy or PrivacyConfig()).for_client(index, settings.name)
+    keys = ("allow_codistillation", "allow_pretraining", "allow_student_evaluation")
+    consents = {key: getattr(policy, key) is not False for key in keys}
+    write_text(folder / POLICY_FILE, tomli_w.dumps(consents))
+
+
+def run_demo(root: Path, file: Path, log: LogFunction) -> Path:
+    """Deploy a scenario's simulated clients in ``root``, run one seed and return the report."""
+    scenario, server = read_scenario(file, [f"run.output_dir={root / 'data'}"]), root / "server"
+    scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1], "baseline": ()})
+    get_task(scenario).check(scenario, deployed=True)
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        enrollment.init_server(server, "localhost", unused.getsockname()[1])
+    run = prepare_run(scenario, scenario.seeds[0])
+    names = read_json(run.manifest)["clients"]
+    check_deployable(scenario, list(names))
+    sizes = {name: count_rows(run.client(i) / "private.jsonl") or 1 for i, name in enumerate(names)}
+    clients = enroll_clients(root, sizes)
+    for index, folder in enumerate(clients):
+        imitate_client(folder, scenario, run, index)
+    log(f"{read_roster(server)}\nStarting the server and {len(clients)} clients in {root}.")
+    try:
+        daemon.up(server)
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(daemon.up, clients))
+        queue = JobClient.from_directory(server)
+        job = queue.submit(scenario)
+        results = (server / job.runs[0]).parent
+        for folder in clients:
+            receive_job(folder, (results / JOB_FILE).read_bytes())
+            log("\n".join([f"{folder.name} approves:", *approve_job(folder, job.id)]))
+        queue.wait(job.id, log)
+    finally:
+        for folder in (*clients, server):
+            daemon.down(folder)
+    return get_task(scenario).write_report(results)

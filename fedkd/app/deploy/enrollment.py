@@ -1,0 +1,295 @@
+"""Create a federation and change its members.
+
+Every private key and service file is created on the machine that uses it. Operators exchange only
+three JSON documents: an invitation, an application with a public key, and the roster.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import tomli_w
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from pydantic import AwareDatetime
+
+from fedkd._utils.files import bundled_path, file_lock, slugify, write_secret, write_text
+from fedkd._utils.format_version import write_marker
+from fedkd.app.deploy import certificates
+from fedkd.app.deploy.settings import (
+    CLIENT_FILE,
+    PROTOCOL_VERSION,
+    SERVER_FILE,
+    TOKEN_FILE,
+    check_protocol,
+    join_address,
+    read_client_settings,
+    read_server_settings,
+    split_address,
+)
+from fedkd.errors import DeployError, closest
+from fedkd.federation.client_settings import CLIENT_NAME_PATTERN, ClientName
+from fedkd.federation.protocol.roster import (
+    ROSTER_FILE,
+    Document,
+    Member,
+    PublicKey,
+    Roster,
+    read_roster,
+)
+from fedkd.federation.protocol.signatures import (
+    NODE_KEY_FILE,
+    PEERS_DIR,
+    public_key,
+    sign,
+    verify_signature,
+)
+
+APPLICATION_FILE, _NEW_KEY_FILE = "application.json", "new-node.key"
+
+
+class Invitation(Document):
+    """A single-use offer to join the server at ``HOST:PORT``, with its CA certificate."""
+
+    protocol: int
+    name: ClientName
+    server: str
+    ca: str
+    expires: AwareDatetime
+    nonce: str
+
+    def check(self) -> None:
+        """Raise :class:`DeployError` if the invitation cannot be used."""
+        check_protocol(self.protocol)
+        split_address(self.server)
+        if self.expires < datetime.now(UTC):
+            message, date = "The invitation expired at $value.", f"{self.expires:%F %R %Z}"
+            hint = "The coordinator can issue a new one with `fedkd deploy invite`."
+            raise DeployError(message, key="expires", value=date, hint=hint)
+
+
+class Application(Document):
+    """A client's request to admit a public key.
+
+    Attributes:
+        invitation: Fingerprint of the invitation. Empty if the client's current key vouches for it.
+        signatures: Signatures by the new key and, without an invitation, by the current one.
+    """
+
+    name: ClientName
+    key: PublicKey
+    invitation: str
+    signatures: tuple[str, ...] = ()
+
+    @property
+    def payload(self) -> bytes:
+        """The signed fields."""
+        return f"fedkd application\n{self.name}\n{self.key}\n{self.invitation}".encode()
+
+    def is_signed_by(self, key: str) -> bool:
+        """Return whether the owner of a public key signed the application."""
+        return any(verify_signature(key, self.payload, text) for text in self.signatures)
+
+
+def init_server(folder: Path, host: str, port: int) -> None:
+    """Create a server directory with an empty roster and a CA in ``authority/``."""
+    if not re.fullmatch(r"[A-Za-z0-9._-]+|[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*", host):
+        message = "$key must be a host name or an IP address, but got $value."
+        raise DeployError(message, key="--server", value=host, hint="Set the port with --port.")
+    if not 0 < port < 65536:
+        raise DeployError("$key must be from 1 to 65535, but got $value.", key="--port", value=port)
+    with _new_directory(folder, [SERVER_FILE], name="server", host=host, port=port) as new:
+        authority = certificates.make_authority(new / "authority")
+        certificates.make_server_certificate(new, authority, [host])
+        shutil.copy(new / "server.crt", new / "authority")
+        shutil.copy(new / "authority" / "ca.crt", new)
+        for name in (TOKEN_FILE, "executor.secret"):
+            write_secret(new / name, secrets.token_hex(32).encode())
+        Roster().write(new / ROSTER_FILE)
+
+
+def invite(folder: Path, name: str, days: float = 7) -> Path:
+    """Write an invitation, which replaces any earlier one for this name, and return its path."""
+    settings = read_server_settings(folder)
+    if not re.fullmatch(CLIENT_NAME_PATTERN, name):
+        hint = "Use at most 100 letters, digits and the characters -_.+, as in clinic-1."
+        raise DeployError("Invalid client name $value.", key="NAME", value=name, hint=hint)
+    Invitation(
+        protocol=PROTOCOL_VERSION,
+        name=name,
+        server=join_address(settings.host, settings.port),
+        ca=(folder / "ca.crt").read_text("ascii"),
+        expires=datetime.now(UTC) + timedelta(days=days),
+        nonce=secrets.token_hex(16),
+    ).write(file := _invitation_file(folder, name))
+    return file
+
+
+def join(
+    folder: Path, file: Path, fingerprint: str, data: Path | None = None, *, topics: bool = False
+) -> Path:
+    """Create a client directory from an invitation, and return the application to send back.
+
+    Args:
+        folder: Directory to create. Nothing is left behind on failure.
+        file: The invitation.
+        fingerprint: The invitation's fingerprint, received over a second channel.
+        data: The client's private data file, to be entered in ``client.toml``.
+        topics: Whether to write the settings for a topic model instead of a classifier.
+    """
+    invitation = Invitation.read(file, fingerprint)
+    invitation.check()
+    with _new_directory(
+        folder,
+        [CLIENT_FILE, "policy.toml"],
+        name=invitation.name,
+        server=invitation.server,
+        path=tomli_w.dumps({"path": str(data.resolve()) if data else ""}).strip(),
+        task="topics" if topics else "classification",
+        port=None,
+    ) as new:
+        write_text(new / "ca.crt", invitation.ca)
+        certificates.read_certificate(new / "ca.crt")
+        _apply(new / NODE_KEY_FILE, invitation.name, invitation.fingerprint)
+    return folder / APPLICATION_FILE
+
+
+def rotate_key(folder: Path, invitation: str = "") -> Path:
+    """Create a client's next key, which :func:`trust` activates, and return its application.
+
+    If the current key is lost or retired, pass the fingerprint of a new ``invitation``.
+    """
+    return _apply(folder / _NEW_KEY_FILE, read_client_settings(folder).name, invitation)
+
+
+def admit(folder: Path, file: Path, num_samples: int) -> Roster:
+    """Add an application's key to the roster and retire the client's previous key.
+
+    Admitting a client's current key again only changes its agreed size.
+
+    Raises:
+        DeployError: If neither a valid invitation nor the client's current key backs the
+            application, or if its key or name is taken.
+    """
+    application = Application.read(file)
+    name, key = application.name, application.key
+    with _edit_roster(folder) as members:
+        current = next((m for m in members if m.name == name and not m.retired), None)
+        member = Member(name=name, key=key, num_samples=num_samples, admitted=datetime.now(UTC))
+        if current and current.key == key:
+            resized = current.model_copy(update={"num_samples": num_samples})
+            members[members.index(current)] = resized
+        else:
+            _check_application(folder, application, current)
+            others = {m.name.lower() for m in members if m.name != name}
+            if name.lower() in others or any(m.key == key for m in members):
+                message = "The key or name of $value has been used before."
+                hint = "Use `fedkd deploy rotate-key`. Names must differ in more than case."
+                raise DeployError(message, code="member_exists", value=name, hint=hint)
+            members[:] = [*_retire(members, name), member]
+            _invitation_file(folder, name).unlink(missing_ok=True)
+    return read_roster(folder)
+
+
+def remove(folder: Path, name: str) -> Roster:
+    """Retire a client's key and invitation. A running server rejects the key at once."""
+    with _edit_roster(folder) as members:
+        if name not in (names := read_roster(folder).active):
+            message = "The roster has no client named $value."
+            raise DeployError(message, key="NAME", value=name, suggestion=closest(name, names))
+        members[:] = _retire(members, name)
+        _invitation_file(folder, name).unlink(missing_ok=True)
+    return read_roster(folder)
+
+
+def trust(folder: Path, file: Path, fingerprint: str) -> Roster:
+    """Install a roster on a client, given the fingerprint that the other clients see.
+
+    Raises:
+        DeployError: If the fingerprint differs, or the roster lacks this client's key or rewrites
+            the history of the installed roster.
+    """
+    name, roster = read_client_settings(folder).name, Roster.read(file, fingerprint)
+    files = filter(Path.is_file, (folder / NODE_KEY_FILE, folder / _NEW_KEY_FILE))
+    keys, member = {public_key(key): key for key in files}, roster.active.get(name)
+    if member is None or member.key not in keys:
+        message = "The roster does not list this machine's key for $value."
+        hint = f"Ask the coordinator to admit {APPLICATION_FILE}. Tell the other clients."
+        raise DeployError(message, code="not_in_roster", value=name, hint=hint)
+    if (folder / ROSTER_FILE).is_file() and not roster.extends(read_roster(folder)):
+        message = "The roster $value drops or revives keys of the installed roster."
+        hint = "Ask the coordinator for the latest roster."
+        raise DeployError(message, code="roster_rewritten", value=str(file), hint=hint)
+    keys[member.key].replace(folder / NODE_KEY_FILE)
+    roster.write_keys(folder / PEERS_DIR)
+    roster.write(folder / ROSTER_FILE)
+    return roster
+
+
+def _apply(key: Path, name: str, invitation: str) -> Path:
+    if not key.exists():  # The coordinator may already have admitted a pending key.
+        certificates.make_node_key(key, name)
+    application = Application(name=name, key=public_key(key), invitation=invitation)
+    signers = [key] if invitation else [key, key.with_name(NODE_KEY_FILE)]
+    signatures = tuple(sign(signer, application.payload) for signer in signers)
+    application.model_copy(update={"signatures": signatures}).write(key.with_name(APPLICATION_FILE))
+    return key.with_name(APPLICATION_FILE)
+
+
+def _check_application(folder: Path, application: Application, current: Member | None) -> None:
+    file = _invitation_file(folder, application.name)
+    is_backed = current is not None and application.is_signed_by(current.key)
+    if not is_backed and file.is_file():
+        invitation = Invitation.read(file)
+        invitation.check()
+        is_backed = invitation.fingerprint == application.invitation
+    if not (is_backed and application.is_signed_by(application.key)):
+        message = "The application of $value was altered or matches no open invitation."
+        hint = "Issue a new invitation with `fedkd deploy invite`."
+        raise DeployError(message, code="not_invited", value=application.name, hint=hint)
+
+
+def _invitation_file(folder: Path, name: str) -> Path:
+    return folder / "invitations" / f"{name}.json"
+
+
+def _retire(members: list[Member], name: str) -> list[Member]:
+    now = {"retired": datetime.now(UTC)}
+    return [m.model_copy(update=now) if m.name == name and not m.retired else m for m in members]
+
+
+@contextmanager
+def _edit_roster(folder: Path) -> Iterator[list[Member]]:
+    read_server_settings(folder)  # A client's roster only changes through `trust`.
+    with file_lock(folder / ".roster.lock"):
+        yield (members := list(read_roster(folder).members))
+        Roster(members=tuple(members)).write(folder / ROSTER_FILE)
+
+
+@contextmanager
+def _new_directory(folder: Path, templates: list[str], **context: object) -> Iterator[Path]:
+    """Yield a private directory with settings and service files; rename it to ``folder`` after."""
+    if folder.exists():
+        hint = "Choose a new directory. Existing keys are never overwritten."
+        raise DeployError("$value already exists.", key="DIR", value=str(folder), hint=hint)
+    new = folder.with_name(f".{folder.name}.{os.getpid()}.new")
+    new.mkdir(parents=True, mode=0o700)
+    loader = Environment(loader=PackageLoader("fedkd.app.deploy"), undefined=StrictUndefined)
+    context |= {"unit": slugify(str(context["name"])).lower(), "folder": folder.resolve()}
+    context |= {"python": sys.executable, "user": f"{os.getuid()}:{os.getgid()}"}
+    try:
+        write_marker(new)
+        for name in (*templates, "fedkd.service", "compose.yaml", "image/Dockerfile"):
+            write_text(new / name, loader.get_template(Path(name).name).render(context) + "\n")
+        shutil.copy(bundled_path("constraints.txt"), new / "image")
+        yield new
+        new.rename(folder)
+    finally:
+        shutil.rmtree(new, ignore_errors=True)

@@ -1,0 +1,116 @@
+"""Turn a submitted scenario into a job, with one run directory per seed on the server."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tomllib
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.files import write_json, write_text
+from fedkd.app.deploy.settings import STATE_DIR, WORK_DIR
+from fedkd.app.experiment.prepare import write_scenario, write_server_files
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.tasks.task_type import get_task
+from fedkd.errors import DataError, DeployError, FedkdError
+from fedkd.federation.protocol.client_config import check_transfer_size
+from fedkd.federation.protocol.job import JOB_FILE, MAX_SEEDS, Job
+from fedkd.federation.protocol.roster import Roster, read_roster
+from fedkd.federation.run_directory import RunDirectory
+
+
+def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
+    """Raise :class:`FedkdError` if a scenario needs a simulation or does not fit the clients."""
+    for key, is_set in (("faults", scenario.faults.rate), ("plugins", scenario.plugins)):
+        if is_set:
+            raise DeployError("$key is only available in simulation.", key=key, hint="Remove it.")
+    draws = scenario.topics.upload.num_posterior_samples if scenario.topics else 0
+    for key, value, limit in (
+        ("seeds", len(scenario.seeds), MAX_SEEDS),
+        ("rounds.count", scenario.rounds.count if scenario.rounds else 1, 1000),
+        ("release.num_bias_inputs", scenario.release.num_bias_inputs, 100_000),
+        ("topics.upload.num_posterior_samples", draws, 1000),
+    ):
+        if value > limit:
+            raise DeployError(f"A job limits $key to {limit:,}, got $value.", key=key, value=value)
+    get_task(scenario).check(scenario, deployed=True)
+    if scenario.clients.count != len(clients):
+        message, hint = f"$key is $value, but the roster has {len(clients)} clients.", "Update it."
+        raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
+    scenario.check_clients(clients)
+    overrides = () if scenario.privacy is None else scenario.privacy.override
+    if indices := [c for override in overrides for c in override.clients if isinstance(c, int)]:
+        message = "$key contains the indices $value, but deployed clients are identified by name."
+        raise DeployError(message, key="privacy.override.clients", value=indices)
+    if overrides and scenario.privacy and scenario.privacy.secure_aggregation:
+        message = "$key could silence all clients but one, defeating secure aggregation."
+        raise DeployError(message, key="privacy.override", hint="Use each client's policy.toml.")
+
+
+def create_job(folder: Path, scenario: Scenario) -> Job:
+    """Load a scenario's public data, and write ``job.json`` and the run directories in ``work``.
+
+    Every call creates a new job, since only the clients know whether their data has changed. They
+    replay unchanged releases at no privacy cost.
+
+    Raises:
+        FedkdError: If the scenario cannot be deployed, or its data or student is invalid.
+    """
+    folder, roster = folder.resolve(), read_roster(folder)
+    clients = tuple(roster.active)
+    check_deployable(scenario, clients)
+    scenario = _with_deployed_defaults(scenario)
+    with contextlib.chdir(folder):
+        setups = {seed: get_task(scenario).server_setup(scenario, seed) for seed in scenario.seeds}
+        public = {seed: setup.public_data() for seed, setup in setups.items()}
+    for data in public.values():
+        check_transfer_size(len(data.transfer) - data.num_augmented)
+    values = tomllib.loads(dump_scenario(scenario))
+    values["run"].pop("input_dir", None)
+    submitted = datetime.now(UTC).isoformat()
+    job = Job(submitted=submitted, scenario=values, clients=clients, public=public)
+    job_dir = (folder / WORK_DIR / job.runs[scenario.seeds[0]]).parent
+    for seed, setup in setups.items():
+        run_dir, sets = RunDirectory(job_dir / str(seed)), setup.public
+        with contextlib.chdir(folder):
+            warnings = setup.prepare(run_dir)
+        write_scenario(run_dir, scenario)
+        write_server_files(
+            run_dir,
+            replace(sets, warnings=(*sets.warnings, *warnings)),
+            [sets.test],
+            truth={"client": np.full(len(sets.test), -1, np.int64)},
+            clients={name: {"teacher": "chosen by the client"} for name in clients},
+        )
+        _write_client_list(folder, run_dir, roster)
+    write_text(job_dir / JOB_FILE, job.to_bytes().decode())
+    return job
+
+
+def _with_deployed_defaults(scenario: Scenario) -> Scenario:
+    """Use the default results directory, and evaluate on the clients if there is no test set."""
+    if (
+        not scenario.data.has_test_set
+        and "evaluate_student" not in scenario.clients.model_fields_set
+    ):
+        clients = scenario.clients.model_copy(update={"evaluate_student": True})
+        evaluated = scenario.model_copy(update={"clients": clients})
+        with contextlib.suppress(FedkdError):  # Not every student can be sent to clients.
+            get_task(scenario).check(evaluated, deployed=True)
+            scenario = evaluated
+    run = scenario.run.model_copy(update={"output_dir": "runs"})
+    return scenario.model_copy(update={"run": run})
+
+
+def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster) -> None:
+    """Record the clients, their public keys and sample limits, marking the run as deployed."""
+    roster.write_keys(run_dir.root / "nodes")
+    clients = {name: {"num_samples": member.num_samples} for name, member in roster.active.items()}
+    receipts = os.path.relpath(folder / STATE_DIR / "receipts", run_dir.root.resolve())
+    write_json(run_dir.deployment, {"clients": clients, "memory": receipts})

@@ -1,0 +1,170 @@
+"""The service of a deployed client. It only connects outward and never executes received code."""
+
+from __future__ import annotations
+
+import logging
+import time
+from pathlib import Path
+from typing import Annotated
+
+import httpx
+from flwr.app import Message
+from pydantic import BaseModel, Field
+
+from fedkd._utils.files import read_json_or_none, read_text_or_none, write_json
+from fedkd._utils.logs import printable
+from fedkd.app.deploy.probe import diagnose, raise_for_refusal
+from fedkd.app.deploy.settings import (
+    MEMBER_PATH,
+    OPEN_JOBS_FILE,
+    PROTOCOL_HEADER,
+    PROTOCOL_VERSION,
+    STATE_DIR,
+    check_protocol,
+    read_client_settings,
+    split_address,
+)
+from fedkd.app.deploy.status import Monitor
+from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
+from fedkd.errors import DeployError, FedkdError
+from fedkd.federation._flower.node import ClientConnection
+from fedkd.federation._flower.serde import content_bytes
+from fedkd.federation.protocol.client_config import is_approved
+from fedkd.federation.protocol.messages import Failure, read_refusal, refusal_content
+from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
+from fedkd.federation.protocol.signatures import NODE_KEY_FILE, read_private_key
+
+logger = logging.getLogger(__name__)
+
+HEARTBEAT_SECONDS, MAX_OPEN_JOBS = 2.0, 100
+APPROVED, PENDING = "approved", "not approved"
+# The standing policy is applied to open jobs again whenever one of these files changes.
+_APPROVAL_INPUTS = ("policy.toml", "client.toml", ROSTER_FILE, f"{STATE_DIR}/data-version.json")
+JobId = Annotated[str, Field(pattern="^[0-9a-f]{16}$")]
+
+
+class Heartbeat(BaseModel):
+    """The status sent to the server. A job is ``APPROVED``, ``PENDING`` or has a refusal text."""
+
+    busy: bool = False
+    jobs: dict[JobId, str] = Field({}, max_length=MAX_OPEN_JOBS)
+
+
+class HeartbeatReply(BaseModel):
+    """The client's Flower node ID, the server's roster fingerprint and the client's open jobs."""
+
+    node: int = 0
+    roster: str = ""
+    jobs: list[JobId] = Field([], max_length=MAX_OPEN_JOBS)
+
+
+class ClientService:
+    """Sends heartbeats, downloads jobs and handles requests, each in a thread of its own."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.settings = folder, read_client_settings(folder)
+        split_address(self.settings.server)
+        if not (folder / ROSTER_FILE).is_file():
+            hint = "Compare its fingerprint with the other clients and run `fedkd deploy trust`."
+            raise DeployError("This client has no roster yet.", code="no_roster", hint=hint)
+        self.monitor = Monitor(folder, self.settings)
+        self.connection = ClientConnection(
+            self.settings.server,
+            folder / "ca.crt",
+            lambda: read_private_key(folder / NODE_KEY_FILE),
+            {PROTOCOL_HEADER: str(PROTOCOL_VERSION)},
+            self.settings.max_message_mb * 10**6,
+        )
+        self.worker = Worker(folder / STATE_DIR)
+        self._state, self._server = Heartbeat(), HeartbeatReply()
+        self._inputs: list[str | None] = []
+
+    def run(self) -> None:
+        """Serve until the process is terminated, reconnecting after every outage."""
+        repeat(self.update_jobs, 0.5)
+        repeat(self.handle_request, 0)
+        try:
+            repeat(self.send_heartbeat, HEARTBEAT_SECONDS).join()
+        finally:
+            self.connection.close()
+
+    def send_heartbeat(self) -> None:
+        """Report to the server and publish the outcome in the status file."""
+        status, body = self.monitor.status, self._state.model_dump()
+        try:
+            status.roster = read_roster(self.folder).fingerprint
+            response = self.connection.http.post(MEMBER_PATH, json=body, timeout=10)
+            self._server = HeartbeatReply(**raise_for_refusal(response).json())
+            self.connection.node.node_id, error = self._server.node, None
+        except httpx.TransportError as cause:
+            error = diagnose(self.settings.server, cause)
+        except DeployError as cause:
+            error = cause
+        state = (False, str(error), error.code) if error else (True, None, None)
+        if state != (status.ready, status.error, status.error_code):
+            logger.info("%s", error or f"Connected to {self.settings.server}.")
+        status.ready, status.error, status.error_code = state
+        status.notes = [f"job {job}: {text}" for job, text in self._state.jobs.items()]
+        if status.ready and self._server.roster != status.roster:
+            status.notes.append("The server has another roster. See `fedkd deploy trust --help`.")
+        self.monitor.publish()
+
+    def update_jobs(self) -> None:
+        """Download new jobs for review, and look up the operator's decisions."""
+        inputs = [read_text_or_none(self.folder / name) for name in _APPROVAL_INPUTS]
+        inputs.append(str(self.monitor.is_full))  # Retry refused jobs once there is space.
+        known = self._state.jobs if inputs == self._inputs else {}
+        jobs = {job: known.get(job) or self._download(job) for job in self._server.jobs}
+        for job, text in jobs.items():
+            if text in (APPROVED, PENDING):
+                jobs[job] = APPROVED if is_approved(self.folder / STATE_DIR, job) else PENDING
+            if jobs[job] != self._state.jobs.get(job):
+                logger.info("job %s: %s", job, jobs[job])
+        if self.monitor.status.ready and read_json_or_none(self.folder / OPEN_JOBS_FILE) != [*jobs]:
+            write_json(self.folder / OPEN_JOBS_FILE, [*jobs])
+        self._state.jobs, self._inputs = jobs, inputs
+
+    def _download(self, job: str) -> str:
+        try:
+            data = self.connection.http.get(f"{MEMBER_PATH}/{job}").raise_for_status().content
+            self.monitor.reserve(len(data))
+        except DeployError as error:
+            return str(error)
+        try:
+            ForkedCall("clients", _receive_job, self.folder, data).result()
+        except FedkdError as error:  # It may concern private data, so it stays on the client.
+            logger.warning("job %s: %s", job, printable(str(error)))
+        return PENDING
+
+    def handle_request(self) -> None:
+        """Wait for the next request and send the reply or a refusal."""
+        if not self.monitor.status.ready:
+            time.sleep(0.1)
+        elif received := self.connection.receive():
+            self._state.busy, start = True, time.monotonic()
+            try:
+                reply = self._reply(*received)
+            finally:
+                self._state.busy = False
+            failure = reply.error if reply.has_error() else read_refusal(reply.content)
+            self.monitor.status.requests["refused" if failure else "served"] += 1
+            outcome = failure.reason if failure else f"{time.monotonic() - start:.2f} s"
+            logger.info(printable(f"{reply.metadata.message_type} {outcome}"))
+            self.connection.send(reply)
+
+    def _reply(self, message: Message, error: DeployError | None) -> Message:
+        try:
+            if error is not None:
+                raise error
+            config = self.connection.run_config(message.metadata.run_id)
+            check_protocol(config.get("protocol"))
+            self.monitor.reserve(content_bytes(message.content))
+        except DeployError as reason:
+            return Message(refusal_content(Failure.from_error(reason)), reply_to=message)
+        return self.worker.handle(message, self.connection.node.node_id, config)
+
+
+def _receive_job(folder: Path, data: bytes) -> None:
+    from fedkd.app.deploy.approval.decisions import receive_job  # noqa: PLC0415  # imports PyTorch
+
+    receive_job(folder, data)

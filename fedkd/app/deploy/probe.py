@@ -1,0 +1,68 @@
+"""Diagnose connection and certificate problems."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from pathlib import Path
+
+import httpx
+
+from fedkd._utils.logs import printable
+from fedkd.app.deploy.settings import join_address
+from fedkd.errors import DeployError
+
+_OUTSIDE_VALIDITY, _WRONG_HOST = {9, 10}, {62, 64}  # OpenSSL verification codes.
+
+
+def diagnose(address: str, error: BaseException) -> DeployError:
+    """Explain a failed request by its root cause. The code is ``unreachable`` for an outage."""
+    while not isinstance(error, OSError) and (cause := error.__cause__ or error.__context__):
+        error = cause
+    message = f"Cannot reach the server $value ({error})."
+    code, hint = "unreachable", "Check that it is running and that its port is open."
+    if isinstance(error, ssl.SSLCertVerificationError):
+        message = f"Cannot verify the TLS certificate of $value ({error.verify_message})."
+        code, hint = "wrong_ca", "Use the ca.crt of the server's deployment."
+        if error.verify_code in _OUTSIDE_VALIDITY:
+            code, hint = "certificate_expired", "Check the clock, or run `fedkd deploy renew`."
+        elif error.verify_code in _WRONG_HOST:
+            code, hint = "wrong_host", "Use the host given to `fedkd deploy init --server`."
+    elif type(error) is ssl.SSLError:
+        code, hint = "no_tls", "It does not use TLS. Check the port in server.toml."
+    elif isinstance(error, socket.gaierror):
+        code, hint = "unknown_host", "Check its host name."
+    return DeployError(message, key="server", value=address, code=code, hint=hint)
+
+
+def raise_for_refusal(response: httpx.Response) -> httpx.Response:
+    """Return a successful response, or raise the server's reason as a :class:`DeployError`."""
+    if response.is_success:
+        return response
+    fields = response.json() if response.text.startswith("{") else {}
+    reason = printable(str(fields.get("detail", response.status_code)))
+    key, code = (fields.get(name) and str(fields[name])[:100] for name in ("key", "reason"))
+    raise DeployError(f"The server refused the request: {reason}", key=key, code=code)
+
+
+def check_port_free(host: str, port: int) -> None:
+    """Raise :class:`DeployError` if the port is already in use."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        socket.create_server((host, port), family=family).close()
+    except OSError as error:
+        message, address = "The port $value is in use.", join_address(host, port)
+        hint = "Stop the process that uses it, or change the port."
+        raise DeployError(message, key="port", value=address, hint=hint) from error
+
+
+def tls_context(ca: Path) -> ssl.SSLContext:
+    """Return a TLS client context that trusts only the CA certificate ``ca``."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.load_verify_locations(ca)
+    except OSError as error:  # Includes ssl.SSLError.
+        message = "Cannot read a PEM certificate from $value."
+        hint = "Pass the deployment's ca.crt with --ca."
+        raise DeployError(message, key="--ca", value=str(ca), hint=hint) from error
+    return context

@@ -1,0 +1,129 @@
+"""Read and validate the deployment settings in ``server.toml`` and ``client.toml``."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from pathlib import Path
+from typing import TypeVar
+
+from pydantic import Field
+
+from fedkd._utils.format_version import check_version, read_marker
+from fedkd._utils.toml_files import validate_file
+from fedkd.config import BaseConfig, PositiveFloat
+from fedkd.errors import DeployError
+from fedkd.federation.client_settings import ClientSettings, Port, ServiceSettings
+
+# Increase it when machines with the old and the new code can no longer work together.
+PROTOCOL_VERSION, PROTOCOL_HEADER = 2, "fedkd-protocol"
+JOBS_PATH, MEMBER_PATH = "/fedkd/jobs", "/fedkd/member"  # For submitters and for clients.
+SERVER_FILE = "server.toml"
+CLIENT_FILE = "client.toml"
+STATE_DIR = "state"  # Jobs, teachers and ledgers.
+WORK_DIR = "work"  # The server's results.
+OPEN_JOBS_FILE = f"{STATE_DIR}/open-jobs.json"  # What a client last heard from the server.
+TOKEN_FILE = "control.token"  # Authorizes submitting and canceling jobs.
+SettingsT = TypeVar("SettingsT", bound=BaseConfig)
+
+
+class ServerSettings(ServiceSettings):
+    """Settings of a deployed server, read from ``server.toml``."""
+
+    host: str = Field(description="Host name or IP address at which clients reach the server.")
+    port: Port = Field(8443, description="TCP port that the server listens on.")
+    max_training_hours: PositiveFloat = Field(
+        72, description="Time limit for training a teacher on a client that stays online."
+    )
+
+    @property
+    def bind(self) -> str:
+        """The address to listen on. A localhost server binds only to loopback."""
+        loopback, wildcard = ("::1", "::") if ":" in self.host else ("127.0.0.1", "0.0.0.0")
+        return loopback if self.host in ("localhost", loopback) else wildcard
+
+    @property
+    def local_address(self) -> str:
+        """The server's loopback address as ``HOST:PORT``."""
+        return join_address("::1" if ":" in self.host else "127.0.0.1", self.port)
+
+
+def read_server_settings(folder: Path) -> ServerSettings:
+    """Read ``server.toml``. Raise :class:`DeployError` if it is missing or invalid."""
+    return _read(folder / SERVER_FILE, ServerSettings)
+
+
+def read_client_settings(folder: Path) -> ClientSettings:
+    """Read ``client.toml``. Raise :class:`DeployError` if it is missing or invalid."""
+    return _read(folder / CLIENT_FILE, ClientSettings)
+
+
+def check_protocol(version: object) -> None:
+    """Raise :class:`DeployError` unless another machine uses the same protocol version."""
+    if str(version) != str(PROTOCOL_VERSION):
+        raise DeployError(
+            f"Version $value of the fedkd protocol is incompatible with {PROTOCOL_VERSION}.",
+            value=version,
+            code="version_mismatch",
+            hint="Upgrade fedkd on the machine with the lower version and restart its service.",
+        )
+
+
+def check_model_section(settings: ClientSettings, table: str) -> None:
+    """Raise :class:`DeployError` if ``client.toml`` has a table meant for a different task."""
+    unexpected = {"teacher": {"topics"}, "topics": {"teacher", "adversary"}}[table]
+    unexpected &= settings.model_fields_set
+    if unexpected:
+        message = "The table $key in client.toml does not apply to this scenario's task."
+        raise DeployError(
+            message, key=min(unexpected), hint=f"Configure the model under [{table}]."
+        )
+
+
+def is_server(folder: Path) -> bool:
+    """Return True for a server directory and False for a client directory; raise for any other."""
+    _check_format(folder)
+    if (folder / SERVER_FILE).is_file():
+        return True
+    if (folder / CLIENT_FILE).is_file():
+        return False
+    message = f"The directory $value contains neither {SERVER_FILE} nor {CLIENT_FILE}."
+    hint = "Pass a directory created by `fedkd deploy init` or `fedkd deploy join`."
+    raise DeployError(message, key="folder", value=str(folder), hint=hint)
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Split ``HOST:PORT`` or ``[IPV6]:PORT``. Raise :class:`DeployError` if it is malformed."""
+    match = re.fullmatch(r"\[([0-9A-Fa-f:.]+)\]:(\d{1,5})|([A-Za-z0-9._-]+):(\d{1,5})", address)
+    port = int(match[2] or match[4]) if match else 0
+    if match is None or not 0 < port < 65536:
+        raise DeployError("$key must be HOST:PORT, but got $value.", key="server", value=address)
+    return match[1] or match[3], port
+
+
+def join_address(host: str, port: int) -> str:
+    """Return ``HOST:PORT``, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _check_format(folder: Path) -> None:
+    """Refuse a deployment directory that an incompatible version of fedkd created."""
+    if (folder / STATE_DIR).is_dir() or (folder / "environment.sh").is_file():
+        hint = (
+            "Run `fedkd deploy init` in a new directory. The privacy budget spent here still "
+            "counts: subtract it from the limits in the new policy.toml."
+        )
+        check_version(read_marker(folder), folder, DeployError, hint)
+
+
+def _read(file: Path, kind: type[SettingsT]) -> SettingsT:
+    _check_format(file.parent)
+    try:
+        text = file.read_text(encoding="utf-8")
+        values = tomllib.loads(text)
+    except FileNotFoundError as error:
+        hint = "Pass a directory created by `fedkd deploy init` (server) or `join` (client)."
+        raise DeployError(f"Cannot find {file}.", code="missing_settings", hint=hint) from error
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise DeployError(f"{file} is not valid TOML: {error}.", code="invalid_toml") from error
+    return validate_file(kind, values, str(file), text, error_type=DeployError)

@@ -1,0 +1,212 @@
+"""The status of a service: one model behind ``deploy status``, ``/health`` and ``/metrics``."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Literal, get_args
+
+import psutil
+import uvicorn
+from prometheus_client import (
+    CONTENT_TYPE_PLAIN_0_0_4,
+    CollectorRegistry,
+    Counter,
+    Gauge,
+    generate_latest,
+)
+from pydantic import BaseModel
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route, Router
+
+from fedkd._utils.files import read_json_or_none, write_text
+from fedkd.app.deploy.certificates import check_expiry, days_until_expiry, read_certificate
+from fedkd.app.deploy.daemon import LOG_FILE, STATUS_FILE, find_process, rotate_log
+from fedkd.app.deploy.probe import check_port_free
+from fedkd.app.deploy.settings import (
+    PROTOCOL_VERSION,
+    STATE_DIR,
+    WORK_DIR,
+    is_server,
+    split_address,
+)
+from fedkd.errors import DeployError
+from fedkd.federation.client_settings import ServiceSettings
+
+JobState = Literal["waiting", "running", "completed", "failed", "canceled"]
+_STALE_SECONDS, _HOUSEKEEPING_SECONDS = 90, 30
+
+
+class JobStatus(BaseModel):
+    """A submitted job.
+
+    Attributes:
+        detail: Whom the job waits for, its current stage, or why it failed.
+        runs: Each seed's run directory, relative to the server directory.
+        quorum: Number of clients with which it starts after waiting ``timeout`` seconds for all.
+    """
+
+    id: str
+    name: str
+    submitted: datetime
+    state: JobState = "waiting"
+    detail: str = ""
+    runs: list[str] = []
+    clients: list[str] = []
+    crashes: int = 0
+    quorum: int = 1
+    timeout: float = 0
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the job has yet to finish."""
+        return self.state in ("waiting", "running")
+
+    def __str__(self) -> str:
+        title = f"job {self.id}  {self.submitted:%F %R}  {self.state:9}  {self.name}"
+        lines = self.runs if self.state == "completed" else self.detail.splitlines()
+        return "\n  ".join([title, *lines])
+
+
+class Status(BaseModel):
+    """The state of a server or client.
+
+    Attributes:
+        ready: Whether the server accepts clients, or the client is connected.
+        error: Why it is not ready.
+        updated: Unix time of this snapshot.
+        roster: Fingerprint of the installed roster.
+        clients: On the server, whether each client is online.
+        requests: Number of requests since startup, by outcome.
+    """
+
+    pid: int | None = None
+    command: list[str] = []
+    protocol: int = PROTOCOL_VERSION
+    ready: bool = False
+    error: str | None = None
+    error_code: str | None = None
+    updated: float = 0
+    roster: str = ""
+    clients: dict[str, bool] = {}
+    jobs: list[JobStatus] = []
+    requests: dict[str, int] = {"served": 0, "refused": 0}
+    disk_bytes: int = 0
+    certificate_days: float = 0
+    notes: list[str] = []
+
+
+class Monitor:
+    """Publishes a running service's :class:`Status` and watches its disk use."""
+
+    def __init__(self, folder: Path, settings: ServiceSettings) -> None:
+        self.folder, self._settings = folder, settings
+        self.status = Status(pid=os.getpid(), command=psutil.Process().cmdline())
+        self.routes = [Route("/health", self._health), Route("/metrics", self._metrics)]
+        self._measured = 0.0
+        self.publish()
+        if settings.monitor:
+            host, port = split_address(settings.monitor)
+            check_port_free(host, port)
+            config = uvicorn.Config(Router(self.routes), host, port, log_config=None)
+            threading.Thread(target=uvicorn.Server(config).run, daemon=True).start()
+
+    def publish(self) -> None:
+        """Write the status file. From time to time, also rotate the log and measure disk use."""
+        self.status.updated = time.time()
+        with suppress(OSError, DeployError):  # A full disk must not stop the heartbeat.
+            if self.status.updated - self._measured > _HOUSEKEEPING_SECONDS:
+                self._measured = self.status.updated
+                self.status.disk_bytes = sum(self._file_sizes())
+                rotate_log(self.folder / LOG_FILE)
+                certificates = map(read_certificate, self.folder.glob("*.crt"))
+                self.status.certificate_days = min(map(days_until_expiry, certificates), default=0)
+            write_text(self.folder / STATUS_FILE, self.status.model_dump_json())
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the disk quota is used up."""
+        return self.status.disk_bytes > self._settings.max_disk_mb * 10**6
+
+    def reserve(self, num_bytes: int) -> None:
+        """Count incoming bytes until the next measurement; raise if the disk quota is used up."""
+        # The size of this request is left out, or a server could measure the disk use by bisection.
+        if self.is_full:
+            hint = "Its operator can delete finished jobs or raise the limit."
+            raise DeployError("This machine has reached $key.", key="max_disk_mb", hint=hint)
+        self.status.disk_bytes += num_bytes
+
+    def _file_sizes(self) -> Iterator[int]:
+        for name in (STATE_DIR, WORK_DIR):
+            for parent, _, files in os.walk(self.folder / name):
+                with suppress(FileNotFoundError):
+                    yield from (Path(parent, file).lstat().st_size for file in files)
+
+    def _health(self, request: Request) -> Response:
+        ready = _is_healthy(self.status)
+        return JSONResponse({"ready": ready}, 200 if ready else 503)
+
+    def _metrics(self, request: Request) -> Response:
+        status, registry = self.status, CollectorRegistry()
+        for name, text, value in (
+            ("ready", "Whether the service is healthy.", _is_healthy(status)),
+            ("disk_bytes", "Size of the state and results.", status.disk_bytes),
+            ("disk_quota_bytes", "Disk quota.", self._settings.max_disk_mb * 10**6),
+            ("certificate_days", "Days until a certificate expires.", status.certificate_days),
+        ):
+            Gauge(f"fedkd_{name}", text, registry=registry).set(value)
+        jobs = {state: sum(j.state == state for j in status.jobs) for state in get_args(JobState)}
+        for kind, name, text, label, values in (
+            (Gauge, "client_online", "Whether a client is online.", "client", status.clients),
+            (Gauge, "jobs", "Number of jobs.", "state", jobs),
+            (Counter, "requests", "Requests since startup.", "outcome", status.requests),
+        ):
+            metric = kind(f"fedkd_{name}", text, [label], registry=registry)
+            for key, count in values.items():
+                metric.labels(key).inc(count)
+        return Response(generate_latest(registry), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+
+
+def _is_healthy(status: Status) -> bool:
+    return status.ready and time.time() - status.updated < _STALE_SECONDS
+
+
+def read_status(folder: Path) -> Status:
+    """Return the latest status of a directory's service, which need not be running."""
+    is_server(folder)  # Refuses any other directory.
+    status = Status.model_validate(read_json_or_none(folder / STATUS_FILE) or {})
+    if find_process(folder) is None:
+        status.pid, status.clients = None, {}
+    status.ready = status.pid is not None and _is_healthy(status)
+    try:
+        status.notes += [*check_expiry(folder), *_student_metrics(folder)]
+    except DeployError as error:
+        status.ready, status.error, status.error_code = False, str(error), error.code
+    return status
+
+
+def describe_status(status: Status) -> Iterator[str]:
+    """Yield the lines of ``fedkd deploy status``."""
+    state = "ready" if status.ready else "not ready"
+    yield f"{state} (process {status.pid})" if status.pid else "not running"
+    yield from filter(None, (status.error, status.roster and f"roster {status.roster}"))
+    for name, online in status.clients.items():
+        yield f"  {name}: {'online' if online else 'offline'}"
+    yield from map(str, [*status.jobs[-5:], *status.notes])
+
+
+def _student_metrics(folder: Path) -> Iterator[str]:
+    for file in sorted((folder / STATE_DIR).glob("*/*/student.json")):
+        metrics = read_json_or_none(file) or {}
+        student, teacher = (metrics.get(name, {}) for name in ("student", "local_only"))
+        if student.get("num_samples"):
+            text = f"accuracy {student['accuracy']:.3f} on {student['num_samples']} test samples"
+            if teacher.get("num_samples"):
+                text += f", local teacher {teacher['accuracy']:.3f}"
+            yield f"student {file.with_name('student').resolve()}: {text}"

@@ -1,0 +1,116 @@
+"""Submit, list, follow and cancel the jobs of a deployed server."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+import httpx
+
+from fedkd._utils.files import read_text_or_none
+from fedkd._utils.progress import LogFunction
+from fedkd.app.deploy.probe import diagnose, raise_for_refusal, tls_context
+from fedkd.app.deploy.settings import (
+    JOBS_PATH,
+    PROTOCOL_HEADER,
+    PROTOCOL_VERSION,
+    TOKEN_FILE,
+    join_address,
+    read_server_settings,
+    split_address,
+)
+from fedkd.app.deploy.status import JobStatus
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import dump_scenario
+from fedkd.errors import DeployError
+
+POLL_SECONDS, OUTAGE_SECONDS = 0.5, 600.0
+
+
+@dataclass(frozen=True)
+class JobClient:
+    """The job queue at ``HOST:PORT``, given the files of the CA certificate and control token.
+
+    Every method raises :class:`DeployError` if the server is unreachable or refuses.
+    """
+
+    server: str
+    ca: Path
+    token: Path
+
+    @classmethod
+    def from_directory(cls, folder: Path) -> JobClient:
+        """Use a server directory, or a copy of its server.toml, ca.crt and control.token."""
+        settings, is_local = read_server_settings(folder), (folder / "server.key").is_file()
+        address = settings.local_address if is_local else join_address(settings.host, settings.port)
+        return cls(address, folder / "ca.crt", folder / TOKEN_FILE)
+
+    def submit(self, scenario: Scenario) -> JobStatus:
+        """Queue a scenario, whose data files must exist on the server."""
+        return JobStatus(**self._call("POST", "", dump_scenario(scenario)))
+
+    def jobs(self) -> list[JobStatus]:
+        """Return all jobs in order of submission."""
+        return [JobStatus(**values) for values in self._call("GET", "")]
+
+    def cancel(self, job: str) -> JobStatus:
+        """Stop a job. A job that has already ended is left unchanged."""
+        return JobStatus(**self._call("DELETE", f"/{job}"))
+
+    def wait(self, job: str, log: LogFunction) -> JobStatus:
+        """Log a job's progress, across server restarts, until it ends; raise if it fails."""
+        shown, last_seen = "", float("-inf")
+        while True:
+            try:
+                status, last_seen = JobStatus(**self._call("GET", f"/{job}")), time.monotonic()
+                if not status.is_open:
+                    break
+                text = f"job {job} {status.state}  {status.detail}".strip()
+            except DeployError as error:
+                if error.key != "server" or time.monotonic() - last_seen > OUTAGE_SECONDS:
+                    raise
+                text = f"Waiting for the server {self.server}."
+            if text != shown:
+                log(shown := text)
+            time.sleep(POLL_SECONDS)
+        if status.state != "completed":
+            message = f"Job $value ended as {status.state}. {status.detail}"
+            hint = "If you submit it again, clients reuse their teachers and predictions."
+            raise DeployError(message, code="run_failed", value=job, hint=hint)
+        return status
+
+    def _call(self, method: str, path: str, body: str | None = None) -> Any:
+        split_address(self.server)
+        tls, token = tls_context(self.ca), (read_text_or_none(self.token) or "").strip()
+        if not token.isalnum() or not token.isascii():
+            message = "Cannot read a control token from $value."
+            raise DeployError(message, key="--token", value=str(self.token))
+        headers = {"authorization": f"Bearer {token}", PROTOCOL_HEADER: str(PROTOCOL_VERSION)}
+        url = f"https://{self.server}{JOBS_PATH}{path}"
+        limit = httpx.Timeout(30, read=None if body else 30)  # Preparing data can take long.
+        try:
+            reply = httpx.request(
+                method, url, json=body, headers=headers, verify=tls, timeout=limit
+            )
+        except httpx.TransportError as error:
+            raise diagnose(self.server, error) from error
+        return raise_for_refusal(reply).json()
+
+
+def run_remote(
+    scenario: Scenario, server: str, ca: Path, token: Path, *, log: LogFunction = lambda line: None
+) -> tuple[PurePosixPath, ...]:
+    """Submit a job with :class:`JobClient` and wait for it. Interrupting this call cancels it.
+
+    Returns:
+        Each seed's run directory, relative to the server's deployment directory.
+    """
+    client = JobClient(server, ca, token)
+    job = client.submit(scenario).id
+    try:
+        return tuple(map(PurePosixPath, client.wait(job, log).runs))
+    except KeyboardInterrupt:
+        client.cancel(job)
+        raise

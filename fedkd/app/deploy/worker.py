@@ -1,0 +1,172 @@
+"""Worker processes for the ClientApp and ServerApp, started from a preloaded fork server."""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import multiprocessing.util
+import os
+import threading
+import time
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+from multiprocessing.forkserver import ensure_running
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+from typing import Generic, TypeVar, cast
+
+from flwr.app import Context, Error, Message, RecordDict
+
+from fedkd._utils.logs import configure_logging
+from fedkd._utils.progress import STAGE_LISTENERS
+from fedkd.app.deploy.daemon import LOG_TIME_FORMAT
+from fedkd.app.engines.apps import app_module_name, client_app
+from fedkd.errors import DeployError, FedkdError
+from fedkd.federation._flower.node import RunConfig
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+MAX_LIFETIME_SECONDS = 3600.0
+_RAISED, _CRASHED = 2, 8  # Flower's error codes.
+
+
+def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
+    """Start a fork server that preloads ``app`` ("clients" or "server") and return its context."""
+    os.environ["PYTHONSAFEPATH"] = "1"  # Never import from the working directory.
+    # Abstract sockets are accessible to every user on the machine.
+    multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]  # typed as Final
+    context = multiprocessing.get_context("forkserver")
+    modules = [__name__, app_module_name(f"{app}.app"), "fedkd.app.deploy.approval.decisions"]
+    context.set_forkserver_preload(["fedkd._utils.preload", *modules])
+    ensure_running()
+    return context
+
+
+def _fork(app: str, target: Callable[..., None], *args: object) -> tuple[BaseProcess, Connection]:
+    """Call ``target(pipe, *args)`` in a new process; return it and the other end of the pipe."""
+    ours, theirs = (context := forkserver_context(app)).Pipe()
+    process = context.Process(target=_child, args=(target, theirs, *args), daemon=True)
+    with theirs:
+        process.start()
+    return process, ours
+
+
+def _child(target: Callable[..., None], *args: object) -> None:
+    def exit_with_parent() -> None:
+        cast("BaseProcess", multiprocessing.parent_process()).join()
+        os._exit(1)
+
+    threading.Thread(target=exit_with_parent, daemon=True).start()
+    configure_logging(time_format=LOG_TIME_FORMAT)
+    target(*args)
+
+
+class Worker:
+    """A long-lived process that handles a client's requests and keeps its models in memory.
+
+    It is restarted before a request if it has died or is an hour old, which frees leaked memory.
+    """
+
+    def __init__(self, data: Path) -> None:
+        """Start the worker for the client's state directory ``data``."""
+        self._data = str(data)
+        self._start()
+
+    def handle(self, message: Message, node: int, config: RunConfig) -> Message:
+        """Return the reply to a request, or an error message if the process dies."""
+        if not self._process.is_alive() or time.monotonic() > self._expires:
+            self.stop()
+            self._start()
+        try:
+            self._pipe.send((message, node, config))
+            reply: Message = self._pipe.recv()
+        except (EOFError, OSError):
+            self.stop()  # Restart now, since a dead process briefly still appears to be alive.
+            self._start()
+            return Message(Error(_CRASHED, "the client's process died"), reply_to=message)
+        return reply
+
+    def stop(self) -> None:
+        """Kill the worker process."""
+        self._pipe.close()
+        self._process.kill()
+        self._process.join()
+
+    def _start(self) -> None:
+        self._process, self._pipe = _fork("clients", handle_requests, self._data)
+        self._expires = time.monotonic() + MAX_LIFETIME_SECONDS
+
+
+def handle_requests(pipe: Connection, data: str) -> None:
+    """Run the ClientApp on each request from ``pipe`` until the pipe is closed."""
+    app = client_app()
+    while True:
+        try:
+            message, node, config = pipe.recv()
+        except EOFError:
+            return
+        run = message.metadata.run_id
+        context = Context(run, node, {"data-dir": data}, RecordDict(), config)
+        try:
+            reply = app(message, context)
+        except Exception as error:  # Unknown request type; handlers return errors as refusals.
+            logger.error("Request %s failed: %r", message.metadata.message_type, error)
+            reply = Message(Error(_RAISED, type(error).__name__), reply_to=message)
+        pipe.send(reply)
+
+
+class ForkedCall(Generic[T]):
+    """A function call in a forked process. ``stage`` is its latest progress label."""
+
+    def __init__(self, app: str, function: Callable[..., T], *arguments: object) -> None:
+        self._process, self._pipe = _fork(app, _call, function, arguments)
+        self.stage, self._outcome = "starting", list[T | FedkdError]()
+
+    def done(self, timeout: float | None = 0) -> bool:
+        """Return whether the call has ended, waiting ``timeout`` seconds for each sign of life."""
+        try:
+            while not self._outcome and self._pipe.poll(timeout):
+                self.stage, *self._outcome = self._pipe.recv()
+        except (EOFError, OSError):
+            message = "The worker process died. See logs/fedkd.log or the service's output."
+            self._outcome = [DeployError(message, code="process_died")]
+        return bool(self._outcome)
+
+    def result(self) -> T:
+        """Wait for the return value. Raise the call's :class:`FedkdError`, or one for a crash."""
+        self.done(None)
+        self.kill()
+        if isinstance(outcome := self._outcome[0], FedkdError):
+            raise outcome
+        return outcome
+
+    def kill(self) -> None:
+        """End the process."""
+        self._process.kill()
+        self._process.join()
+
+
+def _call(pipe: Connection, function: Callable[..., object], arguments: tuple[object, ...]) -> None:
+    STAGE_LISTENERS.append(lambda label: pipe.send([label]))
+    try:
+        pipe.send(["done", function(*arguments)])
+    except FedkdError as error:
+        pipe.send(["failed", error])
+
+
+def repeat(step: Callable[[], None], seconds: float) -> threading.Thread:
+    """Call ``step`` forever in a thread. A bad message or an outage must not stop a service."""
+
+    def loop() -> None:
+        while True:
+            try:
+                step()
+            except Exception as error:
+                logger.warning("Retrying after %.1000r", error)
+                time.sleep(1)
+            time.sleep(seconds)
+
+    thread = threading.Thread(target=loop, daemon=True)
+    thread.start()
+    return thread

@@ -1,0 +1,181 @@
+"""Resolve and validate the resources of each model, and describe where tasks will run."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import joblib
+import torch
+
+from fedkd._utils.files import hash_directory
+from fedkd.app.engines.tasks import TOPIC_MODEL, Role
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.errors import EngineError, ScenarioError, closest
+from fedkd.federation.privacy.policy import POLICY_FILE
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models import MODELS
+
+_RAY_UNITS = {"CPU": ("num_cpus", 1.0), "GPU": ("num_gpus", 1.0), "memory": ("memory_gb", 1e9)}
+_GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL
+
+
+@dataclass(frozen=True)
+class MachineResources:
+    """A machine's number of CPU cores, GPU names and memory in bytes."""
+
+    cores: int
+    gpus: tuple[str, ...]
+    memory: float
+
+
+class Demand(NamedTuple):
+    """The need for one resource: its scenario key, its value and the amount in Ray's units."""
+
+    key: str
+    value: float
+    amount: float
+
+
+def detect_resources() -> MachineResources:
+    """Detect the resources available to this process, respecting container CPU limits."""
+    count = torch.cuda.device_count() if any(Path(file).exists() for file in _GPU_DRIVERS) else 0
+    return MachineResources(
+        cores=joblib.cpu_count(),
+        gpus=tuple(torch.cuda.get_device_name(index) for index in range(count)),
+        memory=float(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")),
+    )
+
+
+def ray_request(
+    run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, has_gpus: bool
+) -> dict[str, Demand]:
+    """Return a task's demand for "CPU", "GPU" and "memory", each from the most specific table."""
+    kind, devices = model.get("model", "bow"), model.get("num_devices", 1)
+    on_gpu = not getattr(MODELS.find(kind), "cpu_only", False) and (
+        run.device == "cuda" or (run.device == "auto" and has_gpus)
+    )
+    defaults = {"CPU": max(devices, run.threads or 1), "GPU": devices * on_gpu, "memory": 0}
+    tables = {
+        "run.resources": run.resources,
+        f"run.resources.{role}": getattr(run.resources, role),
+        f"run.resources.models.{kind}": run.resources.models.get(kind),
+    }
+    request = {}
+    for name, (field, unit) in _RAY_UNITS.items():
+        request[name] = Demand(f"run.resources.{role}.{field}", defaults[name], defaults[name])
+        for path, table in tables.items():
+            if (value := getattr(table, field, None)) is not None:
+                request[name] = Demand(f"{path}.{field}", value, value * unit)
+    return request
+
+
+def client_task_options(
+    scenario: Scenario, folder: RunDirectory, names: Sequence[str], index: int, message_type: str
+) -> dict[str, Any]:
+    """Return the ``Task`` options for a request to a simulated client."""
+    name, state = f"seed {folder.root.name}, {names[index]}", folder.client(index)
+    role, model = "teacher", scenario.teacher.for_client(index, names[index]).settings
+    if scenario.topics:
+        model = TOPIC_MODEL
+    elif message_type == "query.send_student":
+        role, model = "student", scenario.student.settings
+    key = repr((name, model, hash_directory(state, "private.jsonl", POLICY_FILE)))
+    if model["model"] == "endpoint":  # All clients and seeds share its cached responses.
+        key = repr((model.get("url"), model.get("name")))
+    files = {"reads": [folder.public], "writes": [state]}
+    return {"name": name, "role": role, "model": model, "key": key, **files}
+
+
+def find_shortage(
+    request: Mapping[str, Demand], nodes: Iterable[Mapping[str, float]]
+) -> Demand | None:
+    """Return the demand that rules out the last of the nodes, or None if a node fits."""
+    for name, demand in request.items():
+        nodes = [node for node in nodes if node.get(name, 0.0) >= demand.amount]
+        if not nodes:
+            return demand
+    return None
+
+
+def relative_cost(model: Mapping[str, Any]) -> int:
+    """Rank a model by its compute cost, so that slow tasks can start first."""
+    kind = None if model == TOPIC_MODEL else MODELS.find(model.get("model", "bow"))
+    return 0 if kind is None else kind.relative_cost
+
+
+def cluster_address(configured: str | None) -> str | None:
+    """Validate the configured address or ``RAY_ADDRESS``; return None for a local Ray instance."""
+    address = configured or os.environ.get("RAY_ADDRESS") or "local"
+    if not re.fullmatch(r"auto|local|[^/\s]+:\d{1,5}", address):
+        raise address_error(configured, "it must be HOST:PORT, auto or local", "invalid_address")
+    return None if address == "local" else address
+
+
+def address_error(configured: str | None, problem: str, code: str) -> EngineError:
+    """Build an error that names the setting which the cluster's address came from."""
+    return EngineError(
+        f"$key is $value, but {problem}.",
+        key="run.resources.address" if configured else "RAY_ADDRESS",
+        value=configured or os.environ.get("RAY_ADDRESS"),
+        code=code,
+        hint="Run fedkd on a node of the cluster or with `ray job submit`, and use the address "
+        "printed by `ray start --head`. 'local' starts Ray on this machine.",
+    )
+
+
+def plan_placement(scenario: Scenario, machine: MachineResources | None = None) -> str:
+    """Validate the requested resources and describe in one line where the models will run.
+
+    Raises:
+        ScenarioError: If a model requires more resources than the machine has.
+        EngineError: If the address of the Ray cluster is malformed.
+    """
+    run, machine = scenario.run, machine or detect_resources()
+    for kind in run.resources.models:
+        if kind not in (kinds := [*MODELS.names(), TOPIC_MODEL["model"]]):
+            key, guess = "run.resources.models", closest(kind, kinds)
+            raise ScenarioError(
+                "Unknown model $value in $key.", key=key, value=kind, suggestion=guess
+            )
+    if run.backend == "remote":
+        return "one machine per client"
+    gpus = () if run.device == "cpu" else machine.gpus
+    hardware = ", ".join(
+        [f"{machine.cores} CPU cores", *(f"{n} × {g}" for g, n in Counter(gpus).items())]
+    )
+    if run.backend == "inline":
+        count = min(scenario.clients.count, run.num_workers)
+        schedule = "one client at a time" if count == 1 else f"{count} clients at once"
+        return f"{schedule}, with {hardware}"
+    if "ray" in sys.modules and sys.modules["ray"].is_initialized():
+        return "as many models as fit on the connected cluster"
+    if address := cluster_address(run.resources.address):
+        return f"as many models as fit on the cluster at {address}"
+    _check_fits(scenario, machine)
+    return f"as many models as fit on {hardware}"
+
+
+def _check_fits(scenario: Scenario, machine: MachineResources) -> None:
+    node = {"CPU": machine.cores, "GPU": len(machine.gpus), "memory": machine.memory}
+    teacher = scenario.teacher
+    models: list[tuple[Role, dict[str, Any]]] = [("student", scenario.student.settings)]
+    models += [("teacher", teacher.settings | t.settings) for t in (teacher, *teacher.override)]
+    for role, settings in models:
+        model = TOPIC_MODEL if scenario.topics else settings
+        request = ray_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
+        if shortage := find_shortage(request, [node]):
+            raise ScenarioError(
+                f"$key is $value, but this machine has {machine.cores} cores, {node['GPU']} GPUs "
+                f"and {machine.memory / 1e9:.0f} GB of memory.",
+                key=shortage.key,
+                value=shortage.value,
+                hint="Lower it, or set `run.resources.address` to use a Ray cluster.",
+            )

@@ -1,0 +1,257 @@
+"""The Ray engine: client requests, students and baselines run as stateless Ray tasks.
+
+Seeds and sweep trials only coordinate, so they are threads of the driver. These threads take turns
+whenever one waits for Ray, because PyTorch's random state and thread limits are process-wide.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import threading
+import time
+import uuid
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import contextmanager
+from contextvars import copy_context
+from dataclasses import dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray import exceptions
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from fedkd._utils.cache.keys import code_hash
+from fedkd._utils.cache.stages import CACHE_VARIABLE
+from fedkd._utils.heartbeat import INTERVAL_SECONDS
+from fedkd._utils.progress import log_status
+from fedkd._utils.remote_files import DriverService
+from fedkd.app.engines import ray_worker
+from fedkd.app.engines.placement import find_shortage, ray_request, relative_cost
+from fedkd.app.engines.ray_cluster import connect
+from fedkd.app.engines.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
+from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.errors import EngineError
+
+logger = logging.getLogger(__name__)
+
+MAX_IN_FLIGHT = 512  # tasks per seed
+MAX_CONCURRENT_RUNS = 16
+MAX_RETRIES = 3  # after the death of a worker or node
+_JOB_DIR = "working_dir_files"  # where Ray unpacks the working directory of a job
+_CRASHES = (exceptions.WorkerCrashedError, exceptions.OutOfMemoryError, exceptions.NodeDiedError)
+
+
+@dataclass
+class _Submitted:
+    index: int
+    task: Task[Any]
+    id: str = field(default_factory=lambda: uuid.uuid4().hex)
+    last_feasible: float = field(default_factory=time.monotonic)
+
+
+@dataclass(frozen=True)
+class RayEngine:
+    """Submit tasks to Ray and monitor their heartbeats. Create it with :func:`open_ray`."""
+
+    config: ExecutionConfig
+    plugins: tuple[str, ...]
+    driver: ray_worker.DriverInfo
+    has_gpus: bool
+    turn: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(0))
+    stopped: threading.Event = field(default_factory=threading.Event)
+    running_keys: set[Hashable] = field(default_factory=set)
+    used_nodes: set[str] = field(default_factory=set)
+
+    def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
+        """Run tasks, the most expensive models first, and yield their results in order."""
+        queue = sorted(enumerate(tasks), key=lambda item: (relative_cost(item[1].model), -item[0]))
+        running: dict[Any, _Submitted] = {}
+        results: dict[int, Any] = {}
+        next_index, last_check = 0, time.monotonic()
+        try:
+            while queue or running:
+                self._submit(queue, running)
+                for ref in self._wait(list(running)):
+                    item = running.pop(ref)
+                    self.running_keys.discard(item.task.key)
+                    results[item.index] = self._result(ref, item.task)
+                if time.monotonic() - last_check > INTERVAL_SECONDS:
+                    for ref in list(self._find_stalled(running)):
+                        item = running.pop(ref)
+                        self._cancel(ref, item)
+                        results[item.index] = None
+                    last_check = time.monotonic()
+                while next_index in results:
+                    yield results.pop(next_index)
+                    next_index += 1
+        finally:
+            for ref, item in running.items():
+                self._cancel(ref, item)
+
+    def coordinate(
+        self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
+    ) -> Iterator[Result]:
+        """Run functions that submit tasks in cooperative threads; yield the results in order."""
+
+        def call(*arguments: Any) -> Result:
+            with self.turn:
+                return function(*arguments)
+
+        threads = ThreadPoolExecutor(MAX_CONCURRENT_RUNS)
+        try:
+            for future in [threads.submit(copy_context().run, call, *args) for args in calls]:
+                with self._yield_turn():
+                    result = future.result()
+                yield result
+        except (KeyboardInterrupt, SystemExit):
+            self.stopped.set()
+            raise
+        finally:
+            with self._yield_turn():
+                threads.shutdown(cancel_futures=True)
+
+    @contextmanager
+    def _yield_turn(self) -> Iterator[None]:
+        self.turn.release()
+        try:
+            yield
+        finally:
+            self.turn.acquire()
+
+    def _wait(self, refs: list[Any]) -> list[Any]:
+        with self._yield_turn():
+            if refs:
+                ray.wait(refs, timeout=INTERVAL_SECONDS)
+            else:  # Other threads are running tasks with the same keys.
+                time.sleep(0.05)
+        if self.stopped.is_set():
+            raise CancelledError
+        return ray.wait(refs, num_returns=len(refs), timeout=0)[0]
+
+    def _submit(self, queue: list[tuple[int, Task[Any]]], running: dict[Any, _Submitted]) -> None:
+        blocked = []
+        while queue and len(running) < MAX_IN_FLIGHT:
+            index, task = queue.pop()
+            if task.key is not None and task.key in self.running_keys:
+                blocked.append((index, task))
+                continue
+            item = _Submitted(index, task)
+            request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+            uses_cuda = bool(request["GPU"].amount) and self.config.device != "cpu"
+            remote = _remote_function(uses_cuda, *(demand.amount for demand in request.values()))
+            cache_setting = os.environ.get(CACHE_VARIABLE, "")
+            payload = ray_worker.serialize((replace(task, runtime=self.config), cache_setting))
+            running[remote.remote(self.driver, self.plugins, item.id, payload)] = item
+            self.running_keys.add(task.key)
+        queue.extend(reversed(blocked))
+
+    def _cancel(self, ref: Any, item: _Submitted) -> None:
+        if ray.is_initialized():  # An abandoned iterator may outlive the connection.
+            ray.cancel(ref, force=True)
+        self.running_keys.discard(item.task.key)
+
+    def _result(self, ref: Any, task: Task[Any]) -> Any:
+        try:
+            node, result = ray.get(ref)
+        except _CRASHES as error:
+            request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+            raise EngineError(
+                f"The worker for {task.name} died repeatedly, probably from a lack of memory.",
+                key=request["memory"].key,
+                code="worker_died",
+                hint=f"Raise `{request['memory'].key}` or lower `{task.role}.batch_size`, then "
+                "run the command again to resume.",
+            ) from error
+        except exceptions.RayError as error:
+            missing_module = "ModuleNotFoundError" in str(error)
+            if isinstance(error, exceptions.RayTaskError) and not missing_module:
+                raise error.cause from error
+            raise EngineError(
+                f"Ray could not run {task.name}: {str(error).strip()[-300:]}",
+                code="ray_failed",
+                hint="Check `ray status`, and that every node has fedkd and your packages.",
+            ) from error
+        self.used_nodes.add(node)
+        if isinstance(result, Exception):
+            raise result
+        return pickle.loads(result)
+
+    def _find_stalled(self, running: dict[Any, _Submitted]) -> Iterator[Any]:
+        """Show the progress of running tasks, and yield those that have exceeded their timeout."""
+        nodes = _live_nodes()
+        beats = ray.get(self.driver.service.heartbeats.remote([s.id for s in running.values()]))
+        for ref, item in running.items():
+            node, progress, idle, arrival = beats.get(item.id, ("", "", 0.0, 0.0))
+            if node not in nodes:  # Queued, or being rescheduled after its node died.
+                self._check_feasible(item, nodes.values())
+                continue
+            item.last_feasible = time.monotonic()
+            log_status(item.task.name, progress)
+            if max(idle, time.monotonic() - arrival - GRACE_SECONDS) > item.task.timeout:
+                yield ref
+
+    def _check_feasible(self, item: _Submitted, nodes: Iterable[dict[str, float]]) -> None:
+        """Give the autoscaler ``run.timeout`` seconds to add a node that fits a pending task."""
+        request = ray_request(self.config, item.task.role, item.task.model, has_gpus=self.has_gpus)
+        shortage = find_shortage(request, nodes)
+        if shortage is None:
+            item.last_feasible = time.monotonic()
+            return
+        log_status("Ray", f"waiting for a node with {shortage.key} = {shortage.value:g}")
+        if time.monotonic() - item.last_feasible > self.config.timeout:
+            raise EngineError(
+                f"$key is $value, but no such Ray node joined within {self.config.timeout:g} s.",
+                key=shortage.key,
+                value=shortage.value,
+                hint="Lower it, add a node, or raise `run.timeout` to wait longer for autoscaling.",
+            )
+
+
+@contextmanager
+def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator[None]:
+    """Run the tasks of the enclosed block on Ray. Nested blocks share one connection."""
+    if isinstance(outer := ENGINE.get(), RayEngine):
+        with use_engine(replace(outer, config=config, plugins=plugins)):
+            yield
+        return
+    if "://" not in config.output_dir and _JOB_DIR in Path(config.output_dir).resolve().parts:
+        logger.warning(
+            "The results are in the Ray job's working directory, which Ray deletes. Set "
+            "`run.output_dir` to an absolute path or a URL to keep them."
+        )
+    with connect(config.resources.address):
+        node, session = ray.get_runtime_context().get_node_id(), uuid.uuid4().hex
+        service = _on_node(DriverService, node, max_concurrency=64).remote()
+        driver = ray_worker.DriverInfo(session, node, service, code_hash(), Path.cwd(), Path.home())
+        engine = RayEngine(config, plugins, driver, any("GPU" in n for n in _live_nodes().values()))
+        try:
+            with use_engine(engine):
+                yield
+        finally:
+            engine.stopped.set()
+            ray.kill(service)
+            others = engine.used_nodes.intersection(_live_nodes()) - {node}
+            refs = [_on_node(ray_worker.remove_scratch_dir, n).remote(session) for n in others]
+            ray.wait(refs, num_returns=len(refs), timeout=GRACE_SECONDS)
+
+
+@cache
+def _remote_function(uses_cuda: bool, num_cpus: float, num_gpus: float, memory: float) -> Any:
+    # A process cannot switch GPUs once it has initialized CUDA, so it runs only one such task.
+    options: dict[str, Any] = {"max_calls": int(uses_cuda), "max_retries": MAX_RETRIES}
+    remote = ray.remote(num_cpus=num_cpus, num_gpus=num_gpus, memory=int(memory), **options)
+    return remote(ray_worker.execute)
+
+
+def _on_node(target: Any, node: str, **options: Any) -> Any:
+    strategy = NodeAffinitySchedulingStrategy(node, soft=False)
+    return ray.remote(target).options(num_cpus=0, scheduling_strategy=strategy, **options)
+
+
+def _live_nodes() -> dict[str, dict[str, float]]:
+    return {n["NodeID"]: n["Resources"] for n in ray.nodes() if n["Alive"]}  # type: ignore[no-untyped-call]  # untyped in Ray

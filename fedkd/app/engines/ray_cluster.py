@@ -1,0 +1,92 @@
+"""Start a private Ray instance or connect to an existing cluster, and clean up afterward."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, chdir, contextmanager, suppress
+from typing import Any
+
+import psutil
+import ray
+
+from fedkd._utils.files import BUNDLED_DIR
+from fedkd._utils.processes import wait_or_kill
+from fedkd.app.engines.placement import address_error, cluster_address
+
+CONNECT_TIMEOUT = 30.0
+EXIT_TIMEOUT = 5.0
+_MAX_TEMP_DIR_LENGTH = 32  # Unix socket paths are limited to 107 bytes, and Ray adds many.
+
+
+@contextmanager
+def connect(configured: str | None) -> Iterator[None]:
+    """Use the caller's Ray connection, the configured cluster, ``RAY_ADDRESS`` or a local Ray.
+
+    Raises:
+        EngineError: If the cluster is unreachable.
+    """
+    if ray.is_initialized():
+        yield
+        return
+    address = cluster_address(configured)
+    parent = None if len(tempfile.gettempdir()) <= _MAX_TEMP_DIR_LENGTH else "/tmp"
+    with ExitStack() as stack:
+        temporary = tempfile.TemporaryDirectory("", "fedkd-ray-", parent, True)
+        folder = stack.enter_context(temporary)
+        stack.callback(_shutdown, folder, dict(os.environ))
+        options: dict[str, Any] = {"log_to_driver": False, "logging_level": "CRITICAL"}
+        if address is None:
+            path = os.pathsep.join([str(BUNDLED_DIR.parents[1]), *filter(None, sys.path)])
+            os.environ.update(PYTHONPATH=path, RAY_TMPDIR=folder, RAY_USAGE_STATS_ENABLED="0")
+            # At Ray's default priority, other programs on this machine would starve the workers.
+            os.environ.setdefault("RAY_worker_niceness", "0")
+            options |= {"include_dashboard": False, "_temp_dir": folder}
+        else:
+            _check_reachable(address, configured)
+        # Ray puts the working directory first on the import path, where it could shadow fedkd.
+        with chdir(folder), warnings.catch_warnings(action="ignore", category=FutureWarning):
+            try:
+                ray.init(address or "local", **options)
+            except (RuntimeError, ValueError, ConnectionError) as error:
+                problem = f"Ray cannot connect to it ({error})"
+                raise address_error(configured, problem, "not_ray") from error
+        yield
+
+
+def _check_reachable(address: str, configured: str | None) -> None:
+    """Fail fast, since ``ray.init`` would retry for minutes and cannot be interrupted."""
+    host, _, port = address.rpartition(":")
+    command = [sys.executable, "-m", "ray.scripts.scripts", "health-check", "--address", address]
+    try:
+        if address != "auto":
+            socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT).close()
+        subprocess.run(command, capture_output=True, timeout=CONNECT_TIMEOUT, check=True)
+    except OSError as error:
+        raise address_error(configured, f"it is unreachable ({error})", "unreachable") from error
+    except subprocess.SubprocessError as error:
+        raise address_error(configured, "no Ray cluster responds", "not_ray") from error
+
+
+def _shutdown(folder: str, environment: dict[str, str]) -> None:
+    """Disconnect and stop the private instance in ``folder``, if any, despite a second Ctrl-C."""
+    with ExitStack() as stack:
+        if threading.current_thread() is threading.main_thread():
+            previous = signal.signal(signal.SIGINT, signal.SIG_IGN)
+            stack.callback(signal.signal, signal.SIGINT, previous)
+        processes = []  # Listed first, since they cannot be identified once orphaned.
+        for child in psutil.Process().children():
+            with suppress(psutil.Error):
+                if folder in " ".join(child.cmdline()):
+                    processes += [child, *child.children(recursive=True)]
+        ray.shutdown()
+        wait_or_kill(processes, EXIT_TIMEOUT)
+        os.environ.clear()
+        os.environ.update(environment)

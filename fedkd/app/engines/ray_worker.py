@@ -1,0 +1,122 @@
+"""Execute a task in a Ray worker, on a copy of the driver's files if it is on another node."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import pickle
+import platform
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray import cloudpickle
+
+from fedkd._utils.cache.keys import code_hash
+from fedkd._utils.cache.stages import CACHE_VARIABLE
+from fedkd._utils.files import file_lock
+from fedkd._utils.garbage_collection import tune_gc
+from fedkd._utils.heartbeat import ACTIVITY, heartbeats
+from fedkd._utils.progress import disable_progress
+from fedkd._utils.registry import load_plugins
+from fedkd._utils.remote_files import MIRROR, Mirror, fetch, publish
+from fedkd.errors import EngineError, FedkdError
+
+
+@dataclass(frozen=True)
+class DriverInfo:
+    """The driver's unique session name, node ID, service actor, source hash and directories."""
+
+    session: str
+    node: str
+    service: Any
+    code_hash: str
+    working_dir: Path
+    home: Path
+
+
+class _PathPickler(cloudpickle.Pickler):
+    def reducer_override(self, value: object) -> Any:
+        if not isinstance(value, Path):
+            return super().reducer_override(value)  # type: ignore[no-untyped-call]  # untyped in Ray
+        path = mirror.to_driver(value) if (mirror := MIRROR.get()) else value
+        return _load_path, (str(path),)
+
+
+def _load_path(path: str) -> Path:
+    return mirror.to_local(Path(path)) if (mirror := MIRROR.get()) else Path(path)
+
+
+def serialize(value: object) -> bytes:
+    """Pickle a value so that each ``Path`` in it points to the receiver's copy of the file."""
+    buffer = io.BytesIO()
+    _PathPickler(buffer).dump(value)  # type: ignore[no-untyped-call]  # untyped in Ray
+    return buffer.getvalue()
+
+
+def execute(
+    driver: DriverInfo, plugins: tuple[str, ...], task_id: str, payload: bytes
+) -> tuple[str, bytes | FedkdError]:
+    """Run a serialized task. Return this node's ID and the serialized result or a user error."""
+    tune_gc()
+    node = ray.get_runtime_context().get_node_id()
+    try:
+        _check_code(driver.code_hash)
+        with _driver_files(driver, node), disable_progress():
+            load_plugins(plugins)
+            task, cache = pickle.loads(payload)
+            os.environ[CACHE_VARIABLE] = cache if cache in ("", "off") else str(_load_path(cache))
+            for path in (*task.reads, *task.writes):
+                fetch(path)
+            with heartbeats(partial(driver.service.beat.remote, task_id, node)):
+                result = task.run()
+                with ACTIVITY.busy():
+                    for path in task.writes:
+                        publish(path)
+            return node, serialize(result)
+    except FedkdError as error:  # If raised, Ray would add a traceback to its message.
+        return node, error
+
+
+def _check_code(expected: str) -> None:
+    if code_hash() != expected:
+        raise EngineError(
+            "The Ray node $value runs a different version of fedkd than the driver.",
+            value=platform.node(),
+            code="version_mismatch",
+            hint="Install the same fedkd on every node.",
+        )
+
+
+@contextmanager
+def _driver_files(driver: DriverInfo, node: str) -> Iterator[None]:
+    with ExitStack() as stack:
+        if node == driver.node:
+            os.chdir(driver.working_dir)
+        else:
+            for slot in itertools.count():  # Concurrent tasks never share a copy.
+                root = _scratch_dir(driver.session) / str(slot)
+                with suppress(BlockingIOError):
+                    stack.enter_context(file_lock(root.with_suffix(".lock"), wait=False))
+                    break
+            mirror = Mirror(root, driver.service, driver.working_dir, driver.home)
+            stack.callback(MIRROR.reset, MIRROR.set(mirror))
+        yield
+
+
+def _scratch_dir(session: str) -> Path:
+    folder = Path(tempfile.gettempdir()).resolve() / f"fedkd-{session}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    return folder
+
+
+def remove_scratch_dir(session: str) -> None:
+    """Delete this node's copies of the driver's files."""
+    shutil.rmtree(_scratch_dir(session), ignore_errors=True)

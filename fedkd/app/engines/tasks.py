@@ -1,0 +1,100 @@
+"""Independent units of work, which run in this process, in a worker pool or on Ray.
+
+Each task is separately seeded, so results do not depend on where or in which order tasks run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass, field
+from itertools import starmap
+from pathlib import Path
+from typing import Any, Generic, Literal, Protocol, TypeVar
+
+from fedkd._utils.runtime import RUNTIME, RuntimeConfig
+
+Result = TypeVar("Result")
+Role = Literal["teacher", "student"]
+TOPIC_MODEL = {"model": "topics"}
+GRACE_SECONDS = 30.0  # Native code that holds the GIL can delay heartbeats.
+
+
+@dataclass(frozen=True)
+class Task(Generic[Result]):
+    """A picklable function call, with the resources and files that it needs.
+
+    Attributes:
+        function: Function to call. It may run again if its worker dies.
+        arguments: Its arguments. On another Ray node, each ``Path`` points to a local copy.
+        name: Label in progress and error messages.
+        role: Selects the resources, together with ``model``. Baselines count as students.
+        model: Type and settings of the model that the task runs.
+        reads: Files and directories to copy to the worker.
+        writes: Files and directories to copy to the worker and back. Cached stages and
+            checkpoints copy their own files.
+        timeout: Seconds without activity after which a worker is killed. The result is then None.
+        key: Tasks with equal keys do not overlap on Ray, so that they can share cached stages.
+        runtime: Hardware settings, by default those of the code that creates the task.
+    """
+
+    function: Callable[..., Result]
+    arguments: tuple[Any, ...]
+    name: str = "task"
+    role: Role = "student"
+    model: Mapping[str, Any] = field(default_factory=dict)
+    reads: Sequence[Path] = ()
+    writes: Sequence[Path] = ()
+    timeout: float = math.inf
+    key: Hashable = None
+    runtime: RuntimeConfig | None = field(default_factory=RUNTIME.get)
+
+    def run(self) -> Result:
+        """Call the function in this process."""
+        context = copy_context()
+        context.run(RUNTIME.set, self.runtime)
+        return context.run(self.function, *self.arguments)
+
+
+class Engine(Protocol):
+    """A backend that runs tasks outside this process."""
+
+    def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
+        """Run tasks in parallel and yield their results in order."""
+
+    def coordinate(
+        self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
+    ) -> Iterator[Result]:
+        """Run calls that submit their own tasks concurrently, and yield their results in order."""
+
+
+ENGINE: ContextVar[Engine | None] = ContextVar("engine", default=None)
+
+
+@contextmanager
+def use_engine(engine: Engine) -> Iterator[None]:
+    """Run the tasks of the enclosed block on ``engine``."""
+    token = ENGINE.set(engine)
+    try:
+        yield
+    finally:
+        ENGINE.reset(token)
+
+
+def run_tasks(tasks: Iterable[Task[Result]]) -> Iterator[Result]:
+    """Yield the result of each task in order, from the active engine or else from this process.
+
+    Exceptions propagate to the caller; :class:`EngineError` is raised if a worker dies for good.
+    """
+    engine = ENGINE.get()
+    return (task.run() for task in tasks) if engine is None else engine.run(tasks)
+
+
+def coordinate(
+    function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
+) -> Iterator[Result]:
+    """Yield ``function(*call)`` in order, overlapping seeds or trials if an engine is active."""
+    engine = ENGINE.get()
+    return starmap(function, calls) if engine is None else engine.coordinate(function, calls)

@@ -1,0 +1,216 @@
+"""Write a simulated federation to disk: the public datasets and one directory per client."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from importlib import metadata
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import write_arrays, write_json, write_text
+from fedkd._utils.format_version import write_marker
+from fedkd._utils.runtime import RuntimeConfig, default_device
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import dump_scenario
+from fedkd.app.tasks.classification.label_sets import resolve_label_sets
+from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.task_type import get_task
+from fedkd.data.config import LabelsConfig
+from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.samples import Samples
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.storage import write_dataset
+from fedkd.federation.adversaries import AttackConfig, attacks_by_client
+from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.run_directory import Manifest, RunDirectory
+from fedkd.models import is_pretrained
+from fedkd.models.runtime import describe_device, num_threads
+from fedkd.models.spec import ModelSpec
+
+_PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "datasets")
+SHARED_TEXTS_DIR = "../../public"
+
+
+def prepare_run(scenario: Scenario, seed: int) -> RunDirectory:
+    """Create a seed's run directory and partition the data, unless it is already prepared."""
+    folder = RunDirectory(scenario.folder(seed))
+    folder.check_format()
+    if not folder.scenario.is_file():
+        write_scenario(folder, scenario)
+    if not folder.manifest.is_file():
+        federation = get_task(scenario).prepare(scenario, seed, folder)
+        write_federation(scenario, seed, federation, folder)
+    return folder
+
+
+def write_federation(
+    scenario: Scenario, seed: int, federation: Federation, folder: RunDirectory
+) -> None:
+    """Write the directory of every simulated client, then the server's files."""
+    names = [client.name for client in federation.clients]
+    attacks = attacks_by_client(scenario.adversary, names)
+    label_sets = resolve_label_sets(scenario.labels, federation, names)
+    for index, client in enumerate(federation.clients):
+        client_dir = folder.client(index)
+        client_dir.mkdir(parents=True, exist_ok=True)
+        for name, split in (("private", client.train), ("test", client.test)):
+            if len(split) or name == "private":  # Avoid many empty files in large federations.
+                split.write(client_dir / f"{name}.jsonl")
+        config = build_client_config(
+            scenario,
+            seed,
+            client.name,
+            class_names=federation.class_names,
+            teacher=scenario.teacher.for_client(index, client.name),
+            num_augmented=federation.num_augmented,
+            texts=SHARED_TEXTS_DIR,
+            plugins=scenario.plugins,
+        )
+        config = replace(config, label_set=label_sets.get(client.name))
+        with_attack(config, attacks.get(client.name), scenario.labels, federation).write(client_dir)
+    tests = [client.test for client in federation.clients]
+    owner = np.repeat(np.arange(len(tests)), [len(split) for split in tests])
+    write_server_files(
+        folder,
+        federation,
+        tests,
+        truth={"client": owner, **_fine_labels(federation)},
+        clients=_client_statistics(scenario, federation),
+        inputs=get_task(scenario).input_hashes(scenario),
+    )
+
+
+def write_scenario(folder: RunDirectory, scenario: Scenario) -> None:
+    """Record the resolved scenario and the software versions of a run."""
+    write_marker(folder.root)  # first: a scenario without a marker means an incompatible run
+    write_text(folder.scenario, dump_scenario(scenario, folder.root))
+    write_json(folder.root / "environment.json", environment_info())
+
+
+def write_server_files(
+    folder: RunDirectory,
+    data: Federation | PublicSets,
+    tests: Sequence[Samples],
+    *,
+    truth: Mapping[str, Int64Array],
+    clients: Mapping[str, Mapping[str, Any]],
+    inputs: Mapping[str, str] | None = None,
+) -> None:
+    """Write the public datasets, their labels and the manifest, for a simulation or a deployment.
+
+    The test set is the concatenation of ``tests``. ``truth`` holds further per-sample annotations;
+    ``clients`` and ``inputs`` go into the :class:`~fedkd.federation.run_directory.Manifest`.
+    """
+    write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
+    write_dataset(folder.public / "test.jsonl", concat_inputs(split.inputs for split in tests))
+    labels = np.concatenate([split.label for split in tests])
+    write_arrays(folder.test_labels, {"test": labels, "transfer": data.transfer.label, **truth})
+    size = len(data.transfer)
+    manifest = Manifest(
+        data.class_names, data.values, data.coordinates, clients, size, data.warnings, inputs
+    )
+    write_json(folder.manifest, asdict(replace(manifest, num_augmented=data.num_augmented)))
+
+
+def build_client_config(
+    scenario: Scenario,
+    seed: int,
+    name: str,
+    *,
+    class_names: tuple[str, ...],
+    teacher: ModelSpec,
+    texts: str,
+    plugins: tuple[str, ...],
+    num_augmented: int = 0,
+    deployed: bool = False,
+) -> ClientConfig:
+    """Build a client's configuration for one seed of a scenario.
+
+    ``texts`` is the directory of the public datasets, relative to the client's directory.
+    A ``deployed`` client draws unpredictable noise.
+    """
+    run = scenario.run
+    return ClientConfig(
+        name=name,
+        seed=seed,
+        class_names=class_names,
+        teacher=teacher,
+        encoding=scenario.release.encoding,
+        num_augmented=num_augmented,
+        top_k=scenario.release.top_k,
+        bias_estimator=scenario.release.bias_estimator,
+        num_bias_inputs=scenario.release.num_bias_inputs,
+        public_dir=texts,
+        # A deployed client's operator chooses its hardware.
+        runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
+        faults=scenario.faults,
+        secure_aggregation=scenario.privacy is not None and scenario.privacy.secure_aggregation,
+        code_version=scenario.run.code_version,
+        deployed=deployed,
+        plugins=plugins,
+        instance_weights=scenario.needs_instance_weights,
+        rounds=scenario.rounds,
+        pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
+        student=scenario.student if scenario.clients.evaluate_student else None,
+    )
+
+
+def with_attack(
+    config: ClientConfig,
+    attack: AttackConfig | None,
+    labels_config: LabelsConfig,
+    source: Federation | PublicSets,
+) -> ClientConfig:
+    """Add an attack (None for an honest client) to a client's configuration.
+
+    The ground cost is added too if the attack needs it.
+    """
+    config = replace(config, adversary=attack)
+    if not needs_ground_cost(config):
+        return config
+    spaces = build_label_spaces(labels_config, (), source)
+    cost = tuple(map(tuple, spaces[labels_config.geometry].cost.tolist()))
+    return replace(config, ground_cost=cost)
+
+
+def needs_ground_cost(config: ClientConfig) -> bool:
+    """Return whether a client's attack uses the cost between classes."""
+    return config.adversary is not None and config.adversary.kind == "farthest"
+
+
+def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:
+    num_classes = len(federation.class_names)
+    return {
+        client.name: {
+            "num_samples": len(client.train),
+            "num_test": len(client.test),
+            "label_counts": np.bincount(client.train.label, minlength=num_classes).tolist(),
+            "teacher": scenario.teacher.for_client(index, client.name).model,
+            "pretrained": is_pretrained(scenario.teacher.for_client(index, client.name).model),
+        }
+        for index, client in enumerate(federation.clients)
+    }
+
+
+def environment_info() -> dict[str, object]:
+    """Return the platform and package versions, for reproducibility."""
+    return {
+        "python": platform.python_version(),
+        "system": platform.system(),
+        "machine": platform.machine(),
+        "device": describe_device(default_device()),
+        "threads": num_threads(),
+        "packages": {name: metadata.version(name) for name in _PACKAGES},
+    }
+
+
+def _fine_labels(federation: Federation) -> dict[str, Int64Array]:
+    """Encode the transfer samples' domains as integer labels, if every sample has a domain."""
+    domains = federation.transfer.domain
+    if not domains or "" in domains:
+        return {}
+    return {"fine": np.unique(domains, return_inverse=True)[1].astype(np.int64)}

@@ -1,0 +1,323 @@
+"""Detection of the column roles and the class order of a dataset, for ``fedkd init``."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from decimal import Decimal
+from itertools import filterfalse, permutations
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_label
+from fedkd.data.readers.sources import ResolvedSource, read_source
+from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
+from fedkd.data.samples import unknown_name_error
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import parse_column
+from fedkd.errors import DataError
+
+Columns = Mapping[str, Sequence[Any]]
+
+_PATTERNS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+_NAMES, _TABLE, _SCALES = _PATTERNS["columns"], _PATTERNS["table"], _PATTERNS["scales"]
+_DOMAINS = [f"{name}( name| id)?" for name in _NAMES["domain"]]
+_AMOUNT = re.compile(r"(\d+)[\s_-]+([^\W\d]+?)s?")  # "1 star", "2 stars"
+_WORD_START = re.compile(r"(?<!\S)[^\W\d]|[\u0e00-\u0eff\u3040-\u9fff]")  # Thai, CJK: no spaces
+_MAX_LEVELS = 11  # a scale from 0 to 10
+_MAX_CLASSES, _MAX_GUESSED_CLASSES = 200, 30
+_MAX_DOMAINS = 20
+_SENTENCE_LENGTH = 6  # in words
+
+
+@dataclass(frozen=True)
+class ColumnRoles:
+    """Names of the text, label and domain columns; None if unknown or absent.
+
+    ``text`` is "" for other input types, whose columns are ``features``.
+    """
+
+    text: str | None
+    label: str | None
+    domain: str | None
+    features: tuple[str, ...] = ()
+    input_type: str = "table"
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataProfile(ColumnRoles):
+    """The column roles and summary statistics of a dataset.
+
+    Attributes:
+        num_samples: Number of valid training samples.
+        class_counts: Number of samples per class, in order of first occurrence.
+        domain_counts: Number of samples per domain.
+        columns: All column names.
+        inputs: The training samples of all sources.
+    """
+
+    num_samples: int
+    label: str
+    class_counts: Mapping[str, int]
+    domain_counts: Mapping[str, int]
+    columns: tuple[str, ...]
+    inputs: Inputs
+
+    @property
+    def unused(self) -> list[str]:
+        """Names of the columns without a role."""
+        used = {self.text, self.label, self.domain, *self.features}
+        return [name for name in self.columns if name not in used]
+
+
+def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequence[Any]]:
+    """Return every column of the first file of a split by name.
+
+    Raises:
+        DataError: If the file is empty or has no header.
+    """
+    from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
+
+    files, origin = source.files[split][:1], source.spec
+    if files[0].suffix.lower() == NPZ_SUFFIX:
+        return {"label": ()}  # The reader knows the roles of the arrays.
+    columns = dict(read_files(files, origin, AllColumns()).values)
+    if not any(len(values) for values in columns.values()):
+        raise DataError("The file has no data rows.", file=origin, code="empty_file")
+    if _lacks_header(columns):
+        message = f"The first line, {', '.join(columns)[:60]!r}, does not look like a header."
+        hint = "Add a header line such as `text,label`."
+        raise DataError(message, file=origin, code="missing_header", hint=hint)
+    return columns
+
+
+def _lacks_header(columns: Columns) -> bool:
+    """Guess that the header is really data if a column name recurs as a value of its column."""
+    typical = *_NAMES["text"], *_TABLE["label"][:2]
+    if "0,1,2,3" in ",".join(columns) or any(_matches(name, *typical) for name in columns):
+        return False
+    return any(
+        count[to_class_name(name)] > 1 and len(count) <= _MAX_CLASSES
+        for name, count in _count_values(columns).items()
+    )
+
+
+def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
+    """Guess the text, label and domain columns that ``known`` leaves unset, where clear.
+
+    ``known.domain == ""`` means that there is no domain column, and likewise for the text.
+    """
+    counts = _count_values(columns)
+    if pair := _find_pair(counts, known):
+        others = {name: cells for name, cells in columns.items() if name != pair[1]}
+        roles = infer_column_roles(others, replace(known, text=pair[0]))
+        return replace(roles, text="", features=pair, input_type="pair")
+    if not known.text:
+        table = _infer_table_roles(counts, columns, known)
+        images = tuple(name for name, cells in columns.items() if any(map(_is_image, cells[:20])))
+        if images:
+            return replace(table, features=images[:1], input_type="image")
+        if known.text == "" or not _has_text(counts, table):
+            return table
+    taken = {known.text, known.label, known.domain}
+    text = known.text or _find_text({n: c for n, c in counts.items() if n not in taken})
+    candidates = {name: count for name, count in counts.items() if name not in (*taken, text)}
+    label = known.label or _find_label(candidates)
+    candidates.pop(str(label), None)
+    domain = _find_domain(candidates) if known.domain is None else known.domain or None
+    return ColumnRoles(text, label, domain)
+
+
+def _find_pair(counts: Mapping[str, Counter[str]], known: ColumnRoles) -> tuple[str, ...]:
+    """Return the columns of a text pair, if given as "first,second" or typically named."""
+    if known.text is not None:
+        is_pair = known.text not in counts and known.text.count(",") == 1
+        return tuple(known.text.split(",")) if is_pair else ()
+    texts = [name for name, count in counts.items() if _count_words(count) > 1]
+    return next((p for p in permutations(texts, 2) if _matches(" ".join(p), *_NAMES["pair"])), ())
+
+
+def _infer_table_roles(
+    counts: Mapping[str, Counter[str]], columns: Columns, known: ColumnRoles
+) -> ColumnRoles:
+    """Guess the roles in a table. Identifiers, free text and recoded labels are not features."""
+    sites = {n: c for n, c in counts.items() if _matches(n, _TABLE["domain"]) and n != known.label}
+    domain = _find_domain(sites) if known.domain is None else known.domain or None
+    names = [n for n in counts if n != domain and not _is_identifier(n, columns[n])]
+    sizes = {name: len(counts[name].keys() - {""}) for name in names}
+    few = [n for n in names if 2 <= sizes[n] <= min(_MAX_GUESSED_CLASSES, counts[n].total() / 2)]
+    rankings = [[n for n in names if _matches(n, typical)] for typical in _TABLE["label"]]
+    rankings[2:] = ([n for n in found if n in few] for found in rankings[2:])  # y may be a position
+    rankings += [[n] for n in names[-1:] + names[:1] if n in few and not _is_metadata(n)]
+    label = known.label or _only_match(*rankings, few)
+    labels = list(map(str, columns.get(str(label), ())))
+
+    def is_label(name: str) -> bool:
+        pairs = set(zip(labels, map(str, columns[name]), strict=False))
+        return name == label or 1 < len(pairs) == len(set(labels)) == len(counts[name])
+
+    return ColumnRoles("", label, domain, tuple(filterfalse(is_label, names)))
+
+
+def _is_image(cell: object) -> bool:
+    return isinstance(cell, dict) and "bytes" in cell  # the storage of `datasets.Image`
+
+
+def _is_identifier(name: str, cells: Sequence[Any]) -> bool:
+    """Return whether a column numbers the rows, or has too many distinct strings to learn from."""
+    values = parse_column(list(map(to_label, cells)))
+    is_named = _matches(name, _TABLE["identifier"]) and len(set(values)) > min(100, len(values) / 2)
+    if values.dtype == object:
+        return is_named or len(set(values)) > int(np.count_nonzero(values)) / 2
+    is_counter = len(values) > _MAX_LEVELS and (np.diff(np.sort(values)) == 1).all()
+    return bool(is_counter or (is_named and np.array_equal(values, values.round())))
+
+
+def _has_text(counts: Mapping[str, Counter[str]], table: ColumnRoles) -> bool:
+    """Guess whether some column's words say more than the table's features."""
+    num_features = max(1, sum(not _is_metadata(name) for name in table.features))
+    for name in counts.keys() - {table.label, table.domain}:
+        words = _count_words(counts[name]) * (3 if _matches(name, *_NAMES["text"]) else 1)
+        if words and (name == "text" or len(table.features) < 2):
+            return True
+        if words > min(num_features, _SENTENCE_LENGTH) and not _matches(name, _TABLE["identifier"]):
+            return True
+    return False
+
+
+def _count_words(count: Counter[str]) -> float:
+    """Return the words per row, counting repeated values once, so that categories have few."""
+    return len(_WORD_START.findall(" ".join(count))) / max(1, count.total())
+
+
+def profile_sources(
+    sources: Sequence[ResolvedSource], columns: Sequence[str], roles: ColumnRoles
+) -> DataProfile:
+    """Read the training splits as a run would, and summarize them.
+
+    Raises:
+        DataError: If a column is missing or undetected, or there are too few or too many classes.
+    """
+    source = sources[0]
+    options = {"--text": roles.text, "--label": roles.label, "--domain": roles.domain}
+    for option, name in options.items():
+        if name and name not in columns:
+            raise unknown_name_error(f"column in {source.spec}", option, name, columns)
+    if roles.text is None or roles.label is None:
+        flags = [flag for flag in ("--text", "--label") if options[flag] is None]
+        message = f"Cannot tell which columns of {source.spec} to use: {', '.join(columns)}."
+        hint = f"Pass `{' COLUMN '.join(flags)} COLUMN`."
+        hint += " To distill a pretrained model on unlabeled texts, pass `--teacher NAME`."
+        raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
+    names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
+    if roles.features:
+        names = replace(names, input_type=roles.input_type, inputs=roles.features)
+    tables = [read_source(each, names, ("train",)).tables["train"] for each in sources]
+    labels = Counter(label for table in tables for label in table.label or ())
+    if not 2 <= len(labels) <= _MAX_CLASSES:
+        others = [name for name in columns if name not in (roles.text, roles.label)]
+        message = f"Label column $value must have 2 to {_MAX_CLASSES} classes, not {len(labels)}."
+        hint = f"Choose another with `--label`: {', '.join(others)}."
+        raise DataError(message, key="--label", value=roles.label, hint=hint if others else None)
+    spec = InputSpec.of(tables[0].inputs)
+    return DataProfile(
+        **vars(roles),
+        num_samples=sum(len(table.inputs) for table in tables),
+        class_counts=labels,
+        domain_counts={} if roles.domain is None else Counter(d for t in tables for d in t.domain),
+        columns=tuple(columns),
+        inputs=concat_inputs(spec.conform(table.inputs, table.origin) for table in tables),
+    )
+
+
+def _count_values(columns: Columns) -> dict[str, Counter[str]]:
+    """Count the values of each column, skipping nested columns."""
+    counts = {}
+    for name, values in columns.items():
+        with suppress(TypeError):
+            counts[name] = Counter(map(to_label, values))
+    return counts
+
+
+def _normalize(name: str) -> str:
+    """Split a name into lowercase words: "StarRating" and "star_rating" give "star rating"."""
+    return re.sub(r"[\W_]+|(?<=[a-z])(?=[A-Z])", " ", name).strip().lower()
+
+
+def _matches(name: str, *patterns: str) -> bool:
+    return any(re.fullmatch(pattern, _normalize(name)) for pattern in patterns)
+
+
+def _is_metadata(name: str) -> bool:
+    return name[0] == "_" or _matches(name, _NAMES["metadata"], *_DOMAINS)
+
+
+def _find_text(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the text column among the mostly non-empty ones: by name, or by far the most words."""
+    words = {
+        name: _count_words(count)
+        for name, count in candidates.items()
+        if 2 * count[""] < count.total() and not _is_metadata(name)
+    }
+    named = [[name for name in words if _matches(name, typical)] for typical in _NAMES["text"]]
+    return _only_match(*named, [n for n in words if 1.5 * words[n] > max(words.values())])
+
+
+def _find_label(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the label column: by name, or else as the only categorical column."""
+    sizes = {name: len(count.keys() - {""}) for name, count in candidates.items()}
+    if sizes.get("label") == 1 and "reject" in candidates.get("answer", ()):
+        return "answer"  # Prodigy's binary annotation of a single label
+    usable = [name for name, size in sizes.items() if size <= _MAX_CLASSES or name == "label"]
+    named = [[name for name in usable if _matches(name, typical)] for typical in _NAMES["label"]]
+    categorical = [name for name in usable if 2 <= sizes[name] <= candidates[name].total() / 2]
+    return _only_match(*named, [name for name in categorical if not _is_metadata(name)])
+
+
+def _only_match(*rankings: Sequence[str]) -> str | None:
+    """Return the name in the first non-empty list, or None if that list has several."""
+    names: Sequence[str] = next(filter(None, rankings), ())
+    return names[0] if len(names) == 1 else None
+
+
+def _find_domain(candidates: Mapping[str, Counter[str]]) -> str | None:
+    """Guess the domain column: one with a typical name, few distinct values and none missing."""
+    usable = [n for n, c in candidates.items() if not c[""] and 2 <= len(c) <= _MAX_DOMAINS]
+    return next((name for typical in _DOMAINS for name in usable if _matches(name, typical)), None)
+
+
+def infer_label_order(column: str, names: Sequence[str]) -> dict[str, Decimal] | None:
+    """Return the position of each class: empty if they are unordered, and None if it is unclear.
+
+    Quantities ("1 star") and common scales are ordinal. For numbers, the ``column`` name decides.
+    """
+    if len(names) < 3:
+        return {}
+    if all_numeric(names):
+        values = {name: Decimal(name) for name in names}
+        if _matches(column, _NAMES["ordinal"]) or min(values.values()) == -max(values.values()):
+            return values
+        are_indices = set(values.values()) == set(range(len(names))) or len(names) > _MAX_LEVELS
+        return {} if are_indices or _matches(column, _NAMES["nominal"]) else None
+    amounts = {name: match for name in names if (match := _AMOUNT.fullmatch(name.lower()))}
+    if len(amounts) == len(names) and len({match[2] for match in amounts.values()}) == 1:
+        return {name: Decimal(match[1]) for name, match in amounts.items()}
+    for levels in _SCALES["levels"]:
+        ranked = {
+            (index, strength if 2 * index >= len(levels) else -strength): name
+            for index, level in enumerate(levels)
+            for modifier, strength in (_SCALES["modifiers"] | {"": 0}).items()
+            for name in names
+            if _matches(name, f"{modifier} ?({level})")
+        }
+        if len(ranked) == len(names):
+            return {ranked[rank]: Decimal(index) for index, rank in enumerate(sorted(ranked))}
+    return {}

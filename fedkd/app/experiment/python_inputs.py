@@ -1,0 +1,268 @@
+"""Convert the arguments of ``fedkd.run``, which may contain Python objects, to a scenario."""
+
+from __future__ import annotations
+
+import re
+import sys
+import uuid
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+from pydantic import BaseModel, create_model
+from torch import nn
+
+from fedkd._utils.files import hash_file
+from fedkd._utils.registry import plugin_hash
+from fedkd._utils.session import SESSION_MODULE, Session, open_session
+from fedkd._utils.toml_files import is_overridden
+from fedkd._utils.uploads import check_output_dir, local_output_dir
+from fedkd.app.experiment.settings import flatten_keys
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
+from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
+from fedkd.data.config import DataConfig
+from fedkd.data.frames import FrameWriter, client_frames, is_frame
+from fedkd.data.partitioners import apply_partitioner
+from fedkd.data.types.text import TextPairs
+from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
+from fedkd.methods import METHODS, Method
+from fedkd.models.tabular.estimator import ESTIMATORS
+
+ScenarioLike = str | Path | Mapping[str, Any] | Scenario
+Table = dict[str, Any]
+
+
+@contextmanager
+def open_scenario(source: ScenarioLike, overrides: Mapping[str, Any] | None) -> Iterator[Scenario]:
+    """Yield a validated scenario whose Python objects are available within the ``with`` block."""
+    values = _merge(source, {} if overrides is None else overrides)
+    resolve_plugins(values, import_plugins=True)
+    with open_session() as session:
+        has_functions = _bind_teachers(values, session)
+        _bind_methods(values, session)
+        _bind_partitioner(values, session)
+        if has_functions or session.classes or session.partition:
+            # No hash covers all that code depends on (globals, files, services), so never reuse.
+            _table(values, "run").setdefault("code_version", uuid.uuid4().hex)
+        files = _save_frames(values)
+        scenario = parse_scenario(values)
+        _check_backend(scenario.run, session)
+        for plugin in scenario.plugins:
+            if plugin_hash(plugin) != hash_file(Path(plugin)):
+                message = "$value in $key has changed since it was imported. Restart Python."
+                raise ArgumentError(message, key="plugins", value=plugin)
+        try:
+            yield scenario
+        except ModelError as error:
+            if session.functions and error.code == "invalid_predictions":
+                raise ArgumentError(f"$key is invalid. {error}", key="teacher") from error
+            raise
+        except DataError as error:
+            for file, key in files.items():
+                if file in str(error):  # name the argument rather than its snapshot
+                    text = str(error).replace(file, "$key")
+                    raise ArgumentError(text, key=key, value=error.value, code=error.code) from None
+            raise
+
+
+def _merge(source: ScenarioLike, overrides: Mapping[str, Any]) -> Table:
+    if not isinstance(source, str | Path | Mapping | Scenario):
+        message = "$key must be a name, a path, a dict or a Scenario, not $value."
+        raise ArgumentTypeError(message, key="scenario", value=type(source).__name__)
+    if not isinstance(overrides, Mapping):
+        message = "$key must be a dict such as {'student.epochs': 5}, not $value."
+        raise ArgumentTypeError(message, key="overrides", value=type(overrides).__name__)
+    values: Table = {"name": "run", "method": [{"name": "knot"}]}
+    folder = Path()
+    if isinstance(source, str | Path):
+        folder, values, source = Path(source).parent, read_values(source)[0], {}
+    elif isinstance(source, Scenario):
+        source = unresolve_paths(_copy(source), source.run.input_dir)
+    for key, value in (*_copy(source).items(), *_copy(overrides).items()):
+        set_value(values, str(key), value)
+        _expand_shorthands(values)  # now, so that later overrides can address their keys
+    keys = [key for key, value in flatten_keys(_copy(overrides)) if not isinstance(value, dict)]
+    return resolve_paths(values, folder, partial(is_overridden, overrides=keys))
+
+
+def _copy(value: Any) -> Any:
+    """Copy nested settings to plain dicts and lists, leaving datasets and code as they are."""
+    if isinstance(value, BaseModel) and not isinstance(value, Method):
+        # A model or mechanism declares its type as a default value.
+        kind = {key: getattr(value, key) for key in ("model", "name") if getattr(value, key, None)}
+        value = kind | value.model_dump(by_alias=True, exclude_unset=True)
+    if isinstance(value, Mapping):
+        return {key: _copy(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | range):
+        return [_copy(item) for item in value]
+    if hasattr(type(value), "tolist"):  # NumPy and pandas arrays and scalars
+        return value.tolist()
+    return str(value) if isinstance(value, Path) else value
+
+
+def _table(parent: Table, key: str) -> Table:
+    """Return a subtable, or a throwaway dict for an invalid value, which validation reports."""
+    table = parent.setdefault(key, {})
+    return table if isinstance(table, dict) else {}
+
+
+def _expand_shorthands(values: Table) -> None:
+    """Expand shorthand settings, such as a bare model name, into config dicts in place."""
+    for key in ("student", "teacher"):
+        model = values.get(key)
+        parts = model.values() if isinstance(model, dict) else [model]
+        if any(isinstance(part, nn.Module) for part in parts):
+            hint = "Use `fedkd.distill(teachers, transfer, student)` for your own modules."
+            raise ArgumentTypeError("$key cannot be an nn.Module here.", key=key, hint=hint)
+        if isinstance(model, str):
+            values[key] = {"model": model}
+    if hasattr(values.get("teacher"), "get_params") and not hasattr(values["teacher"], "classes_"):
+        values["teacher"] = {"estimator": values["teacher"]}  # not fitted yet
+    teacher = getattr(values.get("teacher"), "predict_proba", values.get("teacher"))
+    if callable(teacher):
+        values["teacher"] = {"function": teacher}
+    elif isinstance(teacher, list):
+        hint = "Use {'override': [{'clients': [0], 'function': f}, ...]} for per-client teachers."
+        raise ArgumentTypeError("$key must be a dict or a function.", key="teacher", hint=hint)
+    if "method" in values:
+        methods = values["method"] if isinstance(values["method"], list) else [values["method"]]
+        values["method"] = [_method_table(m, f"method.{i}") for i, m in enumerate(methods)]
+    for parent, key in ((values, "data"), (_table(values, "data"), "transfer")):
+        value: Any = parent.get(key)
+        # A dict of splits or clients, as opposed to a table with a `source` key.
+        is_group = isinstance(value, dict) and not value.keys() & {"source", "transfer"}
+        if isinstance(value, list) or any(map(is_frame, value.values() if is_group else [value])):
+            parent[key] = {"source": value}
+
+
+def _method_table(method: Any, key: str) -> Table:
+    if not isinstance(method, Method):
+        return method if isinstance(method, dict) else {"name": method}
+    with suppress(ValueError):
+        settings = method.model_dump(mode="json", exclude_unset=True, exclude_none=True)
+        if type(method)(**settings) == method:
+            return settings | {"name": type(method)}
+    message = "$key cannot be saved: its state must consist of fields with TOML-compatible values."
+    raise ArgumentError(message, key=key, hint="Keep other objects outside the instance.")
+
+
+def _bind_teachers(values: Table, session: Session) -> bool:
+    """Replace teacher functions with references, and return whether any teacher is a function."""
+    common = _table(values, "teacher") if "teacher" in values else {}
+    for table in (common, *common.get("override", ())):
+        if "estimator" in table and hasattr(table["estimator"], "get_params"):
+            table.update(_estimator_table(table["estimator"], table.get("params", {})))
+    tables = [t for t in (common, *common.get("override", ())) if "function" in t]
+    for index, table in enumerate(tables):
+        function = table["function"]
+        if isinstance(function, str) and function.startswith("__main__:"):
+            function = getattr(sys.modules["__main__"], function.partition(":")[2], None)
+        if callable(function):
+            name = re.sub(r"\W", "", f"{getattr(function, '__name__', 'teacher')}_{index}")
+            session.functions[name] = function
+            table.update(model="callable", function=f"{SESSION_MODULE}:{name}")
+    return bool(tables)
+
+
+def _estimator_table(estimator: Any, overrides: Table) -> Table:
+    """Describe a scikit-learn estimator by its name and the arguments that are not defaults."""
+    kind, given = type(estimator), _copy(estimator.get_params(deep=False))
+    if kind in ESTIMATORS.values():
+        params = {key: given[key] for key, v in kind().get_params().items() if given[key] != v}
+        if all(isinstance(value, str | float | int | list) for value in params.values()):
+            return {"model": "sklearn", "estimator": kind.__name__, "params": params | overrides}
+    message = f"$key must be one of {', '.join(ESTIMATORS)} with plain arguments, not $value."
+    hint = "Fit other estimators yourself, and pass them to `fedkd.distill`."
+    raise ArgumentError(message, key="teacher.estimator", value=repr(estimator), hint=hint)
+
+
+def _bind_methods(values: Table, session: Session) -> None:
+    """Replace method classes with names, and register those that are not built in."""
+    names: dict[type, str] = {}
+    for table in values.get("method", ()):
+        kind = table.get("name")
+        if not (isinstance(kind, type) and issubclass(kind, Method)):
+            continue
+        name = kind.model_fields["name"].default
+        if kind not in names and METHODS.find(str(name)) is not kind:
+            if not isinstance(name, str) or METHODS.find(name):  # undeclared or inherited
+                name = kind.__name__
+            if METHODS.find(name):
+                raise ArgumentError("Two methods are named $value.", key="method", value=name)
+            session.classes[name] = create_model(kind.__name__, __base__=kind, name=(str, name))
+        table["name"] = names.setdefault(kind, name)
+
+
+def _bind_partitioner(values: Table, session: Session) -> None:
+    clients, data = _table(values, "clients"), _table(values, "data")
+    partitioner = clients.get("partition")
+    if not hasattr(partitioner, "load_partition"):
+        return
+    # Partitioners have no public accessors that work before a dataset is assigned.
+    if count := getattr(partitioner, "_num_partitions", None):
+        clients.setdefault("count", count)
+    column, columns = getattr(partitioner, "_partition_by", None), _columns(data)
+    if column not in (None, *columns.values()):
+        data.setdefault("domain_column", column)
+    session.partition = partial(apply_partitioner, partitioner, _columns(data))
+    clients["partition"] = {"by": "custom"}
+
+
+def _columns(data: Table) -> dict[str, str]:
+    """Return the names of the columns that a scenario reads, by role."""
+    dialogue = ("dialogue", "turn") if data.get("context_turns") else ()
+    roles = ("text", *(("label", "domain") if data.get("labeled", True) else ()), *dialogue)
+    defaults = {key: field.default for key, field in DataConfig.model_fields.items()}
+    return {role: name for role in roles if (name := (defaults | data)[f"{role}_column"])}
+
+
+def _save_frames(values: Table) -> dict[str, str]:
+    """Replace in-memory datasets with paths, and return the scenario key of each saved file."""
+    data, clients = _table(values, "data"), _table(values, "clients")
+    output_dir = str(_table(values, "run").get("output_dir", ExecutionConfig().output_dir))
+    check_output_dir(output_dir)
+    columns, transfer = _columns(data), _table(data, "transfer")
+    inputs, kind = data.get("input_columns", ()), data.get("input_type") or "text"
+    saved = [*columns.values(), *inputs] if inputs or kind == "text" else None
+    writer = FrameWriter(local_output_dir(output_dir).resolve() / ".data", saved)
+    if not data.get("labeled", True):
+        clients.setdefault("count", 1)
+    if frames := client_frames(data.get("source")):
+        clients.setdefault("count", len(frames))
+        if _table(clients, "partition").setdefault("by", "source") != "source":
+            message = "$key must be 'source' if each client has its own dataset."
+            hint = "Override it, or concatenate the datasets to partition them differently."
+            raise ArgumentError(message, key="clients.partition.by", hint=hint)
+        data["source"] = [writer.save(f, f"data.source.{name}", name) for name, f in frames.items()]
+    if isinstance(transfer.get("source"), list):
+        names = inputs or (TextPairs.columns if kind == "pair" else [columns["text"]])
+        transfer["source"] = pd.DataFrame(transfer["source"], columns=list(names))
+    tables = {"data": data, "data.transfer": transfer, "server": values.get("server")}
+    for key, table in tables.items():
+        source = table.get("source") if isinstance(table, dict) else None
+        parts = source.values() if isinstance(source, dict) else [source]
+        if table and not all(isinstance(part, str | list | None) for part in parts):
+            table["source"] = writer.save(source, f"{key}.source")
+    return writer.keys
+
+
+def _check_backend(run: ExecutionConfig, session: Session) -> None:
+    """Reject in-memory teachers, methods or partitions that would run in another process."""
+    in_workers, deployed = run.num_workers > 1, run.backend == "remote"
+    for key, unavailable in (
+        ("teacher.function", session.functions and (in_workers or run.backend != "inline")),
+        ("method", session.classes and (in_workers or deployed)),
+        ("clients.partition", session.partition and deployed),
+    ):
+        if unavailable:
+            raise ArgumentError(
+                "$key is a Python object, which other processes cannot access.",
+                key=key,
+                hint="Use `run.backend = 'inline'` with `run.num_workers = 1`. Alternatively, name "
+                "teachers as 'module:function' and define methods in `plugins` files.",
+            )

@@ -1,0 +1,140 @@
+"""Distill new students from the releases stored in a finished run, without contacting clients."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack, suppress
+from itertools import takewhile
+from pathlib import Path
+
+from fedkd._utils.cache.keys import digest
+from fedkd._utils.files import read_json_or_none, truncate_name, write_json
+from fedkd._utils.runtime import use_runtime
+from fedkd._utils.uploads import upload_results
+from fedkd.app.engines.apps import import_app_module
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.experiment.prepare import write_scenario
+from fedkd.app.experiment.results import RunResults
+from fedkd.app.experiment.runner import start_workers
+from fedkd.app.experiment.settings import flatten_keys
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.tasks.task_type import check_execution, get_task
+from fedkd.config import unknown_client_error
+from fedkd.errors import Notice, ScenarioError
+from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.federation.privacy.secure_aggregation.plan import plan_secure_aggregation
+from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
+from fedkd.methods import parse_methods
+
+_SERVER_SIDE = re.compile(
+    r"(name|seeds|plugins|student|method|aggregation|topics\.student|data\.transfer\.num_selected"
+    r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
+)
+# What the server had before it trained students, and the simulated clients' ledgers.
+_COPIED = (
+    "federation.json deployment.json round*.json ledger.jsonl wire.jsonl reference.jsonl *.npz "
+    "public/*.* nodes/* server/*.jsonl server/*.inputs *_predictions/*/* clients/*/ledger.jsonl"
+)
+
+
+def redistill_run(
+    sources: Sequence[RunDirectory], scenario: Scenario, exclude: Collection[str]
+) -> RunResults:
+    """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
+    original, excluded = load_scenario(sources[0].scenario), sorted(set(exclude))
+    _check_request(original, scenario, excluded, list(sources[0].read_manifest().clients))
+    origin, output_dir = sources[0].root.resolve().parent, scenario.run.output_dir
+    is_elsewhere = original.folder().parents[1].resolve() != origin.parents[1]
+    if output_dir == original.run.output_dir and is_elsewhere:  # moved, or a relative path
+        output_dir = str(origin.parents[1])
+    if scenario.seeds != original.seeds:
+        sources = [completed_seeds(origin / str(seed))[0] for seed in scenario.seeds]
+    name = f"{scenario.name}-distill-{digest([origin.parts[-2:], excluded])[:6]}"
+    backend = scenario.run.backend.replace("remote", "inline")
+    local = {"output_dir": output_dir, "backend": backend, "baselines": False}
+    changes = {
+        "name": truncate_name(name, name),
+        "seeds": tuple(int(source.root.resolve().name) for source in sources),
+        "run": scenario.run.model_copy(update=local),
+        "clients": scenario.clients.model_copy(update={"evaluate_student": False}),
+        "baseline": (),
+    }
+    scenario, task = scenario.model_copy(update=changes), get_task(scenario)
+    task.check(scenario, deployed=original.run.backend == "remote")
+    check_execution(scenario.run)
+    base, folders = scenario.folder(), [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
+    with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):
+        stack.callback(_remove_if_empty, base, base.parent)
+        stack.enter_context(start_workers(scenario, scenario.run.num_workers))
+        for seed, source, folder in zip(scenario.seeds, sources, folders, strict=True):
+            _keep_only_checkpoints(folder.root)  # finished students are in the cache
+            try:
+                _copy_releases(source, folder, excluded)
+                write_scenario(folder, scenario)
+                no_clients = InlineGrid(None, 0, {})
+                import_app_module("server.run").run_seed(no_clients, scenario, seed, folder)
+            except BaseException:
+                _keep_only_checkpoints(folder.root)
+                raise
+        report = task.write_report(base)
+        upload_results(base, output_dir)
+        return RunResults(base, tuple(folders), report)
+
+
+def _keep_only_checkpoints(root: Path) -> None:
+    for path in sorted({*root.rglob("*")} - {*root.glob("checkpoints/*.pt")}, reverse=True):
+        _remove_if_empty(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+    _remove_if_empty(root)
+
+
+def _remove_if_empty(*folders: Path) -> None:
+    with suppress(OSError):
+        for folder in folders:
+            folder.rmdir()
+
+
+def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: list[str]) -> None:
+    hint = "Use `fedkd run`, which queries the clients again."
+    before, after = (dict(flatten_keys(s.model_dump(by_alias=True))) for s in (old, new))
+    for key in before | after:
+        values = before.get(key), after.get(key)
+        if values[0] != values[1] and not (_SERVER_SIDE.match(key) or isinstance(values[0], dict)):
+            message = "$key cannot be changed, because the stored releases depend on it."
+            raise ScenarioError(message, key=key, value=values[0], hint=hint)
+    for name in excluded:
+        if name not in names:
+            raise unknown_client_error("exclude", name, names)
+    if old.rounds is not None and old.rounds.count > 1:
+        message = "$key is $value, so each release depends on the method and on all other clients."
+        raise ScenarioError(message, key="rounds.count", value=old.rounds.count, hint=hint)
+    if new.needs_instance_weights and not old.needs_instance_weights:
+        message = "$key must be 'none', because the clients released no instance weights."
+        raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
+    if excluded and uses_prototypes(old.privacy):
+        message = "$key cannot remove $value, because only the total of the class sums is stored."
+        raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
+    if old.privacy is not None and old.privacy.secure_aggregation:
+        plans = {
+            plan_secure_aggregation(parse_methods(s.method), s.aggregation, s.privacy, len(names))
+            for s in (old, new)
+        }
+        if excluded or len(plans) > 1 or old.needs_instance_weights != new.needs_instance_weights:
+            message = "With $key, only a sum is stored: no client can be removed or reweighted."
+            raise ScenarioError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+
+
+def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[str]) -> None:
+    earlier = (read_json_or_none(source.origin) or {}).get("excluded", [])
+    write_json(folder.origin, {"run": str(source.root), "excluded": earlier + excluded})
+    for file in (file for pattern in _COPIED.split() for file in source.root.glob(pattern)):
+        copy = folder.root / file.relative_to(source.root)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, copy)
+    for event in takewhile(lambda e: e.get("stage") != "clients", source.records("events")):
+        folder.log("events", event)
+    if excluded:
+        text = f"The students were distilled without the releases of {', '.join(excluded)}."
+        folder.warn(Notice(text, code="clients_excluded", clients=excluded))

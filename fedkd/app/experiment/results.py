@@ -1,0 +1,170 @@
+"""The results of a run, and the lookup of students, reports and ledgers in its directory."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from html import escape
+from itertools import groupby
+from pathlib import Path
+
+import pandas as pd
+
+from fedkd._utils.cache.keys import code_hash
+from fedkd._utils.cache.stages import read_stamps
+from fedkd._utils.files import read_json, read_json_or_none
+from fedkd.app.experiment.integrity import report_corruption
+from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
+from fedkd.data.readers.sources import read_table
+from fedkd.data.readers.tables import SUFFIXES, ColumnNames
+from fedkd.data.types import concat_inputs, get_input_type
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.text import Texts
+from fedkd.errors import DataError, ModelError, Notice, closest, rescope_error_key
+from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
+from fedkd.models.serialization import check_model_format
+from fedkd.models.student import Student
+
+MAX_WARNINGS = 20
+
+
+@dataclass(frozen=True)
+class RunResults:
+    """The metrics, student and output locations of a run. Notebooks display it as a table.
+
+    Attributes:
+        folder: Configuration directory, which contains ``summary.json``.
+        seeds: One directory per seed, with its students, ledger and metrics (``result.json``).
+        report: Path of ``report.html``.
+        reused_seeds: Seeds whose students come from an earlier run of the same configuration.
+        student: The student of the first method and seed. ``load_student`` loads the others.
+    """
+
+    folder: Path
+    seeds: tuple[RunDirectory, ...]
+    report: Path
+    reused_seeds: tuple[int, ...] = ()
+
+    @cached_property
+    def student(self) -> Student:
+        """The student of the first method and seed."""
+        folder = find_student_dir(self.seeds[0].root, None)
+        return task_from_student(folder).load_student(folder)
+
+    @property
+    def seed_metrics(self) -> pd.DataFrame:
+        """A DataFrame with one row per (model, seed) and one column per metric."""
+        summary = task_from_results(self.folder).load_metrics(self.folder)
+        seeds = {int(seed.root.name) for seed in self.seeds}  # the directory may contain others
+        rows = {
+            (row.name, seed): {name: stats.values[index] for name, stats in row.metrics.items()}
+            for row in summary.models
+            for index, seed in enumerate(summary.seeds)
+            if seed in seeds
+        }
+        frame = pd.DataFrame.from_dict(rows, orient="index", dtype=float)
+        return frame.rename_axis(["model", "seed"]).dropna(axis="columns", how="all")
+
+    @property
+    def metrics(self) -> pd.DataFrame:
+        """A DataFrame with one row per method, teacher and baseline, averaged over the seeds."""
+        return self.seed_metrics.groupby("model", sort=False).mean()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Warnings about the data and the clients."""
+        return run_warnings(self.seeds)
+
+    def _repr_html_(self) -> str:
+        table: str = self.metrics.to_html(float_format="{:.3f}".format, na_rep="", max_rows=40)
+        reused = [f"Reused seeds: {list(self.reused_seeds)}"] if self.reused_seeds else []
+        notes = (*self.warnings, *reused, f"Report: {self.report}")
+        return table + "".join(f"<p>{escape(note)}</p>" for note in notes)
+
+
+def predict_arguments(
+    run: Path, arguments: Sequence[str], method: str | None = None, text: str | None = None
+) -> list[str]:
+    """Format a student's predictions for data files, or for one value per input column."""
+    student = find_student_dir(run, method)
+    task, spec, parts = task_from_student(student), InputSpec.load(student), list[Inputs]()
+    kind = get_input_type(spec.input_type)
+    names = spec.columns or kind.default_columns(["x"])
+    inputs = () if kind is Texts else spec.columns
+    columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
+    for is_file, (*group,) in groupby(arguments, _is_data_file):
+        if is_file:
+            with rescope_error_key("data.text_column", "--text"):
+                tables = [read_table(Path(file), file, columns)[0] for file in group]
+            parts += [spec.conform(table.inputs, table.origin) for table in tables]
+        elif len(group) % len(names):
+            message = "$key must be a data file, or one value for each of the columns $value."
+            raise DataError(message, key="INPUTS", value=list(names))
+        else:
+            cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
+            parts.append(replace(spec, columns=names).read(cells, "INPUTS"))
+    return task.format_predictions(student, concat_inputs(parts))
+
+
+def _is_data_file(argument: str) -> bool:
+    is_path = " " not in argument or os.path.lexists(argument)
+    return is_path and argument.lower().endswith(SUFFIXES)
+
+
+def find_student_dir(run: Path, method: str | None) -> Path:
+    """Locate a method's student. Raise :class:`ModelError` if there is none.
+
+    ``run`` is the directory of a student, a seed, a configuration (its first seed is used) or a
+    scenario (its newest configuration is used).
+    """
+    if (run / "fedkd.json").is_file():
+        check_model_format(run)
+        return run
+    seed = completed_seeds(run)[0]
+    folder = seed.root / "student" if method is None else seed.student(method)
+    if (folder / "fedkd.json").is_file():
+        return folder
+    methods = sorted(read_json(seed.result)["hashes"]["student"])
+    raise ModelError(
+        "This run has no student for the method $value.",
+        key="method",
+        value=method,
+        suggestion=closest(str(method), methods),
+        hint=f"Available methods: {', '.join(methods)}.",
+    )
+
+
+@contextmanager
+def open_results(run: Path) -> Iterator[tuple[TaskType, Path]]:
+    """Yield the task and configuration directory of the newest run, reporting corrupt files."""
+    with report_corruption(run):
+        folder = completed_seeds(run)[0].root.parent
+        yield task_from_results(folder), folder
+
+
+def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
+    """Return the distinct data and runtime warnings of the seeds, up to ``MAX_WARNINGS``."""
+    manifests = [read_json_or_none(seed.manifest) or {} for seed in seeds]
+    texts = [text for manifest in manifests for text in manifest.get("warnings", ())]
+    texts += [text for seed in seeds for text in seed.warnings()]
+    if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
+        text = "Another version of fedkd computed these results. Update them with --fresh."
+        texts.insert(0, Notice(text, code="code_changed"))
+    distinct = tuple(dict.fromkeys(texts))
+    more = len(distinct) - MAX_WARNINGS
+    return (*distinct[:MAX_WARNINGS], *([f"and {more} more in the report"] if more > 0 else []))
+
+
+def find_ledger_dirs(run: Path) -> list[Path]:
+    """Return ``run`` if it contains a ledger, or else the seed directories under it that do."""
+    for seed in started_seeds(run):
+        seed.check_format()
+    if (run / "ledger.jsonl").is_file():
+        return [run]
+    depths = (f"{'*/' * depth}ledger.jsonl" for depth in range(1, 6))
+    folders = {file.parent for pattern in depths for file in run.glob(pattern)}
+    return sorted(folder for folder in folders if folder.parent.name != "clients") or [run]

@@ -1,0 +1,132 @@
+"""Simulate a scenario: run each seed, train the baselines and write the report."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from itertools import starmap
+
+from flwr.app import Context, RecordDict
+from flwr.clientapp import ClientApp
+
+from fedkd._utils.progress import LogFunction
+from fedkd._utils.registry import load_plugins
+from fedkd._utils.runtime import use_runtime
+from fedkd._utils.uploads import upload_results
+from fedkd.app.engines import apps
+from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
+from fedkd.app.engines.placement import client_task_options, plan_placement
+from fedkd.app.engines.tasks import coordinate
+from fedkd.app.engines.workers import worker_pool
+from fedkd.app.experiment.prepare import prepare_run
+from fedkd.app.experiment.results import RunResults
+from fedkd.app.experiment.settings import read_scenario_values
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.task_type import check_execution, check_resumable, get_task
+from fedkd.federation.run_directory import RunDirectory, lock_run_directory
+
+
+def run_scenario(
+    scenario: Scenario,
+    *,
+    fresh: bool = False,
+    log: LogFunction = lambda line: None,
+    on_message: MessageHook | None = None,
+    client_app: ClientApp | None = None,
+) -> RunResults:
+    """Run all unfinished seeds, then write ``summary.json`` and ``report.html``.
+
+    Args:
+        scenario: Scenario to run.
+        fresh: Whether to delete existing results of this configuration instead of resuming.
+        log: Called with a progress line for each seed.
+        on_message: Test hook that observes all messages.
+        client_app: Replacement for the ClientApp, for tests.
+
+    Raises:
+        FedkdError: If there is a problem that the user can fix. Calling again resumes the run.
+    """
+    task = get_task(scenario)
+    task.check(scenario)
+    check_execution(scenario.run)
+    plan_placement(scenario)
+    base = scenario.folder()
+    with use_runtime(scenario.run), lock_run_directory(base):
+        if fresh and base.is_dir():
+            shutil.rmtree(base)
+        check_resumable(scenario)
+        folders = [RunDirectory(scenario.folder(seed)) for seed in scenario.seeds]
+        reused = tuple(int(folder.root.name) for folder in folders if folder.done)
+        pending = pending_seeds(scenario)
+        for seed in sorted(set(reused) - set(pending)):
+            log(f"seed {seed}: already complete")
+        if pending:
+            # A worker pool is better spent on the tasks of one seed at a time.
+            map_seeds = coordinate if scenario.run.backend == "ray" else starmap
+            with open_engine(scenario, on_message, client_app) as grid_for:
+                list(map_seeds(_finish_seed, [(scenario, s, grid_for, log) for s in pending]))
+        report = task.write_report(base)
+        upload_results(base, scenario.run.output_dir, fresh=fresh)
+        return RunResults(base, tuple(folders), report, reused)
+
+
+def pending_seeds(scenario: Scenario) -> list[int]:
+    """Return the seeds that lack their students or any requested baselines."""
+    task, baselines = get_task(scenario), scenario.run.baselines
+    folders = {seed: RunDirectory(scenario.folder(seed)) for seed in scenario.seeds}
+    return [
+        seed
+        for seed, folder in folders.items()
+        if not folder.done or (baselines and not task.has_baselines(scenario, folder))
+    ]
+
+
+def _finish_seed(scenario: Scenario, seed: int, grid_for: GridFactory, log: LogFunction) -> None:
+    folder = RunDirectory(scenario.folder(seed))
+    log(f"seed {seed}: {folder.root}")
+    if not folder.done:
+        run_seed(scenario, seed, grid_for)
+    elif read_scenario_values(folder.scenario).get("run", {}).get("baselines") is False:
+        log("         ran without run.baselines; use --fresh to evaluate the teachers too")
+    if scenario.run.baselines:
+        with folder.stage("baselines"):
+            get_task(scenario).add_baselines(scenario, seed, folder)
+
+
+def run_seed(scenario: Scenario, seed: int, grid_factory: GridFactory) -> RunDirectory:
+    """Run the Flower ServerApp for one seed in this thread, reaching clients through a ``Grid``."""
+    folder = prepare_run(scenario, seed)
+    config: UserConfig = {"seed": seed, "run-folder": str(folder.root.resolve())}
+    apps.server_app()(grid_factory(folder, config), Context(1, 1, {}, RecordDict(), dict(config)))
+    return folder
+
+
+@contextmanager
+def open_engine(
+    scenario: Scenario, on_message: MessageHook | None = None, client_app: ClientApp | None = None
+) -> Iterator[GridFactory]:
+    """Start the simulation backend and yield a factory for each seed's Flower ``Grid``."""
+    run = scenario.run
+
+    def grid_for(folder: RunDirectory, config: UserConfig) -> InlineGrid:
+        options = None
+        if run.backend == "ray" or (run.num_workers > 1 and client_app is None):
+            names = tuple(folder.read_manifest().clients)
+            folder = RunDirectory(folder.root.resolve())
+            options = partial(client_task_options, scenario, folder, names)
+        return InlineGrid(client_app, scenario.clients.count, config, on_message, options)
+
+    with start_workers(scenario, run.num_workers):
+        yield grid_for
+
+
+def start_workers(scenario: Scenario, num_workers: int) -> AbstractContextManager[None]:
+    """Return a context in which tasks run on Ray or, inline, on ``num_workers`` processes."""
+    if scenario.run.backend != "ray":
+        return worker_pool(num_workers, scenario.plugins)
+    from fedkd.app.engines.ray import open_ray  # noqa: PLC0415  # imports Ray
+
+    plan_placement(scenario)
+    return open_ray(scenario.run, load_plugins(scenario.plugins))

@@ -1,0 +1,97 @@
+"""Generate a commented starter scenario for a user's dataset."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from decimal import Decimal
+
+from fedkd._utils.text import sanitize
+from fedkd.app.experiment.profile import DataProfile
+from fedkd.app.report.parts import render_template
+from fedkd.data.readers.cleaning import sort_class_names
+from fedkd.data.readers.tables import SUFFIXES
+
+SCHEMA_FILE = "fedkd-schema.json"
+DEFAULT_NUM_CLIENTS = 4
+_MAX_TRANSFER = 2000
+_SMALL_DATASET_SIZE = 1000
+_MAX_SHOWN = 10
+_LINE_WIDTH = 100
+
+
+def scaffold_scenario(
+    name: str,
+    sources: Sequence[str],
+    profile: DataProfile,
+    order: Mapping[str, Decimal],
+    num_clients: int | None,
+) -> str:
+    """Return a commented TOML scenario for one dataset, or for one dataset per client.
+
+    ``sources`` are relative to the scenario file. ``order`` has the positions of ordinal classes.
+    """
+    by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
+    return render_template(
+        "scenario.toml.jinja",
+        schema_file=SCHEMA_FILE,
+        name=name,
+        sources=sources,
+        by_source=by_source,
+        profile=profile,
+        summary=f"{profile.num_samples:,} samples; classes: {describe_labels(profile)}",
+        is_small=profile.text and profile.num_samples < _SMALL_DATASET_SIZE,
+        class_names=sort_class_names(profile.class_counts),
+        suggest_ordinal=2 < len(profile.class_counts) <= _MAX_SHOWN,
+        order=sorted(order.items(), key=lambda item: item[1]),
+        num_clients=len(sources) if by_source else num_clients or default_num_clients(profile),
+        transfer_size=_transfer_size(profile),
+        quote=_quote,
+        comment=_comment,
+    )
+
+
+def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers: list[str]) -> str:
+    """Return a TOML scenario that distills pretrained models or files of their predictions."""
+    return render_template(
+        "unlabeled.toml.jinja",
+        schema_file=SCHEMA_FILE,
+        name=name,
+        sources=map(_quote, sources),
+        text_column=text_column,
+        teachers=teachers,
+        suffixes=SUFFIXES,
+        quote=_quote,
+    )
+
+
+def describe_labels(profile: DataProfile) -> str:
+    """List the first classes with their sample counts."""
+    names = sort_class_names(profile.class_counts)
+    shown = [f"{sanitize(name)} ({profile.class_counts[name]:,})" for name in names[:_MAX_SHOWN]]
+    more = [f"and {len(names) - _MAX_SHOWN} more"] if len(names) > _MAX_SHOWN else []
+    return ", ".join([*shown, *more])
+
+
+def default_num_clients(profile: DataProfile) -> int:
+    """Suggest a client count: one per data domain, or else two to four based on dataset size."""
+    private = profile.num_samples - _transfer_size(profile)
+    max_clients = max(2, private // (5 * len(profile.class_counts)))
+    return len(profile.domain_counts) or min(DEFAULT_NUM_CLIENTS, max_clients)
+
+
+def _transfer_size(profile: DataProfile) -> int:
+    # Table rows often repeat, and clients lose every copy of a transfer sample.
+    count = profile.num_samples if profile.text else len(set(profile.inputs.duplicate_keys()))
+    return max(1, min(_MAX_TRANSFER, count // 3))
+
+
+def _comment(text: str) -> str:
+    """Format a one-line TOML comment, truncating long text."""
+    line = f"# {sanitize(' '.join(text.split()))}"
+    return line if len(line) <= _LINE_WIDTH else f"{line[: _LINE_WIDTH - 1]}…"
+
+
+def _quote(value: str) -> str:
+    """Quote a TOML string. JSON escapes the same characters, except DEL."""
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

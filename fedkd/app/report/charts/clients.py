@@ -1,0 +1,144 @@
+"""Charts of the label geometry, the data partition and the duration of each stage."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.colors import to_hex
+from matplotlib.figure import Figure
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.app.report.charts.html import BarChart, LegendEntry, Segment
+from fedkd.app.report.charts.scatter import annotate_points
+from fedkd.app.report.charts.svg import GRID_COLOR, PANEL_SIZE, draw_svg, tooltip_id
+from fedkd.app.report.formatting import shorten
+from fedkd.app.report.layout import SvgFigure
+from fedkd.app.report.results import SeedResult
+from fedkd.transport.ground_cost import LabelSpace
+
+MAX_CLIENTS = 40
+_MAX_IN_LEGEND, _MAX_IN_PANEL = 30, 12
+
+
+def project_labels(labels: LabelSpace) -> tuple[Float64Array, str] | None:
+    """Return the class coordinates if they are 1-D or 2-D, or else embed the ground cost in 2-D.
+
+    The embedding is classical multidimensional scaling (Torgerson, 1952). The result is None if the
+    cost is uniform, since a plot would suggest structure that does not exist. Otherwise it is the
+    positions and a description of their origin.
+    """
+    if labels.coordinates is not None and labels.coordinates.shape[1] <= 2:
+        return labels.coordinates, "the class coordinates"
+    off_diagonal = labels.cost[~np.eye(len(labels.names), dtype=bool)]
+    if off_diagonal.size == 0 or np.ptp(off_diagonal) <= 1e-9 * max(1.0, float(off_diagonal.max())):
+        return None
+    squared = ((labels.cost + labels.cost.T) / 2) ** 2
+    centered = squared - squared.mean(axis=0) - squared.mean(axis=1)[:, None] + squared.mean()
+    values, vectors = np.linalg.eigh(-centered / 2)
+    top = np.argsort(values)[::-1][:2]
+    variances = np.maximum(values[top], 0)
+    explained = variances.sum() / np.abs(values).sum()
+    origin = f"classical MDS of the ground cost ({100 * explained:.0f} % explained variance)"
+    return vectors[:, top] * np.sqrt(variances), origin
+
+
+def draw_labels(labels: LabelSpace | None) -> SvgFigure:
+    """Plot the classes in one or two dimensions, with the colors of the partition chart."""
+    if labels is None:
+        return SvgFigure("The label geometry is not shown because labels.json is missing.")
+    projection = project_labels(labels)
+    if projection is None:
+        return SvgFigure(
+            f"The label geometry ({labels.geometry}) is not shown: all errors have the same cost."
+        )
+    points, origin = projection
+    is_1d = points.shape[1] == 1
+    x = points[:, 0]
+    y = np.zeros_like(x) if is_1d else points[:, 1]
+
+    def draw(figure: Figure) -> None:
+        panel = figure.subplots()
+        if is_1d:
+            panel.axhline(0, color=GRID_COLOR, lw=1)
+            panel.set_ylim(-1, 1)
+            panel.set_yticks([])
+            panel.spines["left"].set_visible(False)
+        else:
+            panel.axhline(0, color=GRID_COLOR, lw=0.6)
+            panel.axvline(0, color=GRID_COLOR, lw=0.6)
+            panel.set_aspect("equal", adjustable="datalim")
+        for index, color in enumerate(_class_colors(labels)):
+            name = labels.names[index]
+            panel.scatter(x[index], y[index], s=46, color=color, zorder=3, gid=tooltip_id(name))
+        panel.margins(0.14)
+        panel.locator_params(nbins=5)
+        annotate_points(
+            panel, np.column_stack([x, y]), [shorten(name, 22) for name in labels.names]
+        )
+
+    many = len(labels.names) > _MAX_IN_PANEL
+    hint = " Hover over a point to see its name." if many else ""
+    size = (2 * PANEL_SIZE if many else PANEL_SIZE, 1.5 if is_1d else 5.2 if many else 3.2)
+    return SvgFigure(
+        f"Label geometry ({labels.geometry}), plotted from {origin}.{hint}",
+        draw_svg("geometry", "Label geometry", size, draw),
+    )
+
+
+def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
+    """Chart each client's class distribution and the size of the transfer set."""
+    counts = {
+        name: client["label_counts"]
+        for name, client in result.clients.items()
+        if client.get("label_counts")
+    }
+    if labels is None or not counts or {len(c) for c in counts.values()} != {len(labels.names)}:
+        missing = "labels.json" if labels is None else "per-client class counts"
+        return BarChart((), f"The partition is not shown because the run has no {missing}.")
+    caption = f"Private training samples per client and class (seed {result.seed})."
+    if len(counts) > MAX_CLIENTS:
+        caption += f" Showing the {MAX_CLIENTS} largest of {len(counts)} clients."
+    largest = sorted(counts, key=lambda name: -sum(counts[name]))[:MAX_CLIENTS]
+    colors = list(zip(labels.names, _class_colors(labels), strict=True))
+
+    def segments(class_counts: Sequence[int]) -> tuple[Segment, ...]:
+        return tuple(
+            Segment(count, color, f"{count:,} samples of {label}")
+            for count, (label, color) in zip(class_counts, colors, strict=True)
+        )
+
+    rows = [(name, segments(c), f"{sum(c):,}") for name, c in counts.items() if name in largest]
+    transfer = result.num_transfer
+    if transfer is None:
+        caption += " The size of the transfer set was not recorded."
+    else:
+        rows.append(("transfer set (public)", (Segment(transfer, "var(--grey)"),), f"{transfer:,}"))
+    legend = tuple(LegendEntry(color, label) for label, color in colors)
+    return BarChart(tuple(rows), caption, legend if len(legend) <= _MAX_IN_LEGEND else ())
+
+
+def draw_stage_times(results: Sequence[SeedResult]) -> BarChart:
+    """Chart the mean duration of each stage, with the range over seeds as a tooltip."""
+    stages = dict.fromkeys(stage for result in results for stage in result.seconds)
+    if not stages:
+        return BarChart((), "No timings were recorded.")
+    rows = []
+    for stage in stages:
+        seconds = [result.seconds[stage] for result in results if stage in result.seconds]
+        span = f"{min(seconds):.1f} to {max(seconds):.1f} s" if len(seconds) > 1 else ""
+        rows.append((stage, (Segment(fmean(seconds), tooltip=span),), f"{fmean(seconds):.1f} s"))
+    return BarChart(tuple(rows), "Duration of each stage, averaged over seeds.")
+
+
+def _class_colors(labels: LabelSpace) -> list[str]:
+    """Use a sequential colormap for ordinal or numerous classes, and a qualitative one if not."""
+    count, points = len(labels.names), labels.coordinates
+    order = np.arange(count)
+    if points is not None and points.shape[1] == 1:
+        order = np.argsort(np.argsort(points[:, 0]))
+    elif count <= 10:
+        return list(map(to_hex, mpl.colormaps["tab10"](order)))
+    return list(map(to_hex, mpl.colormaps["viridis"](0.06 + 0.88 * order / max(1, count - 1))))

@@ -1,0 +1,148 @@
+"""Data for the responsive HTML charts that ``templates/macros.html`` renders.
+
+A chart without rows shows only its caption, which should then explain why it is empty.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from matplotlib.ticker import MaxNLocator
+
+from fedkd.app.report.formatting import format_interval, format_number
+from fedkd.app.report.metrics import MetricStats
+
+_MARGIN = 0.05  # Padding at each end of an axis, as a fraction of the data range.
+
+
+@dataclass(frozen=True)
+class LegendEntry:
+    """A legend entry. ``css_class`` is a class list such as "blue hollow", or a CSS color."""
+
+    css_class: str
+    text: str
+
+
+@dataclass(frozen=True)
+class Mark:
+    """A point in a dot plot (:class:`StripChart`), with an optional error bar.
+
+    Attributes:
+        css_class: "blue", "orange", "purple" or "grey", optionally followed by "hollow".
+        bounds: Endpoints of the error bar.
+        seeds: Per-seed values, drawn as faint dots.
+    """
+
+    value: float
+    css_class: str = "blue"
+    tooltip: str = ""
+    bounds: tuple[float, float] | None = None
+    seeds: tuple[float, ...] = ()
+
+
+@dataclass(frozen=True)
+class StripRow:
+    """A row of a dot plot, with one tuple of plotted points per column."""
+
+    name: str
+    cells: tuple[tuple[Mark, ...], ...]
+
+
+@dataclass(frozen=True)
+class Scale:
+    """The linear x-axis of one column of a dot plot."""
+
+    low: float
+    high: float
+    max_ticks: int = 3
+
+    def fraction(self, value: float) -> float:
+        """Normalize a value to [0, 1] along the axis."""
+        return round((value - self.low) / (self.high - self.low), 4)
+
+    def position(self, value: float) -> str:
+        """Return the position of a value along the chart axis as a CSS percentage."""
+        return f"{100 * self.fraction(value):.2f}%"
+
+    def width(self, bounds: tuple[float, float]) -> str:
+        """Return the width of an interval as a CSS percentage."""
+        return f"{100 * (bounds[1] - bounds[0]) / (self.high - self.low):.2f}%"
+
+    @property
+    def ticks(self) -> list[tuple[str, str]]:
+        """The CSS position and the label of each tick."""
+        edge = 0.03 * (self.high - self.low)  # The locator fits at least two ticks into its range.
+        locator = MaxNLocator(self.max_ticks, steps=[1, 2, 5, 10])
+        values = locator.tick_values(self.low + edge, self.high - edge)
+        decimals = max(0, -math.floor(math.log10(values[1] - values[0]) + 1e-9))
+        inside = [float(value) for value in values if 0.03 <= self.fraction(value) <= 0.97]
+        return [(self.position(value), format_number(value, decimals)) for value in inside]
+
+
+@dataclass(frozen=True)
+class StripChart:
+    """A dot plot with error bars, typically with one row per method and one column per metric.
+
+    ``reference_lines`` gives the position of a dashed line, or None, for each column.
+    """
+
+    columns: tuple[str, ...]
+    rows: tuple[StripRow, ...]
+    caption: str
+    reference_lines: tuple[float | None, ...] = ()
+    legend: tuple[LegendEntry, ...] = ()
+
+    @property
+    def scales(self) -> list[Scale]:
+        """The x-axis of each chart column, with a range that covers all points plotted in it."""
+        ticks = 3 if len(self.columns) > 1 else 6
+        return [_scale([*self._values(column)], ticks) for column in range(len(self.columns))]
+
+    def _values(self, column: int) -> Iterator[float]:
+        if self.reference_lines and (line := self.reference_lines[column]) is not None:
+            yield line
+        for row in self.rows:
+            for mark in row.cells[column]:
+                yield from (mark.value, *(mark.bounds or ()), *mark.seeds)
+
+
+@dataclass(frozen=True)
+class Segment:
+    """A segment of a stacked bar. ``color`` is any CSS color."""
+
+    size: float
+    color: str = "var(--blue)"
+    tooltip: str = ""
+
+
+@dataclass(frozen=True)
+class BarChart:
+    """A horizontal stacked bar chart. Each row is (name, segments, value label)."""
+
+    rows: tuple[tuple[str, tuple[Segment, ...], str], ...]
+    caption: str = ""
+    legend: tuple[LegendEntry, ...] = ()
+
+    @property
+    def max_total(self) -> float:
+        """The size of the longest bar."""
+        sizes = (sum(segment.size for segment in segments) for _, segments, _ in self.rows)
+        return max(sizes, default=0.0) or 1.0
+
+
+def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
+    """Return a chart point with a metric's mean, error bar and per-seed values, if it has data."""
+    interval = stats.interval
+    if interval is None:
+        return ()
+    seeds = tuple(value for value in stats.values if value is not None)
+    text = format_interval(interval, with_bootstrap=True)
+    return (Mark(interval.mean, css_class, text, interval.bounds, seeds if len(seeds) > 1 else ()),)
+
+
+def _scale(values: Sequence[float], ticks: int) -> Scale:
+    low, high = min(values, default=0.0), max(values, default=1.0)
+    margin = _MARGIN * (high - low) or 0.05 * (abs(high) or 1.0)
+    return Scale(low - margin, high + margin, ticks)

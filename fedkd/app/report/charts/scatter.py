@@ -1,0 +1,164 @@
+"""Scatter plots with error bars and non-overlapping point labels."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import product
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
+from matplotlib.transforms import Bbox
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.app.report.charts.svg import (
+    BACKGROUND_COLOR,
+    BLUE,
+    MUTED_COLOR,
+    PANEL_SIZE,
+    draw_svg,
+    tooltip_id,
+)
+
+_FONT_SIZE = 8.25  # In points; equals 11 pixels.
+# Candidate label positions: offset in points, horizontal alignment, vertical alignment.
+_LABEL_POSITIONS = (
+    ((0, 7), "center", "bottom"),
+    ((0, -7), "center", "top"),
+    ((7, 0), "left", "center"),
+    ((-7, 0), "right", "center"),
+    ((7, 7), "left", "bottom"),
+    ((-7, 7), "right", "bottom"),
+    ((7, -7), "left", "top"),
+    ((-7, -7), "right", "top"),
+    ((0, 19), "center", "bottom"),
+    ((0, -19), "center", "top"),
+)
+_OVERFLOW_FACTOR = 4.0  # Points without an x value are drawn at this multiple of the largest x.
+_MAX_DENSE_TICK_RATIO = 500  # Log axes that span a smaller ratio get two ticks per decade.
+_MIN_SI_PREFIX_VALUE = 10_000
+
+
+@dataclass(frozen=True)
+class Point:
+    """A labeled point with optional error bars.
+
+    If ``x`` is None, the point is drawn in the overflow area to the right of a logarithmic axis.
+    """
+
+    name: str
+    x: float | None
+    y: float
+    tooltip: str = ""
+    color: str = BLUE
+    marker: str = "o"
+    filled: bool = True
+    x_bounds: tuple[float, float] | None = None
+    y_bounds: tuple[float, float] | None = None
+
+
+def draw_scatter(
+    name: str,
+    points: Sequence[Point],
+    x_title: str,
+    y_title: str,
+    *,
+    log_x: bool = False,
+    overflow_label: str = "",
+) -> str:
+    """Render a scatter plot as inline SVG.
+
+    Args:
+        name: Prefix for element IDs, unique within the page.
+        log_x: Whether the x axis is logarithmic.
+        overflow_label: Title of the area for points without ``x``. Implies ``log_x``.
+    """
+    overflow_x = _OVERFLOW_FACTOR * max((point.x for point in points if point.x), default=1.0)
+
+    def draw(figure: Figure) -> None:
+        ax = figure.subplots()
+        ax.set(xlabel=x_title, ylabel=y_title)
+        ax.grid()
+        if log_x or overflow_label:
+            values = [point.x for point in points if point.x]
+            dense = bool(values) and max(values) < _MAX_DENSE_TICK_RATIO * min(values)
+            limit = overflow_x / 1.6 if overflow_label else math.inf
+            ax.set_xscale("log")
+            ax.xaxis.set_major_locator(LogLocator(subs=(1, 3) if dense else (1,)))
+            ax.xaxis.set_major_formatter(lambda x, _: f"{x:g}" if x < limit else "")
+            ax.xaxis.set_minor_locator(NullLocator())
+        elif any(point.x and point.x >= _MIN_SI_PREFIX_VALUE for point in points):
+            ax.xaxis.set_major_formatter(EngFormatter(sep=""))  # 40k, 2M
+        if overflow_label:
+            ax.axvline(overflow_x / 1.6, color=MUTED_COLOR, lw=0.9, ls=(0, (2, 2)))
+            ax.set_title(
+                overflow_label, loc="right", size=_FONT_SIZE, weight="normal", color=MUTED_COLOR
+            )
+        positions = np.array([[overflow_x if p.x is None else p.x, p.y] for p in points]).reshape(
+            -1, 2
+        )
+        for point, (x, y) in zip(points, positions, strict=True):
+            _draw_point(ax, point, x, y)
+        ax.margins(0.09)
+        if overflow_label:
+            ax.set_xlim(right=3 * overflow_x)  # Leave space for the labels.
+        annotate_points(ax, positions, [point.name for point in points])
+
+    return draw_svg(name, f"{y_title} against {x_title}", (PANEL_SIZE, 3.2), draw)
+
+
+def annotate_points(ax: Axes, positions: Float64Array, names: Sequence[str]) -> None:
+    """Label the points at ``positions``, shape (num_points, 2), skipping labels that do not fit.
+
+    Labels never overlap points or other labels, and overlap lines only as a last resort.
+    """
+    figure = ax.get_figure()
+    assert isinstance(figure, Figure)
+    figure.draw_without_rendering()  # Pixel positions are only valid after layout.
+    dots = ax.transData.transform(positions) if len(positions) else positions
+    occupied = [Bbox.from_extents(*(dot - 5), *(dot + 5)) for dot in dots]
+    lines = [line.get_window_extent().padded(1) for line in ax.lines]
+    frame = ax.get_window_extent()
+    for index in np.argsort(positions[:, 0], kind="stable"):
+        for avoided, (offset, ha, va) in product((lines, []), _LABEL_POSITIONS):
+            text = ax.annotate(
+                names[index],
+                positions[index],
+                xytext=offset,
+                textcoords="offset points",
+                ha=ha,
+                va=va,
+                size=_FONT_SIZE,
+            )
+            box = text.get_window_extent().padded(3)
+            if (
+                not box.count_overlaps([*occupied, *avoided])
+                and frame.x0 <= box.x0
+                and box.x1 <= frame.x1
+                and box.y1 <= frame.y1
+            ):
+                occupied.append(box)
+                break
+            text.remove()
+
+
+def _draw_point(ax: Axes, point: Point, x: float, y: float) -> None:
+    color = point.color
+    if point.y_bounds:
+        ax.plot([x, x], point.y_bounds, color=color, lw=1.3, alpha=0.6)
+    if point.x_bounds and point.x is not None:
+        ax.plot(point.x_bounds, [y, y], color=color, lw=1.3, alpha=0.6)
+    ax.scatter(
+        x,
+        y,
+        s=38,
+        marker=point.marker,
+        lw=1.4,
+        zorder=3,
+        color=color if point.filled else BACKGROUND_COLOR,
+        edgecolor=color,
+        gid=tooltip_id(point.tooltip or point.name),
+    )

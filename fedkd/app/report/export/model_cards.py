@@ -1,0 +1,111 @@
+"""Add data, training, evaluation and privacy sections to the students' model cards."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from fedkd.app.report.metrics import MetricStats
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.results import SeedResult
+from fedkd.app.report.sections.client_evaluation import federated_headline
+from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
+from fedkd.errors import LedgerError
+from fedkd.federation.privacy.guarantee import UNPROTECTED
+from fedkd.federation.privacy.ledger_comparison import compare_ledgers
+from fedkd.models.serialization import README_FILE, update_readme
+
+HUB_PREFIX = "hub:"
+HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
+
+
+def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
+    """Complete the model card of every student of every seed."""
+    by_method = {
+        row.name: {summary.titles[name].title: value for name, value in row.metrics.items()}
+        for row in summary.methods
+    }
+    for index, result in enumerate(results):
+        if not result.folder.scenario.is_file():
+            continue
+        scenario = tomllib.loads(result.folder.scenario.read_text(encoding="utf-8"))
+        if not (students := dict(_students(result, scenario))):
+            continue
+        try:
+            totals = compare_ledgers(result.folder.root).totals
+        except LedgerError:
+            totals = None
+        sources = source_names(scenario)
+        render = partial(render_template, "model_card.md.jinja", result=result, index=index)
+        for key, tables in students.items():
+            metrics = by_method.get(key, {})
+            lead = federated_headline([result]) * (key == result.client_evaluation.get("method"))
+            values: dict[str, dict[str, Any]] = {
+                "Data": {"sources": sources},
+                "Training": {"method": key, "settings": tomli_w.dumps(_strip_directories(tables))},
+                "Evaluation": {"lead": lead, "metrics": metrics, "caveat": AGREEMENT_CAVEAT},
+                "Privacy": {"totals": totals, "unprotected": UNPROTECTED},
+            }
+            sections = {name: render(section=name, **values[name]).strip() for name in values}
+            metadata = card_metadata(result, sources, metrics, index)
+            update_readme(result.folder.student(key), sections, metadata)
+
+
+def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the names of a scenario's data sources, with local directories removed."""
+    data = scenario["data"]
+    sources = (data.get("source"), (data.get("transfer") or {}).get("source"))
+    listed = [
+        source for names in sources for source in (names if isinstance(names, list) else [names])
+    ]
+    return tuple(dict.fromkeys(_strip_directories(str(source)) for source in listed if source))
+
+
+def card_metadata(
+    result: SeedResult,
+    data: Sequence[str],
+    stats: Mapping[str, MetricStats],
+    seed: int,
+) -> dict[str, Any]:
+    """Build the Hugging Face Hub metadata of a model card: datasets and evaluation results.
+
+    Args:
+        data: Names of the data sources.
+        stats: The student's metrics, by title.
+        seed: Index of this student's seed in the per-seed values.
+    """
+    metrics = [
+        {"type": name, "value": value}
+        for title, name in HUB_METRIC_TYPES.items()
+        if title in stats and (value := stats[title].values[seed]) is not None
+    ]
+    dataset = {"name": data[0], "type": data[0].removeprefix(HUB_PREFIX)}
+    index = {"name": result.scenario, "results": [{"dataset": dataset, "metrics": metrics}]}
+    hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]
+    return ({"datasets": hosted} if hosted else {}) | ({"model-index": [index]} if metrics else {})
+
+
+def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each saved student's name and its ``method`` and ``student`` scenario settings."""
+    keys = result.hashes.get("student", {})
+    model = {"student": scenario["student"]} if "student" in scenario else {}
+    for key, method in zip(keys, scenario.get("method", ()), strict=False):
+        if (result.folder.student(key) / README_FILE).is_file():
+            yield key, {"method": [method], **model}
+
+
+def _strip_directories(value: Any) -> Any:
+    """Recursively reduce local paths to file names, since model cards may be published."""
+    if isinstance(value, Mapping):
+        return {key: _strip_directories(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_strip_directories(item) for item in value]
+    is_path = isinstance(value, str) and (
+        value.startswith(("/", "./", "../", "~")) or "\\" in value
+    )
+    return Path(value).name if is_path else value

@@ -1,0 +1,81 @@
+"""Format numbers, confidence intervals, byte counts and names for display."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from rich.cells import cell_len
+
+from fedkd.metrics.intervals import ROUNDING_TOLERANCE, Interval
+
+MINUS = "\N{MINUS SIGN}"
+DASH = "\N{EN DASH}"
+ELLIPSIS = "\N{HORIZONTAL ELLIPSIS}"
+# Control characters, line breaks and bidirectional overrides could spoof terminal output.
+
+
+def format_number(value: float, decimals: int = 3, *, signed: bool = False) -> str:
+    """Format a number with a Unicode minus sign and no negative zero. NaN becomes a dash."""
+    if math.isnan(value):
+        return DASH
+    text = f"{value:{'+' if signed else ''},.{decimals}f}"
+    if not any(digit in text for digit in "123456789i"):
+        text = text.lstrip("+-")
+    return text.replace("-", MINUS)
+
+
+def format_interval(
+    interval: Interval | None,
+    decimals: int = 3,
+    *,
+    signed: bool = False,
+    with_bootstrap: bool = False,
+) -> str:
+    """Format an interval as ``mean ± half-width``, only the mean for one seed, or a dash if None.
+
+    ``with_bootstrap`` appends the test-set bootstrap half-width in parentheses, if available.
+    """
+    if interval is None:
+        return DASH
+    text = format_number(interval.mean, decimals, signed=signed)
+    # Tied seeds do not imply certainty.
+    if interval.half_width is not None and interval.half_width > ROUNDING_TOLERANCE:
+        text += f" ± {format_number(interval.half_width, decimals)}"
+    if with_bootstrap and interval.bootstrap_error is not None:
+        text += f" (± {format_number(interval.bootstrap_error, decimals)})"
+    return text
+
+
+def join_words(items: Iterable[object]) -> str:
+    """Join items as an English list, such as ``a, b and c``."""
+    *head, last = [str(item) for item in items] or [""]
+    return f"{', '.join(head)} and {last}" if head else last
+
+
+def format_bytes(count: float) -> str:
+    """Format a byte count with a decimal unit, such as ``1.5 MB``."""
+    for unit in ("B", "kB", "MB", "GB"):
+        if count < 1000:
+            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1000
+    return f"{count:.1f} TB"
+
+
+def shorten(text: str, max_width: int) -> str:
+    """Collapse whitespace and truncate the middle of a text to fit ``max_width`` columns."""
+    line = " ".join(text.split())
+    if cell_len(line) <= max_width:
+        return line
+    head, tail = line, line
+    while cell_len(head) > (max_width - 1) // 2:
+        head = head[:-1]
+    while cell_len(tail) > max_width - 1 - cell_len(head):
+        tail = tail[1:]
+    return f"{head}{ELLIPSIS}{tail}"
+
+
+def pad(text: str, width: int, *, right: bool = False) -> str:
+    """Pad a text to ``width`` terminal columns, accounting for double-width characters."""
+    spaces = " " * (width - cell_len(text))
+    return spaces + text if right else text + spaces

@@ -1,0 +1,130 @@
+"""The layout shared by all reports, each of which is a self-contained HTML file.
+
+A template in ``templates/pages/`` supplies the content; its ``<h2>`` headings form the navigation.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from collections.abc import Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from fedkd._utils.files import read_json_or_none, read_text_or_none, write_text
+from fedkd.app.report.formatting import join_words
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.results import SeedResult
+
+_MAX_LISTED_SEEDS = 6
+_RELATIVE_LINK = re.compile(r'<a href="(?![#/]|[a-z]+:)')
+
+
+@dataclass(frozen=True)
+class SvgFigure:
+    """Concatenated inline SVG panels. If ``svg`` is None, the caption explains their absence."""
+
+    caption: str
+    svg: str | None = None
+
+
+def write_page(config_folder: Path, page: str) -> Path:
+    """Write ``report.html`` to a run directory, and a copy with adjusted links to its parent."""
+    copy = _RELATIVE_LINK.sub(lambda link: f"{link.group()}{quote(config_folder.name)}/", page)
+    write_text(config_folder.parent / "report.html", copy)
+    write_text(config_folder / "report.html", page)
+    return config_folder / "report.html"
+
+
+def render_page(
+    template: str,
+    results: Sequence[SeedResult],
+    *,
+    title: str,
+    lead: Sequence[str],
+    leakage: Sequence[str] = (),
+    facts: Sequence[tuple[str, str]] = (),
+    kind: str = "",
+    **values: Any,
+) -> str:
+    """Render a complete page with a header, warnings, content and reproducibility section.
+
+    Args:
+        template: Path of the content template, relative to ``templates/``.
+        results: Per-seed results whose warnings, scenario and package versions are shown.
+        lead: Opening sentences: the main result, followed by its caveats.
+        leakage: Sentences on privacy guarantees and audited leakage.
+        facts: (name, value) pairs shown below the opening sentences.
+        kind: Report type, shown above the title.
+        values: Variables for the content template.
+    """
+    folders = [result.folder for result in results]
+    texts = (read_text_or_none(folder.scenario) for folder in folders)
+    environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
+    devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
+    script = render_template("report.js")
+    body, sections = _add_section_ids(render_template(template, **values))
+    return render_template(
+        "base.html",
+        warnings=_warnings(results),
+        script=script,
+        script_hash=b64encode(sha256(script.encode()).digest()).decode(),
+        sections=sections,
+        title=title or "fedkd run",
+        lead=lead,
+        leak=leakage,
+        facts=facts,
+        kind=kind,
+        content=body,
+        seeds=len(results),
+        scenario=next(filter(None, texts), None),
+        environment=[*_flatten(next(filter(None, environments), None)), *sorted(devices)],
+        fingerprints=[(r.seed, *pair) for r in results for pair in r.fingerprints.items()],
+    )
+
+
+def describe_seeds(results: Sequence[SeedResult]) -> tuple[str, str]:
+    """Return the (name, value) header entry that lists the seeds, or counts them if numerous."""
+    if len(results) > _MAX_LISTED_SEEDS:
+        return "Seeds", str(len(results))
+    return "Seeds" if len(results) > 1 else "Seed", join_words(r.seed for r in results)
+
+
+def _add_section_ids(html: str) -> tuple[str, list[tuple[str, str]]]:
+    """Add IDs to the ``<h2>`` headings; return the HTML and the (ID, heading) pairs."""
+    sections: list[tuple[str, str]] = []
+
+    def heading(match: re.Match[str]) -> str:
+        sections.append((f"section-{len(sections) + 1}", match.group(1)))
+        return f'<h2 id="{sections[-1][0]}">{match.group(1)}</h2>'
+
+    return re.sub(r"<h2>([^<]+)</h2>", heading, html), sections
+
+
+def _warnings(results: Sequence[SeedResult]) -> list[str]:
+    """Deduplicate warnings, naming the affected seeds unless all seeds are affected."""
+    seeds: dict[str, list[int]] = {}
+    for result in results:
+        for warning in dict.fromkeys(result.warnings):
+            seeds.setdefault(warning, []).append(result.seed)
+    return [
+        warning
+        if len(affected) == len(results)
+        else f"{warning} (seed{'s' if len(affected) > 1 else ''} {join_words(affected)})"
+        for warning, affected in seeds.items()
+    ]
+
+
+def _flatten(values: Any, prefix: str = "") -> list[tuple[str, str]]:
+    """Flatten nested dictionaries into (name, value) rows."""
+    lines: list[tuple[str, str]] = []
+    for key, value in (values if isinstance(values, dict) else {}).items():
+        if isinstance(value, dict):
+            lines.extend(_flatten(value, f"{prefix}{key} "))
+        else:
+            text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
+            lines.append((f"{prefix}{key}", text))
+    return lines

@@ -1,0 +1,184 @@
+"""Load per-seed results, test predictions and the label geometry from a run directory."""
+
+from __future__ import annotations
+
+import re
+import zipfile
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, fields
+from functools import cached_property
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
+from fedkd._utils.format_version import FORMAT_VERSION
+from fedkd.errors import DataError
+from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
+from fedkd.federation.run_directory import RunDirectory, completed_seeds
+from fedkd.metrics.checks import check_predictions
+from fedkd.transport.ground_cost import LabelSpace
+
+
+@dataclass(frozen=True)
+class SeedResult:
+    """The metrics and metadata of one seed. All fields but ``folder`` form ``result.json``.
+
+    Attributes:
+        methods: Test metrics of each student; the "clients" entry breaks them down by client.
+        baselines: The same for teachers and baselines.
+        clients: Dataset statistics and self-reported metrics of each client.
+        bytes: Traffic of each client, "up" and "down".
+        seconds: Duration of each stage.
+        hashes: Hashes of the stored predictions and, under "student", of each student.
+        rounds: Metrics of each round. Empty for a single round.
+        per_class: Per-class precision, recall, F1 and support of each classifier.
+        client_evaluation: The student that clients evaluated, and those that reported nothing.
+        vocab_size: Vocabulary size of a topic model.
+        devices: The devices that computed the teachers, their predictions and the students.
+        mechanism_selection: Why fedkd selected the privacy mechanism, if it did.
+        num_held_out: Number of transfer samples used for evaluation, if there is no test set.
+    """
+
+    folder: RunDirectory
+    seed: int
+    methods: Mapping[str, Mapping[str, Any]]
+    baselines: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    format_version: int = FORMAT_VERSION
+    scenario: str = ""
+    class_names: Sequence[str] = ()
+    num_transfer: int | None = None
+    clients: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    bytes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    seconds: Mapping[str, float] = field(default_factory=dict)
+    devices: Mapping[str, str] = field(default_factory=dict)
+    hashes: Mapping[str, Any] = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+    rounds: Sequence[Mapping[str, Any]] = ()
+    per_class: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
+    client_evaluation: Mapping[str, Any] = field(default_factory=dict)
+    vocab_size: int | None = None
+    mechanism_selection: str = ""
+    num_held_out: int | None = None
+
+    def write(self) -> None:
+        """Write ``result.json``."""
+        write_json(self.folder.result, {name: getattr(self, name) for name in _STORED_FIELDS})
+
+    @property
+    def train_sizes(self) -> dict[str, int]:
+        """Training set sizes by client, omitting pretrained teachers, whose data is unknown."""
+        trained = {name: c for name, c in self.clients.items() if not c.get("pretrained")}
+        return {name: client.get("num_samples") or 0 for name, client in trained.items()}
+
+    @property
+    def traffic(self) -> dict[str, tuple[int, int]]:
+        """Bytes (sent, received) by each client."""
+        return {client: (n.get("up", 0), n.get("down", 0)) for client, n in self.bytes.items()}
+
+    @cached_property
+    def training_bytes(self) -> tuple[int, int]:
+        """Total bytes (sent, received) by the clients, without messages that only evaluate."""
+        transfer = self.folder.public / "transfer.inputs"  # Every client needs a copy.
+        transfer = transfer if transfer.is_file() else transfer.with_suffix(".jsonl")
+        totals = {"up": 0, "down": transfer.stat().st_size * len(self.clients)}
+        for record in self.folder.records("wire"):
+            if "bytes" in record and not _EVALUATION_REQUEST.match(record["request"]):
+                totals[record["direction"]] += record["bytes"]
+        return totals["up"], totals["down"]
+
+    @property
+    def fingerprints(self) -> dict[str, str]:
+        """This seed's reproducibility hashes, including one per student, flattened for display."""
+        hashes = dict(self.hashes)
+        students = hashes.pop("student", {})
+        return hashes | {f"student {name}": value for name, value in students.items()}
+
+    @cached_property
+    def audit(self) -> Mapping[str, Any]:
+        """The results of ``fedkd audit``. Empty if this seed was not audited."""
+        audit = read_json_or_none(self.folder.root / "audit.json")
+        return audit if isinstance(audit, dict) else {}
+
+
+_EVALUATION_REQUEST = re.compile(r"evaluate|(send-)?student|[\w-]+/test\b")
+_STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "folder"]
+
+
+@dataclass(frozen=True)
+class Predictions:
+    """A model's test probabilities (num_samples, num_classes) and labels, pooled over seeds."""
+
+    probs: Float64Array
+    y_true: Int64Array
+
+
+def load_results(run: Path) -> tuple[SeedResult, ...]:
+    """Load the result of every completed seed in a run directory, ordered by seed.
+
+    Raises:
+        DataError: If no seed has completed or a result is unreadable.
+    """
+    return tuple(read_result(folder) for folder in completed_seeds(run))
+
+
+def load_labels(results: Iterable[SeedResult]) -> LabelSpace | None:
+    """Load class names, costs and coordinates from the first seed with a valid ``labels.json``."""
+    for result in results:
+        values = read_json_or_none(result.folder.root / "labels.json")
+        with suppress(KeyError, TypeError, ValueError):
+            names, points = tuple(map(str, values["names"])), values["coordinates"]
+            cost = np.array(values["cost"], np.float64).reshape(len(names), len(names))
+            coordinates = np.array(points, np.float64).reshape(len(names), -1) if points else None
+            return LabelSpace(names, values["geometry"], cost, coordinates)
+    return None
+
+
+def load_predictions(results: Iterable[SeedResult], key: str) -> Predictions | None:
+    """Pool the test predictions of the model named ``key`` over seeds, skipping invalid files.
+
+    Probabilities are stored as float16, so they are renormalized. Returns None if no seed has any.
+    """
+    probs, y_true = [], []
+    for result in results:
+        try:
+            with np.load(result.folder.predictions_file) as file:
+                stored = np.asarray(file[f"probs/{key}"], np.float64)
+                labels = np.asarray(file["y_true"]).astype(np.int64)
+            check_predictions(stored, labels)
+        except (OSError, KeyError, ValueError, zipfile.BadZipFile, DataError):
+            continue
+        probs.append(stored / stored.sum(axis=1, keepdims=True))
+        y_true.append(labels)
+    if not probs or len({p.shape[1] for p in probs}) > 1:
+        return None
+    return Predictions(np.concatenate(probs), np.concatenate(y_true))
+
+
+def mean_bytes_sent(results: Iterable[SeedResult]) -> float:
+    """Return the total bytes sent by all clients in one seed, averaged over seeds."""
+    totals = [sum(sent for sent, _ in r.traffic.values()) for r in results if r.traffic]
+    return fmean(totals) if totals else 0.0
+
+
+def seed_guarantee(folder: RunDirectory) -> Guarantee:
+    """Return the weakest differential privacy guarantee of any client in a seed's ledger."""
+    entries = read_jsonl(folder.root / "ledger.jsonl")
+    return weakest_guarantee(guarantees_by_client(entries).values())
+
+
+def read_result(folder: RunDirectory) -> SeedResult:
+    """Read the result of one seed; raise :class:`DataError` if it is missing or corrupt."""
+    values = read_json_or_none(folder.result)
+    if not isinstance(values, dict) or not {"seed", "methods"} <= set(values):
+        raise DataError(
+            "The result file $value is missing or corrupt.",
+            key="result",
+            value=str(folder.result),
+            hint="Run that seed again.",
+        )
+    return SeedResult(folder, **{name: values[name] for name in _STORED_FIELDS if name in values})

@@ -1,0 +1,57 @@
+"""Report section on accuracy against communication, for runs with FedAvg or FedProx."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+from matplotlib.figure import Figure
+
+from fedkd.app.report.charts.svg import BLUE, GREY, ORANGE, PANEL_SIZE, TEXT_COLOR, draw_svg
+from fedkd.app.report.formatting import format_bytes
+from fedkd.app.report.layout import SvgFigure
+from fedkd.app.report.results import SeedResult
+from fedkd.app.report.summary import Summary
+from fedkd.app.report.summary_text import local_baseline
+
+
+def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFigure | None:
+    """Plot test accuracy against total traffic, averaged over seeds."""
+    curves = {}
+    for row in summary.baselines:
+        if seeds := [h for r in results if (h := r.baselines.get(row.name, {}).get("rounds"))]:
+            # A run that diverged keeps its last value.
+            padded = [h + h[-1:] * (max(map(len, seeds)) - len(h)) for h in seeds]
+            values = [[(r["accuracy"], r["up"], r["down"]) for r in h] for h in padded]
+            curves[row.name] = np.mean(values, axis=0)
+    if not curves:
+        return None
+    accuracy = {row.name: row.mean("accuracy") or 0.0 for row in summary.models}
+    local = local_baseline(summary)
+    traffic = np.mean([result.training_bytes for result in results], axis=0)
+    students = [row.name for row in summary.students]
+
+    def draw(figure: Figure) -> None:
+        ax = figure.subplots()
+        ax.set(xscale="log", xlabel="bytes uploaded and downloaded", ylabel="test accuracy")
+        ax.tick_params(which="minor", labelbottom=False)
+        ax.xaxis.set_major_formatter(lambda x, _: format_bytes(x))
+        ax.axhline(accuracy["centralized"], color=TEXT_COLOR, lw=1, ls="--", label="centralized")
+        for name, marker in zip(students, "osD^vP*X" * len(students), strict=False):
+            ax.plot(traffic.sum(), accuracy[name], marker, color=BLUE, zorder=3, label=name)
+        for (name, curve), style in zip(curves.items(), (".-", "x:"), strict=False):
+            ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], style, color=ORANGE, label=name)
+        if local:
+            ax.axhline(local.mean("accuracy") or 0.0, color=GREY, ls=":", label=local.name)
+        low, high = np.log10(ax.get_xlim())
+        ax.set_xlim(10 ** np.floor(low), 10 ** np.ceil(high))  # at least two labeled ticks
+        figure.legend(loc="outside lower center", ncols=3)
+
+    title = "Test accuracy against communication"
+    notes = "".join(
+        f" {name} reaches {students[0]} in round {i + 1}, after {format_bytes(curve[i, 1:].sum())}."
+        for name, curve in curves.items()
+        for i in np.flatnonzero(curve[:, 0] >= accuracy[students[0]])[:1]
+    )
+    svg = draw_svg("communication", title, (2 * PANEL_SIZE, 4), draw)
+    return SvgFigure(f"{title}.{notes}", svg)

@@ -1,0 +1,48 @@
+"""Report section with cost-weighted confusion matrices, or the costliest class pairs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+import numpy as np
+from sklearn.metrics import confusion_matrix
+from sklearn.preprocessing import normalize
+
+from fedkd.app.report.formatting import format_number
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.results import Predictions
+from fedkd.metrics.sharpness import CONTROL_PREFIX
+from fedkd.transport.ground_cost import LabelSpace
+
+MAX_MATRIX_CLASSES, MAX_PAIRS, MAX_METHODS = 12, 20, 6
+
+
+def confusion_section(predictions: Mapping[str, Predictions], labels: LabelSpace | None) -> str:
+    """Render the report's confusion matrices, skipping temperature-scaled copies of a baseline."""
+    render = partial(render_template, "sections/confusions.html", labels=labels)
+    counts = {
+        name: confusion_matrix(p.y_true, p.probs.argmax(axis=1), labels=range(p.probs.shape[1]))
+        for name, p in predictions.items()
+        if not name.startswith(CONTROL_PREFIX)
+    }
+    if not counts or labels is None:
+        return render(missing="labels.json" if counts else "predictions.npz")
+    rates = {name: normalize(count, "l1") for name, count in counts.items()}
+    if len(labels.names) <= MAX_MATRIX_CLASSES:
+        max_cost = max((rate * labels.cost.T).max() for rate in rates.values()) or 1.0
+        return render(rates=rates, max_cost=max_cost)
+    models = list(counts)[:MAX_METHODS]
+    total = sum(counts[name] / counts[name].sum() for name in models) * labels.cost.T
+    worst = np.argsort(-total.ravel(), kind="stable")[:MAX_PAIRS]
+    pairs = [
+        (
+            labels.names[true],
+            labels.names[predicted],
+            format_number(labels.cost[predicted, true], 2),
+            *(f"{100 * rates[name][true, predicted]:.0f} %" for name in models),
+        )
+        for true, predicted in zip(*np.unravel_index(worst, total.shape), strict=True)
+        if total[true, predicted] > 0
+    ]
+    return render(pairs=pairs, models=models)

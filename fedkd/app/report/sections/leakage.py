@@ -1,0 +1,53 @@
+"""The privacy summary at the top of a report: formal guarantees and audited leakage."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import fmean
+
+from fedkd.app.report.formatting import format_bytes
+from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
+from fedkd.federation.privacy.guarantee import weakest_guarantee
+from fedkd.federation.privacy.ledger import LEDGER_FILE
+
+
+def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """Summarize the bytes sent by clients, the weakest DP guarantee and the audit results."""
+    sent = mean_bytes_sent(results)
+    if not sent:
+        return describe_audit(results)
+    guarantee = weakest_guarantee(seed_guarantee(result.folder) for result in results)
+    if not all((result.folder.root / LEDGER_FILE).is_file() for result in results):
+        privacy = "an unknown privacy guarantee (the ledger is missing)"
+    elif guarantee.unit is None:
+        privacy = "no differential privacy guarantee"
+    else:
+        budget = f"ε = {guarantee.epsilon:.3g}, δ = {guarantee.delta:g}"
+        privacy = f"{guarantee.unit}-level differential privacy ({budget})"
+    return (
+        f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
+        *filter(None, [results[0].mechanism_selection]),
+        *describe_audit(results),
+    )
+
+
+def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """Summarize the privacy audit's strongest attacks. Empty if no seed was audited."""
+    audits = [result.audit for result in results if result.audit]
+    pooled = [item for audit in audits for item in (audit.get("membership_pooled") or {}).items()]
+    sentences = []
+    if pooled:
+        auc, attack = max((metrics["auc"], attack) for attack, metrics in pooled)
+        sentences.append(
+            f"The strongest membership inference attack ({attack}) has AUC {auc:.2f} (chance 0.50)."
+        )
+    estimates = [m for audit in audits for m in (audit.get("label_inference") or {}).values()]
+    if estimates:
+        attack_tv = fmean(m["tv"] for m in estimates)
+        baseline_tv = fmean(min(m["uniform_tv"], m["constant_tv"]) for m in estimates)
+        verdict = "better than" if attack_tv < baseline_tv else "no better than"
+        sentences.append(
+            f"A client’s class distribution can be inferred to within {attack_tv:.2f} in total "
+            f"variation, {verdict} without its predictions ({baseline_tv:.2f})."
+        )
+    return tuple(sentences)

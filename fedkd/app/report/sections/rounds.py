@@ -1,0 +1,100 @@
+"""Report section on multi-round runs: learning curves and gains over local-only training."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from statistics import fmean
+from typing import Any
+
+from matplotlib.figure import Figure
+from matplotlib.ticker import MaxNLocator
+
+from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
+from fedkd.app.report.formatting import DASH, format_bytes, format_interval
+from fedkd.app.report.layout import SvgFigure
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.results import SeedResult
+from fedkd.metrics.intervals import paired_difference
+
+MAX_STUDENTS = 6
+CLIENT_MODELS_LABEL = "client models"
+Record = Mapping[str, Any]
+
+
+def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("accuracy",)) -> str:
+    """Render the report section on multi-round training, or "" for single-round runs."""
+    # Each entry has the records of all seeds, for a round that all of them completed.
+    rounds = list(zip(*(result.rounds for result in results if result.rounds), strict=False))
+    if not rounds:
+        return ""
+    rows = list(_client_rows(results))
+    return render_template(
+        "sections/rounds.html",
+        plots=[_draw_history(m, lines) for m in metrics if (lines := _histories(rounds, m))],
+        rounds=[_round_row(number, seeds) for number, seeds in enumerate(rounds, 1)],
+        clients=[row[:-2] for row in rows],
+        degraded=[name for name, *_, before, after in rows if after < before],
+    )
+
+
+def _histories(rounds: Sequence[Sequence[Record]], metric: str) -> dict[str, dict[int, float]]:
+    """Average a metric over seeds by round, for the first few students and the clients' models."""
+    values: dict[str, dict[int, list[float]]] = {}
+    for number, seeds in enumerate(rounds, 1):
+        for seed in seeds:
+            clients = ((CLIENT_MODELS_LABEL, scores) for scores in seed["clients"].values())
+            for name, scores in (*islice(seed["students"].items(), MAX_STUDENTS), *clients):
+                value = scores.get(f"personal_{metric}", scores.get(metric))
+                if value is not None and scores.get("num_samples") != 0:
+                    values.setdefault(name, {}).setdefault(number, []).append(value)
+    return {name: {n: fmean(v) for n, v in line.items()} for name, line in values.items()}
+
+
+def _draw_history(metric: str, lines: Mapping[str, Mapping[int, float]]) -> SvgFigure:
+    def draw(figure: Figure) -> None:
+        panel = figure.subplots()
+        for name, points in lines.items():
+            (line,) = panel.plot(list(points), list(points.values()), marker="o", ms=4, label=name)
+            if name == CLIENT_MODELS_LABEL:
+                line.set(color=TEXT_COLOR, linestyle="--")
+        panel.set(xlabel="round", ylabel=metric)
+        panel.xaxis.set_major_locator(MaxNLocator(integer=True))
+        panel.legend()
+
+    title = f"Test {metric} after each round"
+    local = " on their local test sets" if metric == "accuracy" else ""
+    svg = draw_svg(f"rounds-{metric}", title, (PANEL_SIZE, 3.2), draw)
+    return SvgFigure(f"{title}. The dashed line averages the clients’ models{local}.", svg)
+
+
+def _round_row(number: int, seeds: Sequence[Record]) -> tuple[str, ...]:
+    spent = [seed["epsilon"] for seed in seeds if seed.get("epsilon") is not None]
+    traffic = format_bytes(fmean(seed.get("bytes", 0) for seed in seeds))
+    return str(number), traffic, f"{max(spent):.3g}" if spent else DASH
+
+
+def _client_rows(results: Sequence[SeedResult]) -> Iterator[tuple[Any, ...]]:
+    """Yield each client's table cells, followed by its initial and final accuracy as floats.
+
+    The cells are the name, local-only accuracy, final accuracy, gain, and the accuracy of the first
+    student on the same test set (from the simulation or from federated evaluation).
+    """
+    student = next(iter(results[0].methods))
+    for name in results[0].clients:
+        before, after, distilled = [], [], []
+        for result in results:
+            client = result.clients.get(name, {})
+            first, last = client.get("local_only", {}), client.get("local_test", {})
+            if first.get("num_samples") and last.get("num_samples"):
+                before.append(first["accuracy"])
+                after.append(last.get("personal_accuracy", last.get("accuracy", 0.0)))
+            simulated = result.methods.get(student, {}).get("clients") or {}
+            scores = simulated.get(name) or client.get("student", {})
+            if scores.get("accuracy") is not None:
+                distilled.append(scores["accuracy"])
+        if before:
+            gain = format_interval(paired_difference(after, before).interval)
+            start, end = fmean(before), fmean(after)
+            shared = f"{fmean(distilled):.3f}" if distilled else DASH
+            yield name, f"{start:.3f}", f"{end:.3f}", gain, shared, start, end

@@ -1,0 +1,71 @@
+"""Report section with the metrics of every model, for classifiers and topic models."""
+
+from __future__ import annotations
+
+from fedkd.app.report.charts.methods import compare_methods
+from fedkd.app.report.metrics import Metric, ScoreGroup, ScoreRow, bootstrap_error_cell, score_cell
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
+from fedkd.metrics.scores import GAP_METRICS
+
+
+def scores_section(summary: Summary) -> str:
+    """Render the comparison chart and the table of all metrics."""
+    return render_template(
+        "sections/scores.html",
+        summary=summary,
+        comparison=compare_methods(summary),
+        metrics=list(_columns(summary).values()),
+        groups=_groups(summary),
+        teachers=_teachers(summary),
+    )
+
+
+def _columns(summary: Summary) -> dict[str, Metric]:
+    return {name: metric for name, metric in summary.titles.items() if name not in GAP_METRICS}
+
+
+def _groups(summary: Summary) -> list[ScoreGroup]:
+    groups = {
+        "Methods": summary.methods_in_order,
+        "Baselines": summary.select_baselines(MAX_TEACHERS),
+    }
+    shown = [
+        ScoreGroup(title, tuple(_score_row(row, summary) for row in rows))
+        for title, rows in groups.items()
+        if rows
+    ]
+    all_rows = [row for rows in groups.values() for row in rows]
+    errors = tuple(
+        bootstrap_error_cell(
+            metric,
+            [row.metrics[m] for row in all_rows],
+            [row.paired[m] for row in all_rows if m in row.paired],
+        )
+        for m, metric in _columns(summary).items()
+    )
+    if any(cell.value for cell in errors):
+        samples = "held-out" if "agreement" in summary.titles else "test-set"
+        shown.append(
+            ScoreGroup(f"Widest {samples} confidence interval", (ScoreRow("95 %", errors, "note"),))
+        )
+    return shown
+
+
+def _teachers(summary: Summary) -> ScoreGroup | None:
+    """Build a separate table of teacher metrics if the main table cannot fit all teachers."""
+    teachers = summary.teachers
+    if len(teachers) <= MAX_TEACHERS:
+        return None
+    return ScoreGroup("Teachers", tuple(_score_row(row, summary) for row in teachers))
+
+
+def _score_row(row: SummaryRow, summary: Summary) -> ScoreRow:
+    cells = tuple(
+        score_cell(summary.titles[m], row.metrics[m], row.paired.get(m)) for m in _columns(summary)
+    )
+    if row.is_control:
+        return ScoreRow(row.name, cells, "control", "CE^γ control")
+    if row.name == summary.baseline:
+        return ScoreRow(row.name, cells, "baseline", "reference")
+    return ScoreRow(row.name, cells)

@@ -1,0 +1,103 @@
+"""Report section on LELP pseudo-subclasses: their usage, a 2-D projection and example texts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import cycle
+from typing import Any
+
+import numpy as np
+from matplotlib import colormaps
+from matplotlib.colors import to_hex
+from matplotlib.figure import Figure
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import read_json_or_none
+from fedkd.app.report.charts.html import BarChart, Segment
+from fedkd.app.report.charts.svg import PANEL_SIZE, TEXT_COLOR, draw_svg
+from fedkd.app.report.formatting import shorten
+from fedkd.app.report.layout import SvgFigure
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.results import SeedResult
+
+MAX_HEADS, MAX_CLASSES = 14, 4
+_COLORS = colormaps["tab10"].colors  # type: ignore[attr-defined]  # only listed maps have it
+
+
+def subclass_section(results: Sequence[SeedResult]) -> str:
+    """Render the report section on LELP pseudo-subclasses from ``subclasses/*.json``, if any."""
+    for result in results:
+        files = sorted((result.folder.root / "subclasses").glob("*.json"))
+        contents = [read_json_or_none(file) for file in files]
+        by_method = {c["method"]: c for c in contents if isinstance(c, dict) and "method" in c}
+        for method in result.methods:
+            if method in by_method:
+                try:
+                    return _render(by_method[method], result.seed)
+                except (KeyError, IndexError, TypeError, ValueError):
+                    return ""  # A corrupt file should not prevent the rest of the report.
+    return ""
+
+
+def _render(data: Mapping[str, Any], seed: int) -> str:
+    class_names = list(data["class_names"])
+    return render_template(
+        "sections/subclasses.html",
+        title=f"{data['method']}, seed {seed}",
+        usage=compare_usage(np.asarray(data["usage"], np.float64), data["heads"], class_names),
+        limits=[("teachers", data["heads"], MAX_HEADS), ("classes", class_names, MAX_CLASSES)],
+        projection=draw_projection(data["map"], data["heads"], class_names),
+        examples=[
+            (label, number, shorten(text, 150))
+            for label, subclasses in zip(class_names, data["examples"], strict=True)
+            for number, texts in enumerate(subclasses, 1)
+            for text in texts
+        ],
+    )
+
+
+def compare_usage(
+    usage: Float64Array, heads: Sequence[str], class_names: Sequence[str]
+) -> list[tuple[str, BarChart]]:
+    """Chart LELP pseudo-subclass proportions, shape (num_heads, num_classes, num_subclasses)."""
+    charts = []
+    for index, name in enumerate(class_names[:MAX_CLASSES]):
+        rows = []
+        for head, fractions in zip(heads[:MAX_HEADS], usage[:, index], strict=False):
+            segments = tuple(
+                Segment(fraction, to_hex(color), f"subclass {number}, {100 * fraction:.0f} %")
+                for number, (fraction, color) in enumerate(zip(fractions, cycle(_COLORS)), 1)
+            )
+            rows.append((head, segments, f"{100 * fractions.max():.0f} %"))
+        charts.append((name, BarChart(tuple(rows))))
+    return charts
+
+
+def draw_projection(
+    plane: Mapping[str, Any], heads: Sequence[str], class_names: Sequence[str]
+) -> SvgFigure:
+    """Plot one class's 2D embeddings by LELP pseudo-subclass, with an arrow for each of these."""
+    points, arrows = np.asarray(plane["points"]), np.asarray(plane["arrows"])
+    radius = float(np.abs(points[:, :2]).max()) or 1.0
+
+    def draw(figure: Figure) -> None:
+        panel = figure.subplots()
+        for index, arrow in enumerate(arrows):
+            members = points[points[:, 2] == index]
+            color = _COLORS[index % len(_COLORS)]
+            panel.scatter(members[:, 0], members[:, 1], s=10, color=color, alpha=0.6, lw=0)
+            x, y = 0.8 * radius * arrow
+            panel.annotate(
+                "", (x, y), (0, 0), arrowprops={"arrowstyle": "->", "color": color, "lw": 1.6}
+            )
+            panel.text(1.1 * x, 1.1 * y, str(index + 1), color=TEXT_COLOR, ha="center", va="center")
+        limits = (-1.15 * radius, 1.15 * radius)
+        panel.set(xticks=[], yticks=[], xlim=limits, ylim=limits, aspect="equal")
+        panel.set(xlabel="first component", ylabel="second component")
+
+    return SvgFigure(
+        f"Transfer samples predicted as “{class_names[plane['label']]}”, projected onto the first "
+        f"two principal components of the subclass outputs of {heads[plane['head']]}. Color shows "
+        "the most probable subclass, and arrows show the subclass directions.",
+        draw_svg("subclass-plane", "Samples of one class by subclass", (PANEL_SIZE, 3.4), draw),
+    )

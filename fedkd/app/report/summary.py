@@ -1,0 +1,269 @@
+"""Aggregate the per-seed results of a run into a summary of methods and baselines."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from fedkd._utils.files import write_text
+from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_rows
+from fedkd.app.report.results import SeedResult
+from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
+from fedkd.metrics.intervals import Interval, PairedDifference
+from fedkd.metrics.scores import get_baseline_method
+from fedkd.metrics.sharpness import CONTROL_PREFIX
+
+TEACHER_PREFIX = "teacher/"
+MAX_TEACHERS = 8
+METRIC_SPECS = {
+    "accuracy": Metric("Accuracy", True, "acc", "accuracy"),
+    "macro_f1": Metric("Macro-F1", True, "F1", "macro-F1"),
+    "semantic_distance": Metric("Semantic distance", False, "SemD", "semantic distance"),
+    "w1": Metric("W1 to truth", False, "W1", "Wasserstein distance to the true labels (W1)"),
+    "nll": Metric("NLL", False, "NLL", "negative log-likelihood"),
+    "ece": Metric("ECE", False, "ECE", "calibration error"),
+    "accuracy_gap": Metric("Accuracy gap", False, "acc gap", "accuracy"),
+    "macro_f1_gap": Metric("Macro-F1 gap", False, "F1 gap", "macro-F1"),
+}
+AGREEMENT_SPECS = {  # for runs without a test set
+    "agreement": Metric("Teacher agreement", True, "agreement", "teacher agreement"),
+    "kl": Metric("KL to teachers", False, "KL", "KL divergence to the teachers"),
+}
+AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, teacher errors go unnoticed."
+MAJORITY_BASELINE = "majority-class"
+
+
+@dataclass(frozen=True)
+class SummaryRow:
+    """The metrics of one method or baseline over all seeds.
+
+    Attributes:
+        is_method: False for baselines and entropy-matched controls, which are not ranked.
+        metrics: Metrics on the pooled test set, including the distillation gap.
+        clients: The same metrics on each client's local test set.
+        paired: Paired differences from the baseline method. Empty for that method itself.
+    """
+
+    name: str
+    is_method: bool
+    metrics: Mapping[str, MetricStats]
+    clients: Mapping[str, Mapping[str, MetricStats]]
+    paired: Mapping[str, PairedDifference]
+
+    @property
+    def is_control(self) -> bool:
+        """Whether this is a cross-entropy student sharpened to match another method's entropy."""
+        return self.name.startswith(CONTROL_PREFIX)
+
+    def mean(self, metric: str) -> float | None:
+        """Return the mean of a metric over seeds, or None if it was not evaluated."""
+        interval = self.metrics[metric].interval
+        return None if interval is None else interval.mean
+
+
+@dataclass(frozen=True)
+class Summary:
+    """The metrics of every classifier or topic model of a run, aggregated over seeds.
+
+    ``baseline`` is the method that ``SummaryRow.paired`` compares with, ``titles`` describes the
+    metrics, and ``primary_metric`` is the one that ranks methods.
+    """
+
+    scenario: str
+    seeds: tuple[int, ...]
+    baseline: str
+    titles: Mapping[str, Metric]
+    primary_metric: str
+    methods: tuple[SummaryRow, ...]
+    baselines: tuple[SummaryRow, ...]
+
+    def row(self, name: str) -> SummaryRow | None:
+        """Return the method or baseline with this name, or None."""
+        return next((r for r in (*self.methods, *self.baselines) if r.name == name), None)
+
+    @property
+    def models(self) -> tuple[SummaryRow, ...]:
+        """Summary rows of all methods and baselines, in display order."""
+        return (*self.methods_in_order, *self.baselines)
+
+    @property
+    def students(self) -> list[SummaryRow]:
+        """Summary rows of the trained students, excluding temperature-sharpened baseline rows."""
+        return [row for row in self.methods if row.is_method]
+
+    @property
+    def best(self) -> SummaryRow | None:
+        """The method with the best mean of the primary metric."""
+        metric = self.primary_metric
+        ranked = [(mean, row) for row in self.students if (mean := row.mean(metric)) is not None]
+        choose = max if self.titles[self.primary_metric].higher_is_better else min
+        return choose(ranked, key=lambda pair: pair[0])[1] if ranked else None
+
+    @property
+    def methods_in_order(self) -> tuple[SummaryRow, ...]:
+        """Each method's row, followed by that of the baseline temperature-scaled to its entropy."""
+        ordered: list[SummaryRow] = []
+        for row in self.methods:
+            if not row.is_control:
+                ordered.append(row)
+                ordered.extend(r for r in self.methods if r.name == CONTROL_PREFIX + row.name)
+        return (*ordered, *(row for row in self.methods if row not in ordered))
+
+    @property
+    def teachers(self) -> list[SummaryRow]:
+        """Summary rows of the clients' teachers."""
+        return [row for row in self.baselines if row.name.startswith(TEACHER_PREFIX)]
+
+    def select_baselines(self, max_teachers: int) -> tuple[SummaryRow, ...]:
+        """Return the baseline rows to display, with only the best teacher if there are too many."""
+        teachers, metric = self.teachers, self.primary_metric
+        others = [row for row in self.baselines if not row.name.startswith(TEACHER_PREFIX)]
+        if len(teachers) > max_teachers:
+            teachers = [max(teachers, key=lambda row: row.mean(metric) or 0.0)]
+        return (*teachers, *others)
+
+
+def summarize(results: Sequence[SeedResult]) -> Summary:
+    """Summarize a classification run.
+
+    The baseline is "cross-entropy", or else the first method. Methods are ranked by accuracy,
+    or by agreement without a test set.
+    """
+    baseline = get_baseline_method([name for result in results for name in result.methods])
+    if results[0].num_held_out:
+        return summarize_metrics(results, AGREEMENT_SPECS, baseline, "agreement")
+    return summarize_metrics(results, METRIC_SPECS, baseline, "accuracy")
+
+
+def summarize_metrics(
+    results: Sequence[SeedResult], titles: Mapping[str, Metric], baseline: str, primary: str
+) -> Summary:
+    """Aggregate the metrics in ``titles`` over seeds, and compare every model with ``baseline``."""
+    methods = _group_by_name([result.methods for result in results])
+    baselines = _group_by_name(align_teachers(results))
+    baseline_metrics = _aggregate(methods.get(baseline) or [{}] * len(results), titles)
+
+    def row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SummaryRow:
+        metrics = _aggregate(seeds, titles)
+        errors = {metric: _mean_error(seeds, PAIRED_BOOTSTRAP_ERROR, metric) for metric in titles}
+        clients = _group_by_name([scores.get("clients") or {} for scores in seeds])
+        return SummaryRow(
+            name=name,
+            is_method=name in methods and not name.startswith(CONTROL_PREFIX),
+            metrics=metrics,
+            clients={client: _aggregate(scores, titles) for client, scores in clients.items()},
+            paired={} if name == baseline else compare_rows(metrics, baseline_metrics, errors),
+        )
+
+    return Summary(
+        scenario=results[0].scenario,
+        seeds=tuple(result.seed for result in results),
+        baseline=baseline,
+        titles=titles,
+        primary_metric=primary,
+        methods=tuple(row(name, seeds) for name, seeds in methods.items()),
+        baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
+    )
+
+
+def align_teachers(results: Sequence[SeedResult]) -> list[Mapping[str, Mapping[str, Any]]]:
+    """Return each seed's baselines, with one teacher name per client across all seeds.
+
+    A domain partition names clients after their domains, which it can group differently in each
+    seed. Such clients are matched in name order and reported as ``teacher/a+b or a+c``.
+    """
+    stable = set.intersection(*(set(result.clients) for result in results))
+    varying = [sorted(set(result.clients) - stable) for result in results]
+    merged = [" or ".join(sorted(set(names))) for names in zip(*varying, strict=False)]
+    aligned: list[Mapping[str, Mapping[str, Any]]] = []
+    for result, names in zip(results, varying, strict=True):
+        renamed = {
+            TEACHER_PREFIX + old: TEACHER_PREFIX + new
+            for old, new in zip(names, merged, strict=False)
+        }
+        aligned.append({renamed.get(name, name): row for name, row in result.baselines.items()})
+    return aligned
+
+
+def write_summary(config_folder: Path, summary: Summary) -> None:
+    """Write ``summary.json`` to the run directory."""
+    text = json.dumps(summary_to_dict(summary), indent=2, ensure_ascii=False, allow_nan=False)
+    write_text(config_folder / "summary.json", f"{text}\n")
+
+
+def summary_to_dict(summary: Summary) -> dict[str, Any]:
+    """Convert a summary to the JSON-serializable contents of ``summary.json``.
+
+    ``methods`` and ``baselines`` map each model to {metric: {mean, interval, values}}, with the
+    same per client under ``clients``. ``paired`` has the differences from the baseline method as
+    {mean, interval, seeds, lower, higher}. Missing metrics and single-seed intervals are None.
+    """
+    stats: dict[str, Any] = {}
+    paired: dict[str, Any] = {}
+    for group, rows in (("methods", summary.methods), ("baselines", summary.baselines)):
+        stats[group], paired[group] = {}, {}
+        for row in rows:
+            clients = {client: _metrics_to_dict(m) for client, m in row.clients.items()}
+            stats[group][row.name] = _metrics_to_dict(row.metrics) | {"clients": clients}
+            if row.name != summary.baseline:
+                paired[group][row.name] = {m: _difference_to_dict(d) for m, d in row.paired.items()}
+    return {
+        VERSION_KEY: FORMAT_VERSION,
+        "scenario": summary.scenario,
+        "seeds": list(summary.seeds),
+        **stats,
+        "paired": {"baseline": summary.baseline, **paired},
+    }
+
+
+def _group_by_name(
+    seeds: Sequence[Mapping[str, Mapping[str, Any]]],
+) -> dict[str, list[Mapping[str, Any]]]:
+    """Regroup per-seed scores by name, with an empty entry for each seed that lacks the name."""
+    names = dict.fromkeys(name for rows in seeds for name in rows)
+    return {name: [rows.get(name) or {} for rows in seeds] for name in names}
+
+
+def _aggregate(seeds: Sequence[Mapping[str, Any]], names: Iterable[str]) -> dict[str, MetricStats]:
+    return {
+        name: aggregate_seeds(
+            [s.get(name) for s in seeds], _mean_error(seeds, BOOTSTRAP_ERROR, name)
+        )
+        for name in names
+    }
+
+
+def _mean_error(seeds: Sequence[Mapping[str, Any]], kind: str, metric: str) -> float | None:
+    errors = [seed[kind][metric] for seed in seeds if metric in seed.get(kind, {})]
+    return fmean(errors) if errors else None
+
+
+def _metrics_to_dict(metrics: Mapping[str, MetricStats]) -> dict[str, Any]:
+    return {
+        name: None
+        if stats.interval is None
+        else {**interval_to_dict(stats.interval), "values": list(stats.values)}
+        for name, stats in metrics.items()
+    }
+
+
+def _difference_to_dict(difference: PairedDifference) -> dict[str, Any]:
+    return {
+        **interval_to_dict(difference.interval),
+        "seeds": difference.interval.num_seeds,
+        "lower": difference.num_lower,
+        "higher": difference.num_higher,
+    }
+
+
+def interval_to_dict(interval: Interval) -> dict[str, Any]:
+    """Serialize the mean and bounds of an interval. The bounds are None for a single seed."""
+    bounds = interval.bounds
+    return {"mean": interval.mean, "interval": None if bounds is None else list(bounds)} | (
+        {} if interval.bootstrap_error is None else {"bootstrap_error": interval.bootstrap_error}
+    )

@@ -1,0 +1,158 @@
+"""The headline sentences and the terminal table of a classification run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from statistics import fmean
+
+import numpy as np
+
+from fedkd.app.report.formatting import (
+    DASH,
+    format_bytes,
+    format_interval,
+    format_number,
+    join_words,
+)
+from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_bootstrap_error
+from fedkd.app.report.results import SeedResult, load_results
+from fedkd.app.report.sections.client_evaluation import federated_headline
+from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.summary import (
+    AGREEMENT_CAVEAT,
+    MAJORITY_BASELINE,
+    MAX_TEACHERS,
+    Summary,
+    SummaryRow,
+    summarize,
+)
+from fedkd.app.report.terminal.table import print_notes, print_table
+from fedkd.errors import Notice
+
+_MAX_NAMES = 10
+ECE_WARNING_THRESHOLD = 0.1
+_REFERENCES = ("fedavg", "fedprox", "centralized")
+OVERVIEW_HEADER = ("", "accuracy", "macro-F1", "rounds", "upload", "download")
+
+
+def headline(summary: Summary) -> tuple[str, ...]:
+    """Describe the first student, which was chosen before any test result was known."""
+    student = summary.students[0]
+    if summary.primary_metric == "agreement":
+        return _agreement_sentences(summary, student)
+    accuracy = student.metrics["accuracy"]
+    seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
+    value = format_interval(accuracy.interval)
+    text, gain = f"The {student.name} student has a test accuracy of {value} {seeds}", None
+    local = local_baseline(summary)
+    if local and (difference := compare_to_baseline(accuracy, local.metrics["accuracy"])):
+        gain = difference.interval.mean
+        size = format_interval(replace(difference.interval, mean=abs(gain)))
+        text += f", {size} {'below' if gain < 0 else 'above'} the {local.name} baseline"
+    rows = filter(None, map(summary.row, _REFERENCES))
+    others = [f"{r.name} reaches {format_interval(r.metrics['accuracy'].interval)}" for r in rows]
+    context = [f"For comparison, {join_words(others)}."] if others else []
+    return (Notice(f"{text}.", code="student_accuracy", gain=gain), *context)
+
+
+def local_baseline(summary: Summary) -> SummaryRow | None:
+    """Return the local-only baseline, or else the mean score of the teachers, if known.
+
+    They differ if the teachers have other architectures, add noise or learn from each other.
+    """
+    if (row := summary.row("local-only")) or not summary.teachers:
+        return row
+    metrics = {}
+    for name in summary.titles:
+        seeds = zip(*(teacher.metrics[name].values for teacher in summary.teachers), strict=True)
+        known = ([value for value in values if value is not None] for values in seeds)
+        metrics[name] = aggregate_seeds([fmean(values) if values else None for values in known])
+    return SummaryRow("single-teacher", False, metrics, {}, {})
+
+
+def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
+    majority = summary.row(MAJORITY_BASELINE)
+    assert majority is not None
+    value = format_interval(student.metrics["agreement"].interval, with_bootstrap=True)
+    chance = format_interval(majority.metrics["agreement"].interval)
+    return (
+        f"The {student.name} student’s agreement with the teachers is {value} on held-out samples.",
+        f"Always predicting their most frequent class gives {chance}.",
+        Notice(AGREEMENT_CAVEAT, code="no_test_set"),
+    )
+
+
+def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """Return a warning that names the clients flagged as outliers in any seed, if there are any."""
+    flagged: dict[str, list[float]] = {}
+    for result in results:
+        for name, client in result.clients.items():
+            if client.get("outlier"):
+                flagged.setdefault(name, []).append(client.get("influence", 0.0))
+    if not flagged:
+        return ()
+    names = []
+    for name, influences in flagged.items():
+        seeds = f"in {len(influences)} of {len(results)} seeds"
+        influence = f"influence on the mean prediction {format_number(fmean(influences))}"
+        notes = [seeds] * (len(influences) < len(results)) + [influence] * any(influences)
+        names.append(f"{name} ({'; '.join(notes)})" if notes else name)
+    if len(names) > _MAX_NAMES:
+        names = [*names[:_MAX_NAMES], f"{len(names) - _MAX_NAMES} more"]
+    text = (
+        f"The predictions of {join_words(names)} disagree with those of the other clients. "
+        "This is expected if they have different classes. Otherwise, suspect poisoning or a fault."
+    )
+    return (Notice(text, code="outlier_clients", clients=list(flagged)),)
+
+
+def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[str]]:
+    """Tabulate the scores and total traffic of the students and the main baselines."""
+    local, rows = local_baseline(summary), []
+    shared = np.mean([(len(r.rounds) or 1, *r.training_bytes) for r in results], axis=0)
+    for row in filter(None, (local, *summary.students, *map(summary.row, _REFERENCES))):
+        cost = shared if row.is_method else np.zeros(3) if row is local else None
+        if seeds := [h for r in results if (h := r.baselines.get(row.name, {}).get("rounds"))]:
+            cost = np.mean([(len(h), h[-1]["up"], h[-1]["down"]) for h in seeds], axis=0)
+        scores = (format_interval(row.metrics[name].interval) for name in ("accuracy", "macro_f1"))
+        traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
+        rows.append([row.name, *scores, *traffic])
+    return rows
+
+
+def print_results(config_folder: Path) -> None:
+    """Print a classification run's main results, its privacy guarantee and any warnings."""
+    results = load_results(config_folder)
+    summary = summarize(results)
+    notes = [*federated_headline(results), *headline(summary)]
+    if results[0].num_held_out:
+        print_metrics(summary)
+    else:
+        print_table(OVERVIEW_HEADER, overview_rows(results, summary))
+        notes = [notes[0], *_caveats(summary.students[0])]  # The table has the other baselines.
+    print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
+
+
+def print_metrics(summary: Summary) -> None:
+    """Print every metric of every model, with 95% confidence intervals over seeds."""
+    rows = (*summary.methods_in_order, *summary.select_baselines(MAX_TEACHERS))
+    shown = [(n, m) for n, m in summary.titles.items() if any(r.metrics[n].interval for r in rows)]
+    print_table(
+        ["", *(metric.short_name or metric.title for _, metric in shown)],
+        [
+            [r.name, *(format_interval(r.metrics[n].interval, m.decimals) for n, m in shown)]
+            for r in rows
+        ],
+    )
+
+
+def _caveats(student: SummaryRow) -> Iterator[str]:
+    if error := max_bootstrap_error([student.metrics["accuracy"]]):
+        yield f"Its 95% test-set confidence interval is ± {format_number(error)}."
+    ece = student.metrics["ece"].interval
+    # Small test sets inflate the ECE by chance.
+    if ece and ece.mean - (ece.bootstrap_error or 0.0) >= ECE_WARNING_THRESHOLD:
+        text = f"It is miscalibrated (ECE {ece.mean:.3f}). Run `fedkd calibrate` on labeled data."
+        yield Notice(text, code="miscalibrated", ece=ece.mean)

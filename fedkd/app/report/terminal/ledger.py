@@ -1,0 +1,51 @@
+"""Terminal output of ``fedkd ledger``: the data each client sent and its privacy cost."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fedkd.app.report.terminal.table import print_notes, print_table, print_text
+from fedkd.federation.privacy.ledger_comparison import ClientTotals, LedgerComparison
+
+_HEADER = ("", "replies", "releases", "samples", "bytes", "mechanism", "epsilon", "delta", "unit")
+
+
+def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None:
+    """Print each client's privacy ledger totals and optionally all entries."""
+    if entries:
+        for entry in comparison.entries:
+            parts = [entry["client"], entry["request"], f"{entry['wire_bytes']} bytes"]
+            parts.append(entry["description"])
+            if entry["processing"] not in ("none", "exact", entry["mechanism"]):
+                parts.append(entry["processing"])
+            print_text("  ".join(parts))
+    print_table(_HEADER, [_row(total) for total in comparison.totals])
+    _print_caveats(comparison.totals)
+    print_notes(*dict.fromkeys(total.trust for total in comparison.totals if total.trust))
+    replies = sum(total.num_replies for total in comparison.totals)
+    count = sum(total.wire_bytes for total in comparison.totals)
+    verdict = "ledgers match" if len(comparison.sides) == 2 else f"{comparison.sides[0]} only"
+    if len(comparison.sides) == 2 and comparison.absent:
+        verdict += f" (server ledger only for {', '.join(comparison.absent)})"
+    if comparison.differences:
+        verdict = f"{len(comparison.differences)} DIFFERENCES"
+    lost = f", {comparison.lost} lost or rejected" if comparison.lost else ""
+    print_text(f"{replies} replies, {count} bytes in total{lost}; {verdict}; hash chain verified")
+
+
+def _row(total: ClientTotals) -> list[str]:
+    counts = (total.num_replies, total.num_releases, total.num_samples, total.wire_bytes)
+    guarantee = total.guarantee
+    privacy = ["none", "", ""]
+    if guarantee.unit is not None:
+        privacy = [f"{guarantee.epsilon:.4g}", f"{guarantee.delta:g}", guarantee.unit]
+    return [total.client, *map(str, counts), total.mechanism, *privacy]
+
+
+def _print_caveats(totals: Sequence[ClientTotals]) -> None:
+    notes = [f"metrics sent without noise: {', '.join(t.metric_names) or 'none'}" for t in totals]
+    for total in totals:
+        if total.guarantee.unit is None and (partial := total.partial_guarantee).epsilon:
+            bound = f"epsilon {partial.epsilon:.4g} at delta {partial.delta:g} per {partial.unit}"
+            notes.append(f"{total.client} has no guarantee: {bound} covers only some releases")
+    print_notes(*dict.fromkeys(notes))

@@ -1,0 +1,120 @@
+"""The dry-run plan of a scenario, as printed by ``fedkd check``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from textwrap import fill
+
+from fedkd._utils.text import sanitize
+from fedkd.app.report.formatting import format_bytes, shorten
+from fedkd.app.report.terminal.table import format_table
+from fedkd.app.scenario.config import Scenario
+from fedkd.federation.rounds import RoundsConfig
+
+MAX_CLASSES = 20
+_INDENT = 13
+MAX_NAME_LENGTH = 32  # A client name and a class name must fit on one line.
+PlanItem = tuple[str, str]
+
+
+@dataclass(frozen=True)
+class PlannedClient:
+    """Dry-run summary of one simulated client, based on the first seed's data partition.
+
+    Attributes:
+        teacher: Description of the client's teacher model.
+        num_samples: Number of private training samples.
+        num_test: Number of private test samples.
+        label_counts: Training samples per class, in the order of ``Plan.class_names``.
+        sent_bytes: Upper bound on the size of the predictions that the client sends.
+    """
+
+    name: str
+    teacher: str
+    num_samples: int
+    num_test: int
+    label_counts: tuple[int, ...]
+    sent_bytes: int
+
+
+@dataclass(frozen=True)
+class Plan:
+    """A dry-run summary of a scenario. ``print(plan)`` gives the output of ``fedkd check``.
+
+    Attributes:
+        num_transfer: Number of unlabeled public samples, before augmentation.
+        num_test: Number of test samples for evaluating the student.
+        clients: The simulated clients. Empty if deployed clients bring their own data.
+        data: (heading, description) pairs on the backend and the data.
+        releases: (heading, description) pairs on the clients' releases and privacy guarantees.
+        students: The name of each student and a description of its training targets.
+        warnings: Likely problems with the scenario or its data.
+        cached: Lower bound on the stages of each kind that the first unfinished seed reuses.
+    """
+
+    scenario: Scenario
+    class_names: tuple[str, ...]
+    num_transfer: int
+    num_test: int
+    clients: tuple[PlannedClient, ...]
+    data: tuple[PlanItem, ...]
+    releases: tuple[PlanItem, ...]
+    students: tuple[PlanItem, ...]
+    warnings: tuple[str, ...]
+    cached: dict[str, int] = field(default_factory=dict)
+
+    def __repr__(self) -> str:
+        return format_plan(self)
+
+
+def describe_client_sampling(rounds: RoundsConfig, num_clients: int) -> str:
+    """Describe the number of clients sampled per round, such as "3 of 10 clients"."""
+    sampled = rounds.num_sampled(num_clients)
+    return "all clients" if sampled == num_clients else f"{sampled} of {num_clients} clients"
+
+
+def format_plan(plan: Plan, width: int | None = None) -> str:
+    """Format a plan, wrapping sentences at ``width`` if given. Tables always fit 80 columns."""
+    scenario = plan.scenario
+    seeds = ", ".join(str(seed) for seed in scenario.seeds)
+    before = [
+        ("scenario", f"{scenario.name}, seeds {seeds}, configuration {scenario.config_hash}"),
+        ("results", str(scenario.folder())),
+        *plan.data,
+    ]
+    after = [
+        *plan.releases,
+        *(("student", f"{name}: {source}") for name, source in plan.students),
+        *(("warning", text) for text in plan.warnings),
+    ]
+    return "\n".join([*_lines(before, width), *_client_tables(plan), *_lines(after, width)])
+
+
+def _lines(items: Sequence[PlanItem], width: int | None) -> list[str]:
+    lines = [f"{heading:<{_INDENT}}{sanitize(sentence)}" for heading, sentence in items]
+    if width is None:
+        return lines
+    return [fill(line, width, subsequent_indent=" " * _INDENT) for line in lines]
+
+
+def _client_tables(plan: Plan) -> Iterator[str]:
+    """Yield the client table, split into several tables if it is too wide."""
+    if not plan.clients:
+        return
+    columns = [
+        ["client", *(shorten(sanitize(client.name), MAX_NAME_LENGTH) for client in plan.clients)],
+        ["teacher", *(client.teacher for client in plan.clients)],
+        ["train", *(str(client.num_samples) for client in plan.clients)],
+        ["test", *(str(client.num_test) for client in plan.clients)],
+        ["sends", *(format_bytes(client.sent_bytes) for client in plan.clients)],
+    ]
+    if len(plan.class_names) <= MAX_CLASSES:
+        counts = zip(*(client.label_counts for client in plan.clients), strict=True)
+        names = [shorten(sanitize(label), MAX_NAME_LENGTH) for label in plan.class_names]
+        columns += [[name, *map(str, row)] for name, row in zip(names, counts, strict=True)]
+    else:
+        present = (sum(count > 0 for count in client.label_counts) for client in plan.clients)
+        columns.append(["classes", *(f"{count} of {len(plan.class_names)}" for count in present)])
+    header, *rows = zip(*columns, strict=True)
+    yield f"\n{format_table(header, rows)}\n"

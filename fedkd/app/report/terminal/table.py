@@ -1,0 +1,71 @@
+"""Print tables and notes that adapt to the terminal width."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Sequence
+from textwrap import fill
+
+from rich.cells import cell_len
+from rich.console import Console
+
+from fedkd._utils.text import sanitize
+from fedkd.app.report.formatting import MINUS, pad, shorten
+
+WIDTH = 80
+
+
+def is_terminal() -> bool:
+    """Return whether standard output is a terminal."""
+    return Console(file=sys.stdout).is_terminal
+
+
+def print_text(text: str) -> None:
+    """Print sanitized text, wrapped to the terminal width. Piped output is not wrapped."""
+    text = sanitize(text)
+    print(fill(text, shutil.get_terminal_size().columns) if is_terminal() else text)
+
+
+def print_notes(*notes: str) -> None:
+    """Print the notes below a table, wrapped at 80 columns or the width of a narrower terminal."""
+    for note in notes:
+        print(fill(sanitize(note), min(WIDTH, _width()), break_on_hyphens=False))
+
+
+def print_table(header: Sequence[str], rows: Sequence[Sequence[str]], *, left: int = 1) -> None:
+    """Print :func:`format_table` at the terminal's width, or with one line per row if piped."""
+    print(format_table(header, rows, _width(), left=left))
+
+
+def format_table(
+    header: Sequence[str], rows: Sequence[Sequence[str]], width: int = WIDTH, *, left: int = 1
+) -> str:
+    """Format a table. As in pandas, columns that do not fit continue in a block below.
+
+    Args:
+        header: Column titles.
+        rows: Cells of each row, starting with its name, which may be truncated.
+        width: Maximum line width in terminal columns.
+        left: Number of left-aligned columns. The remaining columns are right-aligned.
+    """
+    names, *values = (list(map(sanitize, cells)) for cells in zip(header, *rows, strict=True))
+    columns = [_align(cells, right=index >= left) for index, cells in enumerate(values, 1)]
+    limit = max(width // 3, width - 2 - max(cell_len(cells[0]) for cells in columns))
+    names = _align([shorten(name, limit) for name in names], right=False)
+    blocks = [[names, columns[0]]]
+    for column in columns[1:]:
+        if cell_len("  ".join(cells[0] for cells in (*blocks[-1], column))) > width:
+            blocks.append([names])
+        blocks[-1].append(column)
+    lines = (zip(*block, strict=True) for block in blocks)
+    return "\n\n".join("\n".join("  ".join(line).rstrip() for line in block) for block in lines)
+
+
+def _align(cells: Sequence[str], *, right: bool) -> list[str]:
+    width = max(map(cell_len, cells))
+    return [pad(cell.replace(MINUS, "-"), width, right=right) for cell in cells]
+
+
+def _width() -> int:
+    return shutil.get_terminal_size().columns if is_terminal() else sys.maxsize

@@ -1,0 +1,32 @@
+"""The ``[[baseline]]`` tables, which compare distillation with training on private labels."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from pydantic import Field, model_validator
+
+from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
+from fedkd.errors import ScenarioError
+from fedkd.methods.spec import BaselineName
+
+
+class BaselineConfig(BaseConfig):
+    """A supervised baseline with the student's architecture (simulation only)."""
+
+    name: BaselineName = Field(
+        description="Weight averaging, each client alone, or pooled data (always included)."
+    )
+    num_rounds: PositiveInt = Field(50, description="Number of rounds, each with all clients.")
+    local_epochs: PositiveInt = Field(1, description="Epochs of local SGD per round.")
+    learning_rate: PositiveFloat | None = Field(
+        None, description="Learning rate of local SGD. By default, tuned on validation data."
+    )
+    proximal_mu: PositiveFloat = Field(0.01, description="Weight of FedProx's proximal term.")
+
+    @model_validator(mode="after")
+    def _check_unused_keys(self) -> Self:
+        for key, value in self.model_dump(exclude={"name"}, exclude_defaults=True).items():
+            if self.name != "fedprox" and (self.name != "fedavg" or key == "proximal_mu"):
+                raise ScenarioError(f"$key does not apply to {self.name}.", key=key, value=value)
+        return self

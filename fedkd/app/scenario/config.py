@@ -1,0 +1,258 @@
+"""The :class:`Scenario` configuration class and its main tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, Any, Self
+
+from pydantic import Field, model_validator
+
+from fedkd._utils.registry import plugin_hash
+from fedkd._utils.uploads import local_output_dir
+from fedkd.aggregation.config import AggregationConfig
+from fedkd.app.scenario.baselines import BaselineConfig
+from fedkd.app.scenario.config_hash import config_hash, with_defaults
+from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.app.scenario.paths import unresolve_paths
+from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.config import (
+    BaseConfig,
+    FolderName,
+    OverrideConfig,
+    unknown_client_error,
+)
+from fedkd.data.clients_config import ClientsConfig
+from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.server_config import ServerConfig
+from fedkd.data.types import INPUT_TYPES
+from fedkd.errors import ScenarioError
+from fedkd.federation.adversaries import AdversaryConfig
+from fedkd.federation.faults import FaultsConfig
+from fedkd.federation.privacy.config import PrivacyConfig
+from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.methods import METHODS
+from fedkd.methods.spec import MethodSpec
+from fedkd.models import MODELS
+from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.topics.config import TopicsConfig
+
+
+def _given_keys(table: object) -> dict[str, Any] | None:
+    """Copy the explicitly set keys of a table, or return None if it is not a table."""
+    if isinstance(table, BaseConfig):
+        return table.model_dump(by_alias=True, exclude_unset=True)
+    return dict(table) if isinstance(table, dict) else None
+
+
+class Scenario(BaseConfig):
+    """The validated configuration of a federated distillation experiment."""
+
+    name: FolderName = Field(description="Name of the scenario and of its results directory.")
+    seeds: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)] = Field(
+        (0,), description="Random seeds. The scenario runs once per seed."
+    )
+    data: DataConfig
+    labels: LabelsConfig = LabelsConfig()
+    clients: ClientsConfig
+    teacher: TeacherSpec = TeacherSpec()
+    student: ModelSpec = Field(ModelSpec(), description="The model distilled from the teachers.")
+    server: ServerConfig | None = Field(
+        None, description="Labeled data on the server, and the server model trained on it."
+    )
+    rounds: RoundsConfig | None = Field(
+        None,
+        description="Multi-round co-distillation. Without this table, distillation is one-shot.",
+    )
+    topics: TopicsConfig | None = Field(
+        None, description="Distill topic models instead of classifiers."
+    )
+    method: Annotated[tuple[MethodSpec, ...], Field(min_length=1)]
+    baseline: tuple[BaselineConfig, ...] = Field(
+        (), description="Baselines to compare with, such as FedAvg (simulation only)."
+    )
+    plugins: tuple[str, ...] = Field(
+        (), description="Python files with custom methods, mechanisms or models (simulation only)."
+    )
+    aggregation: AggregationConfig = Field(
+        AggregationConfig(), description="Aggregation of teacher predictions into soft labels."
+    )
+    release: ReleaseConfig = ReleaseConfig()
+    run: ExecutionConfig = ExecutionConfig()
+    privacy: PrivacyConfig | None = Field(
+        None,
+        description="Differential privacy, secure aggregation and limits on what clients send.",
+    )
+    faults: FaultsConfig = FaultsConfig()
+    adversary: tuple[AdversaryConfig, ...] = Field(
+        (), description="Byzantine clients that poison their predictions (simulation only)."
+    )
+    sweep: SweepConfig | None = Field(None, description="Hyperparameter search for `fedkd sweep`.")
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_one_client_per_source(cls, values: Any) -> Any:
+        if not isinstance(values, dict):
+            return values
+        data, clients = _given_keys(values.get("data")), _given_keys(values.get("clients", {}))
+        if data is None or clients is None:
+            return values
+        count = len(data["source"]) if isinstance(data.get("source"), list | tuple) else 1
+        if count > 1 and clients.setdefault("count", count) == count:
+            clients.setdefault("partition", {"by": "source"})
+        if (_given_keys(clients.get("partition")) or {}).get("by") != "source":
+            return values | {"clients": clients} if clients else values
+        hint = "Remove it, or pool the sources with another `clients.partition.by`."
+        if clients.setdefault("count", count) != count:
+            message = f"$key is $value, but one client per source gives {count}."
+            raise ScenarioError(message, key="clients.count", value=clients["count"], hint=hint)
+        if (column := data.get("domain_column")) not in (None, "source"):
+            message = "$key does not apply with one client per source."
+            raise ScenarioError(message, key="data.domain_column", value=column, hint=hint)
+        return values | {"data": data | {"domain_column": "source"}, "clients": clients}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_models_for_input_type(cls, values: Any) -> Any:
+        data = _given_keys(values.get("data")) if isinstance(values, dict) else None
+        name = (data or {}).get("input_type")
+        if name not in (None, "text") and (kind := INPUT_TYPES.find(str(name))):
+            for role in () if values.get("topics") else ("teacher", "student"):
+                if (table := _given_keys(values.get(role, {}))) is not None:
+                    values = values | {role: {"model": kind.default_model} | table}
+        return values
+
+    @model_validator(mode="after")
+    def _check_seeds(self) -> Self:
+        if len(set(self.seeds)) != len(self.seeds):
+            raise ScenarioError("$key has duplicates: $value.", key="seeds", value=list(self.seeds))
+        return self
+
+    @model_validator(mode="after")
+    def _check_domain_column(self) -> Self:
+        if self.clients.partition.by == "domain" and self.data.domain_column is None:
+            raise ScenarioError(
+                "A partition by domain requires $key.",
+                key="data.domain_column",
+                code="missing_key",
+                hint="Name the client column, or use `by = 'source'` for one file per client.",
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_student(self) -> Self:
+        if (value := self.student.settings.get("num_subclasses")) is not None:
+            message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
+            raise ScenarioError(message, key="student.num_subclasses", value=value)
+        return self
+
+    @model_validator(mode="after")
+    def _check_overridden_clients(self) -> Self:
+        for key, client in self._overridden_clients():
+            if isinstance(client, int) and not 0 <= client < self.clients.count:
+                message = f"Client index $value in $key must be 0 to {self.clients.count - 1}."
+                raise ScenarioError(message, key=key, value=client)
+        return self
+
+    @model_validator(mode="after")
+    def _check_faults(self) -> Self:
+        faults, count = self.faults, self.clients.count
+        num_healthy = 0 if faults.clients is None else count - len(set(faults.clients))
+        if faults.always_fails and num_healthy < (self.clients.quorum or count):
+            message = "$key is $value, so too few clients can ever reply to reach `clients.quorum`."
+            raise ScenarioError(message, key="faults.rate", value=faults.rate, hint="Try 0.2.")
+        return self
+
+    @model_validator(mode="after")
+    def _select_mechanism(self) -> Self:
+        if self.privacy and self.privacy.needs_selection and not self.topics:
+            privacy = self.privacy.select_mechanism(self.teacher.settings, self.prototype_conflicts)
+            object.__setattr__(self, "privacy", privacy)
+        return self
+
+    @property
+    def prototype_conflicts(self) -> list[str]:
+        """The keys that need trained teachers or individual predictions, unlike DP prototypes."""
+        rounds = self.rounds
+        methods = [METHODS.parse(m.model_dump(), f"method.{i}") for i, m in enumerate(self.method)]
+        tables = [self.aggregation.for_method(method.aggregation) for method in methods]
+        conflicts: dict[str, object] = {
+            "teacher.override": self.teacher.override,
+            "labels.override": self.labels.override,
+            "rounds": rounds and (rounds.count > 1 or rounds.samples_per_round),
+            "adversary": self.adversary,
+            "server.pretrain_teachers": self.server and self.server.pretrain_teachers,
+            "aggregation.robust": any(table.robust != "none" for table in tables),
+            "aggregation.max_client_weight": any(table.max_client_weight < 1 for table in tables),
+        }
+        for index, (method, table) in enumerate(zip(methods, tables, strict=True)):
+            needs_bias = "bias" in (method.weights, table.prior_correction)
+            conflicts[f"method.{index}"] = method.requirements.follow_ups or needs_bias
+        return [key for key, is_set in conflicts.items() if is_set]
+
+    def check_clients(self, names: Sequence[str]) -> None:
+        """Raise :class:`ScenarioError` if an override or fault names a client not in ``names``.
+
+        Otherwise a typo in a privacy override would silently leave the client unprotected.
+        """
+        for key, client in self._overridden_clients():
+            if isinstance(client, str) and client not in names:
+                raise unknown_client_error(key, client, names)
+
+    def _overridden_clients(self) -> Iterator[tuple[str, int | str]]:
+        """Yield (key path, client) for each client listed in an override or in ``[faults]``."""
+        overrides: dict[str, Sequence[OverrideConfig]] = {
+            "labels.override": self.labels.override,
+            "teacher.override": self.teacher.override,
+            "privacy.override": self.privacy.override if self.privacy else (),
+            "topics.teacher.override": self.topics.teacher.override if self.topics else (),
+        }
+        for table, entries in overrides.items():
+            for index, override in enumerate(entries):
+                yield from ((f"{table}.{index}.clients", client) for client in override.clients)
+        yield from (("faults.clients", client) for client in self.faults.clients or ())
+
+    @property
+    def config_hash(self) -> str:
+        """A 12-digit hex hash of all settings that can affect the results."""
+        return config_hash(self.resolved_config())
+
+    def resolved_config(self) -> dict[str, Any]:
+        """Return every setting that can change a result, defaults included, as JSON values."""
+        config = self.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
+        unresolve_paths(config, self.run.input_dir)
+        config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
+        config |= self.run.numerics.model_dump(exclude_defaults=True)
+        if self.run.code_version is not None:
+            config["code_version"] = self.run.code_version
+        config["plugins"] = [plugin_hash(file) for file in self.plugins]
+        privacy = config["privacy"]
+        for policy in (privacy, *privacy["override"]) if privacy else ():
+            if policy["mechanism"]:
+                policy["mechanism"] = with_defaults(policy["mechanism"], MECHANISMS)
+        if self.topics is None:
+            config["method"] = [with_defaults(m, METHODS) for m in config["method"]]
+            config["student"] = with_defaults(config["student"], MODELS)
+            common = config["teacher"]
+            overrides = [
+                common | override | {"model": override["model"] or common["model"]}
+                for override in common["override"]
+            ]
+            config["teacher"] = [with_defaults(t, MODELS) for t in (common, *overrides)]
+        return config
+
+    @property
+    def needs_instance_weights(self) -> bool:
+        """Whether any method uses instance weights and the privacy settings may allow them."""
+        if self.privacy and not (self.privacy.override or self.privacy.permits_instance_weights):
+            return False
+        tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
+        configs = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
+        return self.topics is None and any(c.instance_weights == "open-set" for c in configs)
+
+    def folder(self, seed: int | None = None) -> Path:
+        """Return the results directory of this configuration, or of one of its seeds."""
+        base = local_output_dir(self.run.output_dir) / self.name / self.config_hash
+        return base if seed is None else base / str(seed)

@@ -1,0 +1,40 @@
+"""The configuration hash, which names the directory of a scenario's results."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from pydantic import ValidationError
+
+from fedkd._utils.format_version import FORMAT_VERSION
+from fedkd._utils.registry import Registry
+
+
+def config_hash(config: Mapping[str, Any]) -> str:
+    """Hash a resolved configuration and the format version to twelve hex digits."""
+    text = json.dumps([FORMAT_VERSION, config], sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def with_defaults(table: dict[str, Any], registry: Registry[Any]) -> dict[str, Any]:
+    """Complete a model, method or mechanism table with the defaults of the class that it names.
+
+    Args:
+        table: The settings as written. An invalid or partial table is returned unchanged, since
+            validation reports it elsewhere.
+        registry: The registry that holds the class.
+    """
+    kind = registry.find(table[registry.key])
+    if kind is None:
+        return table
+    keys = {field.alias or name for name, field in kind.model_fields.items()}
+    try:
+        parsed = kind(**{key: table[key] for key in keys & table.keys()})
+    except ValidationError:
+        return table
+    resolved: dict[str, Any] = parsed.model_dump(mode="json", by_alias=True)
+    # Nested tables stay as written: their absent keys are inherited, not set to a default.
+    return resolved | {key: value for key, value in table.items() if resolved.get(key) != value}

@@ -1,0 +1,104 @@
+"""The ``[run]`` table: backend, output directory and Ray resources."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from pydantic import Field, model_validator
+
+from fedkd._utils.runtime import RuntimeConfig
+from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
+from fedkd.errors import ScenarioError
+
+Backend = Literal["inline", "ray", "remote"]
+
+
+class ModelResources(BaseConfig):
+    """Resources that Ray reserves to train or query one model."""
+
+    num_cpus: PositiveFloat | None = Field(
+        None, description="CPU cores per model; may be below 1. Defaults to `run.threads` or 1."
+    )
+    num_gpus: Annotated[float, Field(ge=0)] | None = Field(
+        None,
+        description="GPUs per model: 0.25 puts four on one GPU. If the cluster has GPUs, the "
+        "default is 1, except for bow, mlp, endpoint and predictions models.",
+    )
+    memory_gb: PositiveFloat | None = Field(None, description="Memory per model, in GB.")
+
+    @model_validator(mode="after")
+    def _check_fractions(self) -> Self:
+        for key, value in (("num_cpus", self.num_cpus), ("num_gpus", self.num_gpus)):
+            if value and (value < 1e-4 or (value > 1 and value % 1)):
+                message = "$key is $value, but Ray requires a whole number or 0.0001 to 1."
+                raise ScenarioError(message, key=key, value=value)
+        return self
+
+
+class ResourcesConfig(ModelResources):
+    """The Ray cluster, and the resources that it reserves for each model."""
+
+    address: str | None = Field(
+        None,
+        description="Ray cluster: HOST:PORT, 'auto' for the one that this machine has joined, or "
+        "'local' to start Ray for this run. Defaults to $RAY_ADDRESS, or else 'local'.",
+    )
+    teacher: ModelResources = Field(ModelResources(), description="Overrides for teachers.")
+    student: ModelResources = Field(
+        ModelResources(), description="Overrides for students and baselines."
+    )
+    models: dict[str, ModelResources] = Field(
+        {}, description="Overrides by model type, such as 'transformer'. These take precedence."
+    )
+
+
+class ExecutionConfig(RuntimeConfig):
+    """Execution settings: hardware, backend, output directory, retries and parallelism."""
+
+    backend: Backend = Field(
+        "inline",
+        description="Run the clients in this process (inline), as Ray tasks (ray) or "
+        "in a deployment (remote).",
+    )
+    input_dir: str | None = Field(
+        None, description="Base of relative input paths. Defaults to the scenario file's directory."
+    )
+    output_dir: str = Field(
+        "runs", description="Results path, relative to the working directory, or an fsspec URL."
+    )
+    chunk_size: PositiveInt = Field(4096, description="Number of samples per prediction request.")
+    max_retries: Annotated[int, Field(ge=0)] = Field(
+        1, description="Maximum number of retries for a failed request to a client."
+    )
+    backoff: Annotated[float, Field(ge=0)] = Field(
+        0.2, description="Delay before the first retry, in seconds. It doubles with each retry."
+    )
+    timeout: PositiveFloat = Field(
+        600.0,
+        description="Seconds that a client may stay silent or idle before its request fails. It "
+        "does not limit the duration of training.",
+    )
+    baselines: bool = Field(
+        True,
+        description="Evaluate baselines: each teacher on the test set, and students trained on "
+        "true labels. With thousands of clients, these take most of the run time.",
+    )
+    num_workers: PositiveInt = Field(
+        1,
+        description="Number of processes that train teachers and students in parallel with the "
+        "inline backend. It does not affect the results.",
+    )
+    code_version: str | None = Field(
+        None,
+        description="Version of your teacher functions, method classes and partitioner. Results "
+        "are only reused for the same version. By default, `fedkd.run` assumes they have changed.",
+    )
+    resources: ResourcesConfig = ResourcesConfig()
+
+    @model_validator(mode="after")
+    def _check_workers(self) -> Self:
+        if self.num_workers > 1 and self.backend != "inline":
+            message = f"$key must be 1 for the {self.backend!r} backend, got $value."
+            hint = "On Ray, control parallelism with `run.resources`."
+            raise ScenarioError(message, key="num_workers", value=self.num_workers, hint=hint)
+        return self

@@ -1,0 +1,108 @@
+"""Resolution of a scenario's relative input paths.
+
+A resolved path has the form ``<run.input_dir>/./<relative path>``. It opens from any working
+directory, and the ``/./`` marks the machine-specific part, which is neither hashed nor saved.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Literal
+
+from fedkd.data.catalog.recipes import load_catalog
+from fedkd.errors import ScenarioError
+
+Table = dict[str, Any]
+PathKind = Literal["file", "dataset", "model"]  # datasets and models can also be given by name
+_MODELS = ("student", "teacher", "teacher.override.*")
+_PATH_KEYS: dict[PathKind, list[str]] = {
+    "file": ["plugins.*", "labels.matrix", *(f"{m}.path" for m in _MODELS)],
+    "dataset": ["data.source", "data.source.*", "data.transfer.source", "server.source"],
+    "model": ["labels.encoder", "topics.encoder"]
+    + [key for model in _MODELS for key in (f"{model}.name", f"topics.{model}.encoder")],
+}
+
+
+def resolve_paths(
+    values: Table,
+    folder: Path = Path(),
+    is_override: Callable[[list[str]], bool] = lambda _: False,
+    *,
+    strict: bool = True,
+) -> Table:
+    """Resolve the relative paths of an unvalidated scenario in place, and return the scenario.
+
+    Args:
+        values: The scenario's tables.
+        folder: Directory of the scenario file.
+        is_override: Whether a key's value is relative to the working directory instead.
+        strict: Whether to raise ``ScenarioError`` if a path only exists in the working directory.
+    """
+    run, cwd = values.get("run", {}), Path.cwd()
+    if not isinstance(run, dict) or not isinstance(given := run.get("input_dir") or "", str):
+        return values  # reported by validation
+    folder = cwd if given and is_override(["run", "input_dir"]) else folder
+    base = (folder / Path(given).expanduser()).resolve()
+    for kind, location, parent, key in _find_paths(values):
+        path, root = parent[key], cwd if is_override(location) else base
+        if path.startswith(f"{base}/./"):  # resolved before
+            values["run"] = run | {"input_dir": str(base)}
+        if not path.strip() or path.startswith(("/", "~")) or _is_dataset_name(kind, path):
+            continue
+        if not os.path.lexists(root / path):
+            if strict and os.path.lexists(path):
+                raise ScenarioError(
+                    f"$key is $value, which exists in the working directory but not in {base}.",
+                    key=".".join(location),
+                    value=path,
+                    code="path_in_working_dir",
+                    suggestion=relative_path(path, base),
+                    hint="Paths in a scenario file are relative to that file.",
+                )
+            is_path = kind == "file" or "." in (path if kind == "dataset" else path[0])
+            if root == cwd or not is_path:
+                continue  # a Hub ID, or a mistake that its loader reports
+        parent[key] = f"{base}/./{path if root == base else relative_path(path, base)}"
+        values["run"] = run | {"input_dir": str(base)}
+    return values
+
+
+def unresolve_paths(values: Table, input_dir: str | None) -> Table:
+    """Undo :func:`resolve_paths` in place, and return the scenario."""
+    for _, _, parent, key in _find_paths(values) if input_dir else ():
+        parent[key] = parent[key].removeprefix(f"{input_dir}/./")
+    return values
+
+
+def relative_path(path: str | Path, folder: Path) -> str:
+    """Make ``path`` relative to the scenario directory. Absolute paths are unchanged."""
+    file, folder = Path(path), folder.resolve()
+    if not file.is_absolute() and folder != Path.cwd():
+        file = Path(os.path.relpath(file.parent.resolve() / file.name, folder))
+    return f"./{file}" if _is_dataset_name("dataset", str(file)) else str(file)
+
+
+def _is_dataset_name(kind: PathKind, name: str) -> bool:
+    if kind != "dataset":
+        return False
+    return name.startswith(("generated:", "hub:")) or name in load_catalog()
+
+
+def _find_paths(values: Table) -> Iterator[tuple[PathKind, list[str], Any, str | int]]:
+    """Yield the kind, key path, parent table or list, and key of each string that can be a path."""
+    for kind, patterns in _PATH_KEYS.items():
+        for location, parent, key in (m for p in patterns for m in _match(values, *p.split("."))):
+            model = parent.get("model", values[location[0]].get("model")) if key == "name" else None
+            if model != "endpoint":  # whose `name` is sent to an API
+                yield kind, location, parent, key
+
+
+def _match(node: Any, first: str, *rest: str) -> Iterator[tuple[list[str], Any, str | int]]:
+    keys = node if isinstance(node, dict) else range(len(node)) if isinstance(node, list) else ()
+    for key in [key for key in keys if first in ("*", key)]:
+        if rest:
+            yield from (([str(key), *path], p, k) for path, p, k in _match(node[key], *rest))
+        elif isinstance(node[key], str):
+            yield [str(key)], node, key

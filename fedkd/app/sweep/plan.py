@@ -1,0 +1,182 @@
+"""Plan a sweep and validate its trials before running any of them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedkd._utils.imports import import_optional
+from fedkd._utils.uploads import local_output_dir
+from fedkd.app.report.metrics import Metric
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import load_scenario
+from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.sweep.evaluation import COST_METRICS
+from fedkd.app.sweep.points import (
+    SweepFile,
+    Trial,
+    check_unique,
+    count_trials,
+    describe_size,
+    iter_boundary_params,
+    iter_grid,
+)
+from fedkd.app.tasks.task_type import get_task
+from fedkd.errors import ScenarioError, closest
+
+MAX_RUNS = 500  # Larger sweeps require --yes.
+
+
+@dataclass(frozen=True)
+class SweepPlan:
+    """A validated sweep.
+
+    Attributes:
+        source: Scenario file from which trials are created.
+        scenario: Base scenario, without trial parameters.
+        settings: The ``[sweep]`` table, including command-line overrides.
+        trials: All trials of a grid, or the boundary trials of a search space.
+        metrics: The objective followed by the candidate trade-off metrics, by name.
+    """
+
+    source: SweepFile
+    scenario: Scenario
+    settings: SweepConfig
+    trials: tuple[Trial, ...]
+    metrics: Mapping[str, Metric]
+
+    @property
+    def folder(self) -> Path:
+        """The sweep's output directory, next to the run directories."""
+        return (
+            local_output_dir(self.scenario.run.output_dir) / self.scenario.name / self.settings.name
+        )
+
+    @property
+    def size(self) -> str:
+        """A description of the number of trials, seeds and runs."""
+        return describe_size(self.settings, len(self.scenario.seeds))
+
+
+def plan_sweep(
+    file: str | Path,
+    overrides: Sequence[str] = (),
+    *,
+    grid: Sequence[str] = (),
+    workers: int | None = None,
+    allow_large: bool = False,
+) -> SweepPlan:
+    """Load a scenario's sweep and validate its trials.
+
+    Args:
+        overrides: Scenario overrides of the form ``key=value``.
+        grid: Additional grid axes of the form ``key=[value, ...]``.
+        workers: Number of trials to run in parallel. Overrides ``run.num_workers``.
+        allow_large: Whether to allow more than ``MAX_RUNS`` runs.
+
+    Raises:
+        FedkdError: If the sweep or any of its trials is invalid.
+    """
+    for axis in grid:
+        if "=" not in axis:
+            raise ScenarioError(
+                "$key must have the form key=[value, ...], got $value.",
+                key="--grid",
+                value=axis,
+                hint="For example, use --grid 'student.hidden_size=[32,64]'.",
+            )
+    changes = [f"sweep.grid.{axis.strip()}" for axis in grid]
+    if workers is not None:
+        changes.append(f"run.num_workers={workers}")
+    scenario = load_scenario(file, [*overrides, *changes])
+    settings = scenario.sweep or SweepConfig()
+    if not settings.axes:
+        raise ScenarioError(
+            "There are no parameters to sweep because $key is empty.",
+            key="sweep.grid",
+            value={},
+            hint="Set it in the scenario, or pass --grid 'student.hidden_size=[32,64]'.",
+        )
+    runs = count_trials(settings) * len(scenario.seeds)
+    if runs > MAX_RUNS and not allow_large:
+        raise ScenarioError(
+            f"The sweep needs $value runs, which exceeds the limit of {MAX_RUNS}.",
+            key="sweep",
+            value=runs,
+            hint="Use fewer values or seeds, or pass --yes to run it anyway.",
+        )
+    return check_sweep(SweepFile(file, (*overrides, *changes[: len(grid)])), scenario, settings)
+
+
+def check_sweep(
+    source: SweepFile, scenario: Scenario, settings: SweepConfig, max_runs: int | None = None
+) -> SweepPlan:
+    """Validate the trials of a sweep and return its plan.
+
+    A grid with more than ``max_runs`` trials is validated one value at a time, not exhaustively.
+
+    Raises:
+        FedkdError: If the sweep or any of its trials is invalid.
+    """
+    if scenario.run.backend == "remote":
+        raise ScenarioError(
+            "$key cannot be $value in a sweep: every trial would spend clients' privacy budgets.",
+            key="run.backend",
+            value="remote",
+            hint="Tune in simulation, for example with backend = 'inline'.",
+        )
+    if settings.space:
+        import_optional("optuna", "search")
+    trials = source.check(iter_boundary_params(settings), data=True)
+    if not settings.space and (max_runs is None or count_trials(settings) <= max_runs):
+        trials = source.check(iter_grid(settings.grid))
+        check_unique(trials)
+    metrics = _select_metrics([trial.scenario for trial in trials], settings)
+    return SweepPlan(source, scenario, settings, trials, metrics)
+
+
+def _select_metrics(scenarios: Sequence[Scenario], settings: SweepConfig) -> dict[str, Metric]:
+    """Return the sweep's objective and trade-off metrics, which every scenario must provide."""
+    num_methods = min(len(scenario.method) for scenario in scenarios)
+    if settings.method_index >= num_methods:
+        raise ScenarioError(
+            f"$key is $value, but it must be less than the number of methods ({num_methods}).",
+            key="sweep.method_index",
+            value=settings.method_index,
+            hint="The first method has index 0.",
+        )
+    first, *others = (get_task(scenario).selection_metrics(scenario) for scenario in scenarios)
+    costs = dict(COST_METRICS)
+    if any(scenario.topics for scenario in scenarios):
+        del costs["epsilon"]  # Topic model releases have no DP guarantee.
+    available = {n: m for n, m in first.items() if all(n in other for other in others)} | costs
+    objective = settings.objective or next(iter(available))
+    if settings.objective is None and objective.startswith("test/"):
+        raise ScenarioError(
+            "$key is required because no public samples are available for validation.",
+            key="sweep.objective",
+            hint="Set `server.max_samples` to get validation data, or use 'test/accuracy'.",
+        )
+    tradeoffs = (
+        [settings.tradeoff_metric]
+        if settings.tradeoff_metric
+        else [n for n in costs if n != "seconds"]
+    )
+    for key, name in (("objective", objective), *(("tradeoff_metric", name) for name in tradeoffs)):
+        if name not in available:
+            raise ScenarioError(
+                "$key is $value, which is not a metric available in every trial.",
+                key=f"sweep.{key}",
+                value=name,
+                suggestion=closest(name, available),
+                hint=f"Available metrics: {', '.join(available)}.",
+            )
+    if objective == settings.tradeoff_metric:
+        raise ScenarioError(
+            "$key must differ from the objective, but both are $value.",
+            key="sweep.tradeoff_metric",
+            value=objective,
+            hint="Remove it or choose another metric.",
+        )
+    return {name: available[name] for name in dict.fromkeys((objective, *tradeoffs))}

@@ -1,0 +1,179 @@
+"""Expand the parameters of a sweep into validated trial scenarios."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import product
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from fedkd._utils.toml_files import is_overridden
+from fedkd.app.experiment.settings import flatten_keys
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import add_error_locations, load_trial
+from fedkd.app.scenario.sweep import SearchRange, SweepConfig
+from fedkd.app.tasks.task_type import get_task, make_plan
+from fedkd.errors import FedkdError, ScenarioError
+from fedkd.federation.run_directory import RunDirectory
+
+TrialParams = Mapping[str, Any]  # Parameter values by dotted scenario key.
+MAX_ERRORS = 12
+
+
+@dataclass(frozen=True)
+class Trial:
+    """One combination of parameter values and the resulting scenario."""
+
+    params: TrialParams
+    scenario: Scenario
+
+    @property
+    def overrides(self) -> tuple[str, ...]:
+        """The parameters as ``key=value`` arguments for ``fedkd run --set``."""
+        params, base = dict(self.params), self.scenario.run.input_dir
+        if base is not None:  # unlike [sweep], overrides are relative to the working directory
+            for key, value in flatten_keys(self.scenario.model_dump(mode="json", by_alias=True)):
+                if f"{base}/./" in str(value) and is_overridden(key.split("."), list(self.params)):
+                    params[key] = value
+        return tuple(f"{key}={to_toml(value)}" for key, value in params.items())
+
+    @property
+    def name(self) -> str:
+        """A short display name, such as ``alpha = 0.1, weights = "norm"``."""
+        return format_params(self.params)
+
+    @property
+    def folders(self) -> list[RunDirectory]:
+        """The output directory of each seed."""
+        return [RunDirectory(self.scenario.folder(seed)) for seed in self.scenario.seeds]
+
+    def with_seeds(self, seeds: Sequence[int]) -> Trial:
+        """Return a copy of this trial with different seeds and the same run directory."""
+        return Trial(self.params, self.scenario.model_copy(update={"seeds": tuple(seeds)}))
+
+
+@dataclass(frozen=True)
+class SweepFile:
+    """A scenario file with a ``[sweep]`` table, and its command-line overrides."""
+
+    file: str | Path
+    overrides: tuple[str, ...] = ()
+
+    def make_trial(self, values: TrialParams) -> Trial:
+        """Create a trial from parameter values; raise :class:`ScenarioError` if it is invalid."""
+        changes = [f"{key}={to_toml(value)}" for key, value in values.items()]
+        scenario = load_trial(self.file, self.overrides, changes)
+        return Trial(values, scenario.model_copy(update={"sweep": None}))
+
+    def check(self, settings: Iterable[TrialParams], *, data: bool = False) -> tuple[Trial, ...]:
+        """Create and validate trials. With ``data``, also load and check their data (slower).
+
+        Raises:
+            ScenarioError: If any trial is invalid. Each distinct error is reported once.
+        """
+        trials, errors = [], dict[str, tuple[FedkdError, list[str]]]()
+        for values in settings:
+            try:
+                with add_error_locations(self.file, [*self.overrides, *values]):
+                    trial = self.make_trial(values)
+                    get_task(trial.scenario).check(trial.scenario)
+                    if data:
+                        make_plan(trial.scenario)
+                trials.append(trial)
+            except FedkdError as error:
+                errors.setdefault(str(error), (error, []))[1].append(format_params(values))
+        if errors:
+            raise _combine_errors(list(errors.values()))
+        return tuple(trials)
+
+
+def _combine_errors(errors: Sequence[tuple[FedkdError, list[str]]]) -> ScenarioError:
+    """Combine the first few errors, naming the trials in which each occurs."""
+    shown, omitted = errors[:MAX_ERRORS], errors[MAX_ERRORS:]
+    for error, names in shown:
+        others = f" and {len(names) - 1} more" if len(names) > 1 else ""
+        error.add_hint(f"This happens with {names[0]}{others}.")
+    hint = f"… and {len(omitted)} more errors." if omitted else None
+    return ScenarioError(errors=[error for error, _ in shown], hint=hint)
+
+
+def iter_grid(grid: Mapping[str, Sequence[Any]]) -> Iterator[TrialParams]:
+    """Yield the Cartesian product of the grid axes, with the last axis varying fastest."""
+    for values in product(*grid.values()):
+        yield dict(zip(grid, values, strict=True))
+
+
+def iter_boundary_params(settings: SweepConfig) -> Iterator[TrialParams]:
+    """Vary one parameter at a time to cover every listed value and every range endpoint."""
+    axes = {
+        key: (values.low, values.high) if isinstance(values, SearchRange) else values
+        for key, values in settings.axes.items()
+    }
+    first = {key: values[0] for key, values in axes.items()}
+    yield first
+    for key, values in axes.items():
+        yield from (first | {key: value} for value in values[1:])
+
+
+def count_trials(settings: SweepConfig) -> int:
+    """Return the number of trials in a grid or search."""
+    return settings.num_trials if settings.space else prod(map(len, settings.grid.values()))
+
+
+def describe_size(settings: SweepConfig, num_seeds: int) -> str:
+    """Describe the size of a sweep, such as ``6 trials × 3 seeds = 18 runs``."""
+    total = count_trials(settings)
+    trials, seeds, runs = (
+        f"{count:,} {word}{'s' * (count > 1)}"
+        for count, word in ((total, "trial"), (num_seeds, "seed"), (total * num_seeds, "run"))
+    )
+    at_most = "at most " if settings.space and settings.prune and num_seeds > 1 else ""
+    return f"{trials} × {seeds} = {at_most}{runs}"
+
+
+def check_unique(trials: Sequence[Trial]) -> None:
+    """Raise :class:`ScenarioError` if two grid trials resolve to the same configuration."""
+    seen: dict[Path, Trial] = {}
+    for trial in trials:
+        other = seen.setdefault(trial.scenario.folder(), trial)
+        if other is not trial:
+            raise ScenarioError(
+                f"In $key, the trials $value and {other.name!r} resolve to the same configuration.",
+                key="sweep.grid",
+                value=trial.name,
+                hint="Remove the key that has no effect, or enable the feature that uses it.",
+                code="duplicate_trials",
+            )
+
+
+def format_params(values: TrialParams) -> str:
+    """Format parameters as ``key = value`` pairs with abbreviated keys."""
+    titles = short_keys(tuple(values))
+    return ", ".join(f"{titles[key]} = {to_toml(value)}" for key, value in values.items())
+
+
+def short_keys(keys: Sequence[str]) -> dict[str, str]:
+    """Map each dotted key to its shortest unambiguous suffix."""
+    names = {}
+    for key in keys:
+        parts = key.split(".")
+        tails = (".".join(parts[-count:]) for count in range(1, len(parts) + 1))
+        others = [f".{other}" for other in keys if other != key]
+        names[key] = next(
+            (tail for tail in tails if not any(o.endswith(f".{tail}") for o in others)), key
+        )
+    return names
+
+
+def to_toml(value: Any) -> str:
+    """Serialize a value as inline TOML."""
+    if isinstance(value, Mapping):
+        items = (tomli_w.dumps({k: 0}).removesuffix("0\n") + to_toml(v) for k, v in value.items())
+        return f"{{ {', '.join(items)} }}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(to_toml, value))}]"
+    return tomli_w.dumps({"v": value}).removeprefix("v = ").rstrip("\n")

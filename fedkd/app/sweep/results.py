@@ -1,0 +1,176 @@
+"""Sweep results: trial ranking, significance tests and the Pareto front."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
+from fedkd.app.report.formatting import format_interval
+from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_to_baseline
+from fedkd.app.sweep.evaluation import TrialResult
+from fedkd.app.sweep.points import Trial, to_toml
+from fedkd.metrics.intervals import holm_correction
+
+SIGNIFICANCE_LEVEL = 0.05
+TIE_TOLERANCE = 0.01  # Smaller relative differences in cost are ignored.
+TEST_ACCURACY = "test/accuracy"
+
+
+def size_metric(name: str) -> str:
+    """Return the name under which the number of samples behind a metric is recorded."""
+    return f"{name.partition('/')[0]}/num_samples"
+
+
+@dataclass(frozen=True)
+class EvaluatedTrial:
+    """A trial and its result. Pruned trials have results for only some seeds."""
+
+    trial: Trial
+    result: TrialResult
+
+
+@dataclass(frozen=True)
+class SweepResults:
+    """The evaluated trials of a sweep, in grid or sampling order.
+
+    Attributes:
+        scenario: Scenario name.
+        folder: Output directory of the sweep.
+        keys: Swept scenario keys.
+        metrics: The objective followed by the candidate trade-off metrics, by name.
+        method: Index of the method whose student is evaluated.
+    """
+
+    scenario: str
+    folder: Path
+    keys: tuple[str, ...]
+    seeds: tuple[int, ...]
+    metrics: Mapping[str, Metric]
+    method: int
+    trials: tuple[EvaluatedTrial, ...]
+
+    @property
+    def objective(self) -> str:
+        """The name of the metric that ranks the trials."""
+        return next(iter(self.metrics))
+
+    @cached_property
+    def cost_metric(self) -> str:
+        """The Pareto front's cost metric: the first that varies across trials, or else the last."""
+        _, *costs = self.metrics
+        return next(filter(self.varies, costs), costs[-1])
+
+    def varies(self, name: str) -> bool:
+        """Return whether the relative range of a metric across trials exceeds the tolerance."""
+        values = [v for n in self.ranking if (v := self.mean(n, name)) is not None]
+        return bool(values) and max(values) - min(values) > TIE_TOLERANCE * max(map(abs, values))
+
+    @property
+    def compared_metrics(self) -> dict[str, Metric]:
+        """The objective and the trade-off metric, by name."""
+        return {name: self.metrics[name] for name in (self.objective, self.cost_metric)}
+
+    @cached_property
+    def shown_metrics(self) -> dict[str, Metric]:
+        """The compared metrics and any test accuracy, which does not affect the ranking."""
+        if all(self.mean(index, TEST_ACCURACY) is None for index in self.ranking):
+            return self.compared_metrics
+        return self.compared_metrics | {TEST_ACCURACY: Metric("Test accuracy", True, "test acc")}
+
+    @property
+    def objective_is_fraction(self) -> bool:
+        """Whether the objective lies between 0 and 1."""
+        return self.objective.endswith(("/agreement", "/accuracy", "/macro_f1", "/diversity"))
+
+    @property
+    def uses_test_set(self) -> bool:
+        """Whether the objective or the trade-off metric is computed on the test set."""
+        return any(name.startswith("test/") for name in (self.objective, self.cost_metric))
+
+    def get_stats(self, trial_index: int, name: str) -> MetricStats:
+        """Aggregate one metric of a trial over seeds, for the sweep's method."""
+        result = self.trials[trial_index].result
+        return aggregate_seeds([result.score(seed, self.method, name) for seed in self.seeds])
+
+    def cells(self, trial_index: int) -> list[str]:
+        """Format a trial's parameters and shown metrics as table cells."""
+        params = self.trials[trial_index].trial.params
+        return [to_toml(params[key]) for key in self.keys] + [
+            format_interval(self.get_stats(trial_index, name).interval, metric.decimals)
+            for name, metric in self.shown_metrics.items()
+        ]
+
+    def mean(self, trial_index: int, name: str) -> float | None:
+        """Return the mean of a metric over seeds, or None if any seed lacks it."""
+        stats = self.get_stats(trial_index, name)
+        if stats.interval is None or None in stats.values:
+            return None
+        return stats.interval.mean
+
+    @cached_property
+    def ranking(self) -> list[int]:
+        """Indices of the trials that completed all seeds, from best to worst."""
+        losses = self._losses(self.objective)
+        return sorted(losses, key=lambda index: (losses[index], index))
+
+    @cached_property
+    def tied_with_best(self) -> list[int]:
+        """Indices of other trials not significantly worse than the best (paired test, Holm)."""
+        best, *others = self.ranking or [0]
+        top = self.get_stats(best, self.objective)
+        differences = [compare_to_baseline(self.get_stats(n, self.objective), top) for n in others]
+        p_values = holm_correction([1.0 if d is None else d.p_value for d in differences])
+        return [n for n, p in zip(others, p_values, strict=True) if p > SIGNIFICANCE_LEVEL]
+
+    @cached_property
+    def pareto_front(self) -> list[int]:
+        """Indices of the Pareto-optimal trials, ordered by increasing cost."""
+        costs, losses = self._losses(self.cost_metric), self._losses(self.objective)
+        front: list[int] = []
+        for index in sorted(costs.keys() & losses.keys(), key=lambda n: (costs[n], losses[n], n)):
+            if not front or losses[index] < losses[front[-1]]:
+                front.append(index)
+        return front
+
+    def _losses(self, name: str) -> dict[int, float]:
+        """Return a metric's mean by trial index, negated if higher is better."""
+        sign = -1 if self.metrics[name].higher_is_better else 1
+        means = {index: self.mean(index, name) for index in range(len(self.trials))}
+        return {index: sign * mean for index, mean in means.items() if mean is not None}
+
+    @cached_property
+    def method_name(self) -> str:
+        """The name of the student that the sweep scores, or its method type if trials differ."""
+        keys = [tuple(seed) for entry in self.trials for seed in entry.result.seeds.values()]
+        names = {students[self.method] for students in keys if self.method < len(students)}
+        method = self.trials[0].trial.scenario.method[self.method]
+        return names.pop() if len(names) == 1 else method.name
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the JSON-serializable contents of ``sweep.json``."""
+        return {
+            VERSION_KEY: FORMAT_VERSION,
+            "scenario": self.scenario,
+            "objective": self.objective,
+            "tradeoff_metric": self.cost_metric,
+            "uses_test_set": self.uses_test_set,
+            "method_index": self.method,
+            "seeds": list(self.seeds),
+            "best": next(iter(self.ranking), None),
+            "tied_with_best": self.tied_with_best,
+            "pareto_front": self.pareto_front,
+            "trials": [self._trial_to_dict(entry) for entry in self.trials],
+        }
+
+    def _trial_to_dict(self, entry: EvaluatedTrial) -> dict[str, Any]:
+        scenario, result = entry.trial.scenario, entry.result
+        return {
+            "params": dict(entry.trial.params),
+            "config_hash": scenario.config_hash,
+            "seeds": {str(seed): students for seed, students in result.seeds.items()},
+            "error": result.error,
+        }

@@ -1,0 +1,1 @@
+"""Planning, data preparation and baselines for each task type."""

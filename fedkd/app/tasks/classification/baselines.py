@@ -1,0 +1,166 @@
+"""Supervised baselines: the student architecture trained on ground-truth labels.
+
+They need data that a real server never sees, so they are only computed in simulations.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, replace
+from statistics import fmean
+
+import numpy as np
+
+from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
+from fedkd._utils.seeds import derive_seed
+from fedkd.app.engines.tasks import Task, run_tasks
+from fedkd.app.report.results import read_result
+from fedkd.app.scenario.baselines import BaselineConfig
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
+from fedkd.data.samples import Samples, concat_datasets
+from fedkd.data.transfer import exclude_samples
+from fedkd.data.types.storage import load_dataset
+from fedkd.errors import ScenarioError, rescope_error_key
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
+from fedkd.metrics.scores import (
+    compute_scores,
+    get_baseline_method,
+    per_class_scores,
+    score_by_client,
+)
+from fedkd.models import parse_model
+from fedkd.models.determinism import single_thread
+from fedkd.models.spec import ModelSpec
+from fedkd.models.training import trainer
+from fedkd.models.training.checkpoints import checkpointing
+
+TRANSFER_BASELINE = "student-transfer-labels"
+LOCAL_BASELINE = "local-only"
+CENTRALIZED_BASELINE = "centralized"
+
+
+def check_baselines(scenario: Scenario, *, deployed: bool) -> None:
+    """Raise :class:`ScenarioError` if the ``[[baseline]]`` tables cannot be run."""
+    names = [config.name for config in scenario.baseline]
+    if names and deployed:
+        message = "$key $value needs all private data or weights, so it only runs in a simulation."
+        raise ScenarioError(message, key="baseline", value=names[0], hint="Remove the table.")
+    if len(set(names)) < len(names):
+        message = "$key has duplicate names: $value. Use [sweep] to compare their settings."
+        raise ScenarioError(message, key="baseline", value=names)
+
+
+def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
+    """Train the supervised baselines and add their metrics and predictions to the result.
+
+    One is trained on the pooled private data, and one on the transfer set if it is fully labeled.
+    """
+    if not scenario.data.has_test_set:
+        return
+    transfer = folder.public_inputs("transfer")
+    with np.load(folder.test_labels, allow_pickle=False) as arrays:
+        labels, y_true, owner = (arrays[n].astype(np.int64) for n in ("transfer", "test", "client"))
+    configs = {str(config.name): config for config in scenario.baseline}
+    averaging = {key: config for key, config in configs.items() if key in ("fedavg", "fedprox")}
+    pooled = pool_private_data(folder, scenario.clients.count)
+    owners = np.array(pooled.domain if LOCAL_BASELINE in configs else ())
+    local = {f"local-{k}": pooled.select(np.flatnonzero(owners == k)) for k in np.unique(owners)}
+    datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
+    labels = labels[: len(labels) - folder.read_manifest().num_augmented]
+    if (labels >= 0).all():
+        labeled = Samples.of(transfer[: len(labels)], labels)
+        datasets = {TRANSFER_BASELINE: labeled, **datasets}
+    tasks = (
+        Task(
+            train_baseline,
+            (scenario.student, seed, folder, key, data, averaging.get(key)),
+            name=f"seed {seed}, {key}",
+            model=scenario.student.settings,
+            reads=[folder.manifest, folder.public, folder.test_labels],
+            key=(seed, key, repr(scenario.student)),
+        )
+        for key, data in (datasets | local).items()
+    )
+    list(run_tasks(tasks))
+    files = {key: folder.baselines / f"{key}.npz" for key in datasets | local}
+    baselines = {key: read_arrays(files[key])["test"].astype(np.float64) for key in datasets}
+    predictions = read_arrays(folder.predictions_file)
+    for key, probs in baselines.items():
+        predictions[f"probs/{key}"] = probs.astype(np.float16)
+    write_arrays(folder.predictions_file, predictions)
+    result, space = read_result(folder), read_json(folder.root / "labels.json")
+    cost, points = np.asarray(space["cost"]), space["coordinates"]
+    coordinates = None if points is None else np.asarray(points)
+    methods = list(result.methods)
+    baseline = get_baseline_method(methods)
+    errors = compute_bootstrap_errors(
+        {baseline: predictions[f"probs/{baseline}"].astype(np.float64), **baselines},
+        methods,
+        make_bootstrap(y_true, cost, coordinates),
+    )
+    scores, per_class = dict(result.baselines), dict(result.per_class)
+    if local:  # the mean of the clients' scores, not the score of their ensemble
+        tests = (read_arrays(files[key])["test"].astype(np.float64) for key in local)
+        rows = [asdict(compute_scores(probs, y_true, cost, coordinates)) for probs in tests]
+        names = [name for name, value in rows[0].items() if value is not None]
+        scores[LOCAL_BASELINE] = {name: fmean(row[name] for row in rows) for name in names}
+    for key, probs in baselines.items():
+        metrics = score_by_client(
+            probs, y_true, owner, list(result.clients), cost=cost, coordinates=coordinates
+        )
+        scores[key] = metrics | errors[key]
+        if key in averaging:
+            scores[key] = {**scores[key], **read_json(folder.baselines / f"{key}.json")}
+        per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
+    replace(result, baselines=scores, per_class=per_class).write()
+
+
+def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:
+    """Pool all clients' training data, without test texts. The domain is the client index."""
+    parts = [load_dataset(folder.client(index) / "private.jsonl") for index in range(num_clients)]
+    owners = tuple(str(index) for index, part in enumerate(parts) for _ in part["label"])
+    pooled = replace(concat_datasets(Samples.of(**part) for part in parts), domain=owners)
+    # Sorted, so that the student does not depend on the order of the clients.
+    keys = list(zip(pooled.inputs.content_keys(), pooled.label.tolist(), owners, strict=True))
+    pooled = pooled.select(sorted(range(len(keys)), key=keys.__getitem__))
+    return exclude_samples(pooled, set(folder.public_inputs("test").duplicate_keys()))
+
+
+def train_baseline(  # noqa: PLR0917 (called as a task)
+    model_spec: ModelSpec,
+    seed: int,
+    folder: RunDirectory,
+    key: str,
+    data: Samples,
+    averaging: BaselineConfig | None = None,
+) -> None:
+    """Train a supervised student and save its test predictions to ``baselines/<key>.npz``."""
+    num_classes = len(folder.read_manifest().class_names)
+    student_seed = derive_seed(seed, "server", 0, "student")
+    public = folder.public_inputs("transfer")
+    model, output = parse_model(model_spec, "student"), f"baselines/{key}.npz"
+
+    @single_thread()
+    @checkpointing(folder.root, lambda: data.inputs)
+    @rescope_error_key("model", "student")
+    def train() -> None:
+        student = model.build(
+            num_classes,
+            seed=student_seed,
+            public_inputs=public,
+            fit_inputs=data.inputs,
+            cache_dir=folder.cache.root,
+        )
+        if averaging is None:
+            loss = trainer.hard_label_loss(data.label)
+            trainer.fit(student, data.inputs, loss, model, seed=student_seed, progress=key)
+            probs = trainer.predict_proba(student, folder.public_inputs("test"))
+        else:
+            test = folder.public_inputs("test"), read_arrays(folder.test_labels)["test"]
+            probs, history = FedAvgTrainer(student, model, data, student_seed).fit(averaging, *test)
+            write_json(folder.baselines / f"{key}.json", history)
+        write_arrays(folder.root / output, {"test": probs})
+
+    inputs = [model, seed, num_classes, data, folder.public, averaging, folder.test_labels]
+    folder.cache.run("baselines", inputs, folder.root, [output, f"baselines/{key}.json"], train)

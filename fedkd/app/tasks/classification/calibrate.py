@@ -1,0 +1,144 @@
+"""Calibrate a saved student by temperature scaling on user-provided labeled data."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import check_writable, read_json_or_none, write_json
+from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.corpus import load_labeled
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import DataError, rescope_error_key
+from fedkd.models import classifier
+from fedkd.models.determinism import single_thread
+from fedkd.models.serialization import (
+    HISTORY_FILE,
+    METADATA_FILE,
+    RUN_ARTIFACTS,
+    WEIGHTS_FILE,
+    update_readme,
+)
+from fedkd.models.standalone import make_standalone
+from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, describe_layout
+from fedkd.models.training import trainer
+from fedkd.models.training.calibration import calibrate, estimate_temperature, temper
+
+MIN_SAMPLES = 20
+_NOTE = """Calibrated by temperature scaling on {num_samples} labeled samples from {source}.
+Accuracy on them is {accuracy:.0%}; mean confidence changed from {confidence_before:.0%} to
+{confidence_after:.0%}. NLL and ECE elsewhere on this page were measured before calibration."""
+
+
+@dataclass(frozen=True)
+class CalibrationResult:
+    """Accuracy and confidence of a student before and after temperature scaling.
+
+    Attributes:
+        num_samples: Size of the calibration set.
+        temperature: Fitted temperature that divides the logits.
+        accuracy: Accuracy on the calibration set.
+        confidence_before: Mean probability of the predicted class before calibration.
+        confidence_after: The same after calibration, estimated by two-fold cross-validation.
+    """
+
+    num_samples: int
+    temperature: float
+    accuracy: float
+    confidence_before: float
+    confidence_after: float
+
+
+def calibrate_student(
+    student: Path, source: str, target: Path, text: str, label: str
+) -> tuple[CalibrationResult, tuple[str, ...]]:
+    """Write a temperature-scaled copy of a saved student; return the result and data warnings.
+
+    Args:
+        student: Directory of the student. It is not modified.
+        source: Labeled data not used in training, in the format of ``data.source``.
+        target: Output directory.
+        text: Name of the text column.
+        label: Name of the label column. Samples with a missing or unknown label are dropped.
+
+    Raises:
+        DataError: If there are too few samples or classes, or ``target`` cannot be written.
+        ModelError: If the student is corrupted or the temperature cannot be folded into it.
+    """
+    check_writable(target, is_dir=True)
+    overwrite = _is_calibrated(target) and not student.resolve().is_relative_to(target.resolve())
+    if target.exists() and any(target.iterdir()) and not overwrite:
+        raise DataError(
+            "The output directory $value is not empty. Choose another one.",
+            key="folder",
+            value=str(target),
+        )
+    names = classifier.load_class_names(student)
+    data = DataConfig(source=source, text_column=text, label_column=label, on_bad_rows="drop")
+    if (spec := InputSpec.load(student)).input_type != "text":
+        data = data.model_copy(
+            update={"input_type": spec.input_type, "input_columns": spec.columns}
+        )
+    with (
+        rescope_error_key("data.source", "DATA"),
+        rescope_error_key("data.text_column", "--text"),
+        rescope_error_key("data.label_column", "--label"),
+    ):
+        dataset, warnings = load_labeled(source, data, LabelsConfig(keep=names), names, spec)
+    if (num_classes := len(set(dataset.label))) < 2 or len(dataset) < MIN_SAMPLES:
+        message = (
+            f"Calibration needs at least {MIN_SAMPLES} samples from two or more of the student's "
+            f"classes, but $key has $value from {num_classes}."
+        )
+        raise DataError(message, key="DATA", value=len(dataset), hint=" ".join(warnings))
+    with tempfile.TemporaryDirectory() as folder:
+        staging, saved = Path(folder) / "draft", Path(folder) / "saved"
+        with single_thread():
+            model = classifier.load_classifier(student)
+            inputs = trainer.as_inputs(model, dataset.inputs)
+            probs = trainer.predict_proba(model, inputs)
+            calibrated, temperature = calibrate(model, inputs, dataset.label)
+            calibrated.save(saved, names)
+        shutil.copytree(student, staging, ignore=shutil.ignore_patterns(*RUN_ARTIFACTS))
+        for file in saved.iterdir():
+            if file.name in (WEIGHTS_FILE, LAYOUT_FILE) or not (staging / file.name).exists():
+                shutil.copyfile(file, staging / file.name)
+        previous = (read_json_or_none(student / HISTORY_FILE) or {}).get("temperature", 1.0)
+        write_json(staging / HISTORY_FILE, {"temperature": previous * temperature})
+        result = _evaluate(probs, dataset.label, temperature)
+        note = _NOTE.format(source=f"`{Path(source).name}`", **vars(result))
+        sections = {"Calibration": note}
+        if isinstance(calibrated, MarginalizedClassifier):
+            sections["Subclasses"] = describe_layout(calibrated.layout)
+        update_readme(staging, sections, {})
+        make_standalone(staging)
+        if overwrite:
+            shutil.rmtree(target)
+        shutil.copytree(staging, target, dirs_exist_ok=True)
+    return result, warnings
+
+
+def _evaluate(probs: Float64Array, label: Int64Array, temperature: float) -> CalibrationResult:
+    halves = np.arange(len(label)) % 2 == 0
+    confidence_sum = 0.0
+    for half in (halves, ~halves):
+        fold_temperature = estimate_temperature(probs[~half], label[~half])
+        confidence_sum += temper(probs[half], fold_temperature).max(axis=1).sum()
+    return CalibrationResult(
+        num_samples=len(label),
+        temperature=temperature,
+        accuracy=float((probs.argmax(axis=1) == label).mean()),
+        confidence_before=float(probs.max(axis=1).mean()),
+        confidence_after=float(confidence_sum / len(label)),
+    )
+
+
+def _is_calibrated(folder: Path) -> bool:
+    """Return whether a model was written by ``fedkd calibrate`` and may thus be overwritten."""
+    history = read_json_or_none(folder / HISTORY_FILE) or ()
+    return (folder / METADATA_FILE).is_file() and set(history) == {"temperature"}

@@ -1,0 +1,83 @@
+"""Estimate a client's upload size in bytes, including message framing."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.federation import Federation
+from fedkd.federation._flower.serde import content_bytes
+from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.protocol.encoding import encode, value_dtype
+from fedkd.federation.protocol.messages import release_content
+from fedkd.federation.protocol.release import MAX_EMBEDDING_DIM, Release
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods import parse_methods
+
+
+def prediction_bytes(
+    release: ReleaseConfig,
+    num_samples: int,
+    num_classes: int,
+    chunk_size: int,
+    *,
+    masked: bool = False,
+) -> int:
+    """Return the upload size of class probabilities; ``masked`` assumes secure aggregation."""
+    total = 0
+    for size, count in _chunk_sizes(num_samples, chunk_size).items():
+        if masked:
+            total += count * release_bytes({"masked": np.zeros((size, num_classes + 1), np.uint32)})
+        else:
+            arrays = encode(np.zeros((size, num_classes)), release.encoding, release.top_k)
+            total += count * release_bytes(arrays)
+    return total
+
+
+def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -> int:
+    """Return the bytes that open-set odds and class frequencies add to the predictions."""
+    total = 0
+    for size, count in _chunk_sizes(num_samples, chunk_size).items():
+        base = {"probs": np.zeros(size)}
+        extra = {"log_odds": np.zeros(size, "f2"), "class_prior": np.zeros(num_classes, "f4")}
+        total += count * (release_bytes(base | extra) - release_bytes(base))
+    return total
+
+
+def distinct_follow_ups(scenario: Scenario) -> set[tuple[str, SubclassConfig, str]]:
+    """Return the kind, settings and weighting of each embedding or LELP request to a client."""
+    methods = parse_methods(scenario.method)
+    return {(kind, split, m.weights) for m in methods for kind, split in m.requirements.follow_ups}
+
+
+def follow_up_bytes(scenario: Scenario, data: Federation, feature_dim: int | None) -> int:
+    """Bound the bytes a client uploads as LELP pseudo-subclass probabilities and embeddings.
+
+    ``feature_dim`` is the teacher's embedding dimension. If None, the protocol's limit is assumed.
+    """
+    width = feature_dim or MAX_EMBEDDING_DIM
+    dtype, num_classes = value_dtype(scenario.release.encoding), len(data.class_names)
+    total = 0
+    for kind, split, _ in distinct_follow_ups(scenario):
+        shape = (width + num_classes,) if kind == "embeddings" else (num_classes, split.subclasses)
+        for size, count in _chunk_sizes(len(data.transfer), scenario.run.chunk_size).items():
+            total += count * release_bytes({kind: np.zeros((size, *shape), dtype)})
+    return total
+
+
+def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
+    """Return the serialized size of a reply that contains ``arrays``."""
+    num_samples = max(len(array) for array in arrays.values())
+    release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, num_samples))
+    return content_bytes(release_content(release, "predict/transfer/client/0-0"))
+
+
+def _chunk_sizes(num_samples: int, chunk_size: int) -> Counter[int]:
+    """Split ``num_samples`` into upload chunks and return the number of chunks of each size."""
+    return Counter(
+        min(chunk_size, num_samples - start) for start in range(0, num_samples, chunk_size)
+    )

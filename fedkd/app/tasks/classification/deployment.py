@@ -1,0 +1,201 @@
+"""Prepare the server's and the clients' files for a deployed classification run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.files import write_json
+from fedkd._utils.seeds import teacher_seed
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.label_sets import resolve_label_sets
+from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.classification.policies import count_queries, restrict_policy
+from fedkd.app.tasks.classification.prepare import check_pretrained_teacher
+from fedkd.app.tasks.classification.prototypes import count_features
+from fedkd.app.tasks.classification.rounds import check_samples_per_round
+from fedkd.app.tasks.classification.transfer import augment_transfer_set
+from fedkd.app.tasks.classification.unlabeled import check_classes, load_transfer_set
+from fedkd.data.corpus import load_corpus
+from fedkd.data.federation import PublicSets
+from fedkd.data.readers.sources import read_table
+from fedkd.data.readers.tables import SUFFIXES, ColumnNames
+from fedkd.data.samples import Samples
+from fedkd.data.server_data import ServerDataset, split_server_data
+from fedkd.data.transfer import split_transfer_set
+from fedkd.data.types.storage import write_dataset
+from fedkd.data.types.text import Texts
+from fedkd.errors import DataError, ScenarioError
+from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
+from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
+from fedkd.federation.protocol.job import PublicData
+from fedkd.federation.requests import RequestKind
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods import parse_methods
+from fedkd.methods.subclass.query import ALLOWED_QUERIES_FILE
+from fedkd.models import check_keys, parse_model, parse_teacher
+from fedkd.models.coverage import measure_text_loss
+from fedkd.models.teachers.base import PretrainedTeacher
+
+
+@dataclass(frozen=True)
+class ClassifierClientSetup:
+    """Implementation of :class:`fedkd.app.tasks.task_type.ClientSetup` for classification."""
+
+    scenario: Scenario
+    settings: ClientSettings
+    public: PublicData
+
+    @property
+    def teacher_inputs(self) -> object:
+        """The labeled data for pretraining."""
+        return list(zip(self.public.labeled.content_keys(), self.public.labels, strict=True))
+
+    @property
+    def num_queries(self) -> int:
+        """Number of predictions to budget for."""
+        return count_queries(self.scenario, len(self.public.transfer))
+
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
+        """Read a client's labeled data. The job only determines how the classes are numbered."""
+        file.check_suffix(SUFFIXES)
+        data, own = self.settings.data, self.public.label_sets.get(self.settings.name)
+        classes = own.classes if own else {c: i for i, c in enumerate(self.public.class_names)}
+        if missing := sorted(set(data.class_names or ()) - set(classes)):
+            message = "$key in client.toml lists $value, which are not classes of the job."
+            raise DataError(message, key="data.class_names", value=missing)
+        if data.context_turns != (turns := self.scenario.data.context_turns):
+            message = "The job needs $key = $value in client.toml."
+            raise DataError(message, key="data.context_turns", value=turns)
+        columns = ColumnNames.of(data, infer_types=False)
+        declared = data.class_names or tuple(classes)
+        table, warnings = read_table(file.path, file.raw_path, columns, declared)
+        label = np.array([classes[name] for name in table.label or ()], np.int64)
+        return Samples(table.inputs, label, table.domain), warnings
+
+    def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
+        """Allow only the server requests that the job needs."""
+        return restrict_policy(policy, self.scenario)
+
+    def describe_releases(self) -> Mapping[RequestKind, str]:
+        """Describe the teacher outputs that each kind of request returns."""
+        texts, test = f"{len(self.public.transfer)} transfer samples", len(self.public.test)
+        outputs = ", ".join(sorted({str(query["kind"]) for query in self._follow_ups}))
+        if uses_prototypes(self.scenario.privacy):
+            sums = "noisy class sizes and per-class sums of the private samples' features"
+            return {"class_sums": sums, "secagg_masked": f"masked, {sums}"}
+        return {
+            "predict_transfer": f"class probabilities for {texts}",
+            "secagg_masked": f"masked class probabilities for {texts}",
+            "predict_test": f"class probabilities for {test} public test samples" if test else "",
+            "bias": "mean prediction on random inputs, which reflects the class distribution",
+            "follow_up": f"the teacher's {outputs} for {texts}",
+        }
+
+    def write(
+        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
+    ) -> Sequence[str]:
+        """Validate the teacher and write the allowed queries; return any teacher warnings."""
+        table = config.teacher
+        try:
+            teacher = parse_teacher(table, "teacher")
+            check_keys(table.settings, "teacher", {table.model})
+        except ScenarioError as error:
+            for leaf in error.flatten():
+                leaf.file = "client.toml"
+            raise
+        teacher.check_inputs(self.public.transfer, "teacher.model")
+        teacher.check_files()
+        notes: Sequence[str] = ()
+        if isinstance(teacher, PretrainedTeacher):
+            notes = check_pretrained_teacher(
+                teacher,
+                self.public.transfer,
+                self.public.class_names,
+                private,
+                label_set=config.label_set,
+                seed=teacher_seed(config.seed, config.name),
+                timeout=self.scenario.run.timeout,
+            )
+        if self.public.labeled:
+            file = folder / config.public_dir / LABELED_FILE
+            write_dataset(file, self.public.labeled, label=self.public.labels)
+        write_json(folder / ALLOWED_QUERIES_FILE, self._follow_ups)
+        losses = measure_text_loss("teacher", teacher, private.text, self.public.transfer.as_text())
+        return [*notes, *(note for note in losses if note.code)]
+
+    @property
+    def _follow_ups(self) -> list[dict[str, object]]:
+        queries = (
+            q for m in parse_methods(self.scenario.method) for q in m.requirements.follow_ups
+        )
+        return [{"kind": kind, **split.to_fields()} for kind, split in queries]
+
+
+@dataclass(frozen=True)
+class ClassifierServerSetup:
+    """Implementation of :class:`fedkd.app.tasks.task_type.ServerSetup` for classification."""
+
+    scenario: Scenario
+    public: PublicSets
+    labeled: ServerDataset | None = None
+
+    def public_data(self) -> PublicData:
+        """Return the class names, ground cost and unlabeled texts for the clients."""
+        public, labels, server = self.public, self.scenario.labels, self.scenario.server
+        cost = build_label_spaces(labels, (), public)[labels.geometry].cost
+        train = self.labeled.train if self.labeled and server and server.pretrain_teachers else None
+        named = [str(client) for table in labels.override for client in table.clients]
+        return PublicData(
+            class_names=public.class_names,
+            transfer=public.transfer.inputs,
+            test=public.test.inputs,
+            num_augmented=public.num_augmented,
+            ground_cost=() if np.array_equal(cost, 1 - np.eye(len(cost))) else cost.tolist(),
+            label_sets=resolve_label_sets(labels, public, named),
+            labeled=train.inputs if train else Texts(),
+            labels=train.label.tolist() if train else (),
+        )
+
+    def prepare(self, folder: RunDirectory) -> Sequence[str]:
+        """Validate the student, cache the label spaces and write the server's labeled data."""
+        student = parse_model(self.scenario.student, "student")
+        student.check_inputs(self.public.transfer.inputs, "student.model")
+        student.check_files()
+        if uses_prototypes(self.scenario.privacy):
+            teacher = parse_teacher(self.scenario.teacher.for_client(-1, ""), "teacher")
+            teacher.check_inputs(self.public.transfer.inputs, "teacher.model")
+            count_features(self.scenario, self.public.transfer.inputs)
+        methods = parse_methods(self.scenario.method)
+        build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
+        resolve_label_sets(self.scenario.labels, self.public, ())
+        public = self.public
+        if self.labeled is not None:
+            self.labeled.write(folder.server)
+        losses = measure_text_loss("student", student, public.transfer.text, public.test.text)
+        return [note for note in losses if note.code]
+
+
+def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
+    """Load the transfer set and any test set. The rest of the data is not given to clients."""
+    data, labels, server, labeled = scenario.data, scenario.labels, scenario.server, None
+    if data.labeled:
+        corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
+        split = split_transfer_set(corpus, data, seed)
+        transfer, warnings = split.transfer, (*corpus.warnings, *split.warnings)
+        if server is not None:
+            own = split_server_data(corpus, split, data, labels, server, seed=seed)
+            labeled, warnings = own.dataset, (*warnings, *own.warnings)
+        test = corpus.splits["test"] if data.has_test_set else transfer.select([])
+        classes = corpus.class_names, corpus.values, corpus.coordinates
+    else:
+        transfer, warnings = load_transfer_set(data, seed)
+        test, classes = transfer.select([]), (check_classes(labels.keep or ()), None, None)
+    check_samples_per_round(scenario.rounds, len(transfer))
+    public = PublicSets(*classes, transfer, test, warnings)
+    public = augment_transfer_set(public, test.inputs, scenario, seed)
+    return ClassifierServerSetup(scenario, public, labeled)

@@ -1,0 +1,71 @@
+"""Resolve and check the label sets of a scenario's clients."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.data.config import LabelsConfig
+from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.label_sets import LabelSet
+from fedkd.errors import DataError, Notice, ScenarioError
+from fedkd.federation.run_directory import Manifest
+from fedkd.methods import Method, needs_bias
+
+
+def check_label_sets(scenario: Scenario, methods: Sequence[Method], *, deployed: bool) -> None:
+    """Raise :class:`ScenarioError` for settings that need all clients to share their classes."""
+    clients = [client for table in scenario.labels.override for client in table.clients]
+    conflicts = {
+        "privacy.secure_aggregation": scenario.privacy and scenario.privacy.secure_aggregation,
+        "bias": needs_bias(methods, scenario.aggregation),
+        "geomloss_compat": any(getattr(m, "solver", "") == "geomloss_compat" for m in methods),
+        "rounds": scenario.rounds,
+        **{method.key: method.requirements.follow_ups for method in methods},
+    }
+    for name in filter(conflicts.get, conflicts if clients else ()):
+        message = "$value needs the same classes on all clients. Remove it or $key."
+        raise ScenarioError(message, key="labels.override", value=name)
+    if deployed and any(isinstance(client, int) for client in clients):
+        message = "In a deployment, $key must list clients by name, got $value."
+        raise ScenarioError(message, key="labels.override", value=clients)
+
+
+def resolve_label_sets(
+    labels: LabelsConfig, data: Federation | PublicSets | Manifest, clients: Sequence[str]
+) -> dict[str, LabelSet]:
+    """Return the label set of each client that has its own. Later tables win."""
+    resolved: dict[str, LabelSet] = {}
+    for number, table in enumerate(labels.override):
+        space = build_label_spaces(labels, (), data)[labels.geometry]
+        label_set = table.resolve(space, f"labels.override.{number}")
+        resolved |= {c: label_set for index, c in enumerate(clients) if table.applies_to(index, c)}
+    return resolved
+
+
+def drop_unknown_classes(federation: Federation, label_sets: Mapping[str, LabelSet]) -> Federation:
+    """Remove the training samples that simulated clients have no class for, and report it."""
+    clients, notes, names = list(federation.clients), [], federation.class_names
+    for index, client in enumerate(clients):
+        if client.name in label_sets and len(client.train):
+            known = np.flatnonzero(np.take(label_sets[client.name].groups, client.train.label) >= 0)
+            if not len(known):
+                message = "$value has no sample of the student classes that $key gives it."
+                raise DataError(message, key="labels.override", value=client.name)
+            clients[index] = replace(client, train=client.train.select(known))
+            if count := len(client.train) - len(known):
+                text = f"Dropped {count} samples of {client.name} that are outside its label set."
+                notes.append(Notice(text, code="outside_label_set", count=count))
+    if label_sets and federation.clients[0].train:
+        text = "Centralized and weight-averaging baselines use the original, fine-grained labels."
+        notes.append(Notice(text, code="baselines_use_fine_labels"))
+    if len(label_sets) == len(clients):
+        codes = list(zip(*(label_set.groups for label_set in label_sets.values()), strict=True))
+        if lost := [names[i] for i, c in enumerate(codes) if codes.count(c) > 1 or max(c) < 0]:
+            text = f"No client's label set distinguishes the classes {', '.join(lost)}."
+            notes.append(Notice(text, code="indistinguishable_classes", classes=lost))
+    return replace(federation, clients=tuple(clients), warnings=(*federation.warnings, *notes))

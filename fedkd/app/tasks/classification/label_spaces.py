@@ -1,0 +1,70 @@
+"""Build the label spaces (classes and the ground cost between them) used in a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.data.config import LabelsConfig
+from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.label_space import build_label_space
+from fedkd.errors import rescope_error_key
+from fedkd.federation.run_directory import Manifest
+from fedkd.methods.base import Method
+from fedkd.models.hf.sentence_encoder import embed_texts
+from fedkd.transport.ground_cost import LabelSpace
+
+
+def build_label_spaces(
+    settings: LabelsConfig,
+    methods: Sequence[Method],
+    data: Federation | PublicSets | Manifest,
+    cache_dir: Path | None = None,
+) -> dict[str, LabelSpace]:
+    """Build a label space for each geometry named in ``[labels]`` or by a method.
+
+    Warnings about a ground cost are only kept if some method uses that cost.
+
+    Raises:
+        ScenarioError: If a geometry cannot be built for the classes of ``data``.
+    """
+    keys = {settings.geometry: "labels.geometry"}
+    for index, method in enumerate(methods):
+        if method.requirements.geometry is not None:
+            keys.setdefault(method.requirements.geometry, f"method.{index}.geometry")
+
+    def embed(texts: Sequence[str]) -> Float64Array:
+        with rescope_error_key("model.name", "labels.encoder"):
+            return embed_texts(str(settings.encoder), texts, cache_dir)
+
+    spaces = {}
+    for geometry, key in keys.items():
+        with rescope_error_key("labels.geometry", key):
+            spaces[geometry] = build_label_space(
+                settings,
+                data.class_names,
+                values=data.values,
+                coordinates=data.coordinates,
+                geometry=geometry,
+                embed=None if settings.encoder is None else embed,
+            )
+    needs = [method.requirements for method in methods]
+    used = {n.geometry or settings.geometry for n in needs if n.ground_cost or n.geometry}
+    return {
+        geometry: space if geometry in used else replace(space, warnings=())
+        for geometry, space in spaces.items()
+    }
+
+
+def describe_labels(space: LabelSpace) -> str:
+    """Format the class names with their coordinates, in class index order."""
+    positions: Sequence[str] = [""] * len(space.names)
+    if space.geometry == "matrix":
+        positions = [f" (row {row})" for row in range(1, len(space.names) + 1)]
+    elif space.coordinates is not None and space.geometry != "embedding":
+        rows = space.coordinates.tolist()
+        positions = [f" ({', '.join(f'{value:g}' for value in row)})" for row in rows]
+    names = ", ".join(f"{name}{at}" for name, at in zip(space.names, positions, strict=True))
+    return f"{names}; ground cost {space.geometry}"

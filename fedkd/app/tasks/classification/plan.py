@@ -1,0 +1,312 @@
+"""Dry run of a classification scenario: data sizes, communication, privacy and advice."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from statistics import fmean
+
+import numpy as np
+
+from fedkd.app.engines.placement import plan_placement
+from fedkd.app.report.formatting import format_bytes
+from fedkd.app.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.communication import (
+    follow_up_bytes,
+    instance_weight_bytes,
+    prediction_bytes,
+    release_bytes,
+)
+from fedkd.app.tasks.classification.label_spaces import build_label_spaces, describe_labels
+from fedkd.app.tasks.classification.policies import (
+    ClientPolicies,
+    build_policies,
+    check_client_sizes,
+    describe_privacy_cost,
+    forecast_signal,
+)
+from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.classification.prototypes import class_sum_bytes
+from fedkd.data.federation import Federation, split_federation
+from fedkd.data.server_config import ServerConfig
+from fedkd.data.server_data import ServerDataset
+from fedkd.data.transfer import held_out_start
+from fedkd.errors import Notice, add_seed_to_errors
+from fedkd.federation.adversaries import attacks_by_client
+from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
+from fedkd.federation.privacy.description import describe_guarantee, disclaimers
+from fedkd.federation.privacy.secure_aggregation.plan import (
+    SecureAggregationPlan,
+    plan_secure_aggregation,
+)
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.methods import Method, needs_bias, parse_methods
+from fedkd.methods.knot import KNOT
+from fedkd.models import parse_teachers
+
+SMALL_TRANSFER_SIZE = 1000
+SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
+
+
+def plan(scenario: Scenario) -> Plan:
+    """Partition the data for the first seed and summarize the run without training.
+
+    Raises:
+        FedkdError: For any problem that can be detected before training.
+    """
+    methods = parse_methods(scenario.method)
+    secagg = plan_secure_aggregation(
+        methods, scenario.aggregation, scenario.privacy, scenario.clients.count
+    )
+    first, *others = scenario.seeds
+    federation = build_federation(scenario, first)
+    smallest = min(len(client.train) for client in federation.clients)
+    at_risk = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
+    by = scenario.clients.partition.by
+    varies = by in ("dirichlet", "custom") or (by in ("domain", "source") and at_risk)
+    for seed in others if varies else ():
+        with add_seed_to_errors(seed):
+            other = split_federation(
+                scenario.data, scenario.labels, scenario.clients, seed, scenario.server
+            )
+            scenario.check_clients([client.name for client in other.clients])
+            check_client_sizes(scenario, other)
+    spaces = build_label_spaces(scenario.labels, methods, federation)
+    resolved = build_policies(scenario, federation)
+    signal = forecast_signal(scenario, federation, resolved)
+    policies = list(resolved.policies.values()) or [PrivacyPolicy()]
+    num_transfer = len(federation.transfer)
+    num_original = num_transfer - federation.num_augmented
+    rounds = scenario.rounds or RoundsConfig(count=1)
+    num_test = sum(len(client.test) for client in federation.clients)
+    predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
+    num_classes, run = len(federation.class_names), scenario.run
+    masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    byte_counts = {
+        purpose: prediction_bytes(
+            scenario.release, size, num_classes, run.chunk_size, masked=masked
+        )
+        for purpose, size in (
+            ("for the transfer set", rounds.num_queries(num_transfer)),
+            ("for the public test set", num_test if predicts_test else 0),
+        )
+    }
+    if secagg is None and needs_bias(methods, scenario.aggregation):
+        byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
+    weighted = [
+        client.name
+        for client in (federation.clients if scenario.needs_instance_weights else ())
+        if len(client.train)
+        and resolved.policies.get(client.name, policies[0]).permits_instance_weights
+    ]
+    if weighted and not masked:
+        byte_counts["for instance weights"] = sum(
+            instance_weight_bytes(size, num_classes, run.chunk_size)
+            for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
+        )
+    queries = _describe_queries(scenario, federation, byte_counts["for the transfer set"])
+    if prototypes := uses_prototypes(scenario.privacy):
+        byte_counts, queries = {"for class sums": class_sum_bytes(scenario, federation)}, iter(())
+    clients = tuple(_plan_clients(scenario, federation, sum(byte_counts.values())))
+    if extra := max(client.sent_bytes for client in clients) - sum(byte_counts.values()):
+        byte_counts["at most for subclasses or embeddings"] = extra
+    space_warnings = [warning for space in spaces.values() for warning in space.warnings]
+    placement = plan_placement(scenario)
+    evaluation = f"{num_test} test samples"
+    if not num_test:
+        byte_counts.pop("for the public test set", None)
+        num_held_out = num_original - held_out_start(num_original)
+        evaluation = f"no test set, so {num_held_out} are held out to measure teacher agreement"
+    return Plan(
+        scenario=scenario,
+        class_names=federation.class_names,
+        num_transfer=num_original,
+        num_test=num_test,
+        clients=clients,
+        data=(
+            ("engine", f"{run.backend}: {placement}"),
+            ("classes", describe_labels(spaces[scenario.labels.geometry])),
+            ("transfer", f"{num_original} public unlabeled samples; {evaluation}"),
+            *queries,
+            *(("text", note) for note in federation.text_loss),
+            *_describe_server(scenario.server, federation.server),
+        ),
+        releases=(
+            ("weights", _describe_instance_weights(len(weighted), len(clients))),
+            *_describe_uploads(scenario, byte_counts),
+            *_describe_privacy(scenario, federation, resolved),
+            *(("", note) for note in signal if note.code != "low_signal"),
+            *(("not claimed", sentence) for sentence in disclaimers(scenario.privacy)),
+            *_describe_adversaries(scenario, [client.name for client in federation.clients]),
+        ),
+        students=tuple(
+            (m.key, "class prototypes" if prototypes else _describe_targets(m, secagg))
+            for m in methods
+        ),
+        warnings=(
+            *federation.warnings,
+            *(note for note in signal if note.code == "low_signal"),
+            *dict.fromkeys(space_warnings),
+            *(
+                Notice(f"{name} would refuse: {error}", code="client_would_refuse", key=error.key)
+                for name, error in resolved.refusals.items()
+            ),
+            *_bag_of_words_advice(scenario, num_original),
+            *(() if prototypes else _label_skew_advice(scenario, methods, federation)),
+        ),
+    )
+
+
+def _describe_queries(scenario: Scenario, data: Federation, num_bytes: int) -> Iterator[PlanItem]:
+    """Describe what augmentation and pool selection cost each client."""
+    total = len(data.transfer)
+    if count := data.num_augmented:
+        cost = f"{count} more queries and {format_bytes(num_bytes * count // total)} per client"
+        yield "augmented", f"{cost}; disable with `data.transfer.num_augmented = 0`"
+    if selected := scenario.data.transfer.num_selected:
+        cost = f"{total} queries and {format_bytes(num_bytes)} per client"
+        yield "pool", f"{cost}; students train on the top {min(selected, total)} samples"
+
+
+def _describe_server(server: ServerConfig | None, data: ServerDataset | None) -> Iterator[PlanItem]:
+    if server is None or data is None:
+        return
+    num_train, num_val = len(data.train), len(data.validation)
+    roles = {"a teacher": server.use_as_teacher, "a warm start for students": server.warm_start}
+    role = " and ".join(name for name, enabled in roles.items() if enabled) or "a baseline"
+    yield (
+        "server",
+        f"{num_train + num_val} labeled samples; the server model is trained on {num_train} "
+        f"and used as {role}"
+        + (f"; {num_val} are used for model selection" if server.select_on_validation else "")
+        + (f"; {num_val} are used for calibration" if server.calibrate else ""),
+    )
+    if server.pretrain_teachers:
+        yield "", f"{num_train} samples are sent to the clients to pretrain their teachers"
+
+
+def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Notice]:
+    if scenario.student.model != "bow":
+        return
+    if scenario.data.context_turns:
+        yield Notice(
+            "A bag-of-words model cannot separate an utterance from its context, which cost 0.11 "
+            "macro-F1 in our emotion benchmark. Remove `data.context_turns` or use a transformer.",
+            code="bow_with_context",
+        )
+    if num_transfer < SMALL_TRANSFER_SIZE:
+        yield Notice(
+            f"The transfer set has only {num_transfer} samples. In our benchmarks, a bag-of-words "
+            "student's accuracy trailed its teachers by up to 0.2 with 500 samples and 0.05 with "
+            "2,000. Add samples or set `student.model = 'encoder'`.",
+            code="small_transfer_set",
+        )
+
+
+def _label_skew_advice(
+    scenario: Scenario, methods: Sequence[Method], federation: Federation
+) -> Iterator[Notice]:
+    """Suggest better settings if the average client has at most half of the classes."""
+    mean_classes = fmean(np.unique(client.train.label).size for client in federation.clients)
+    if not 0 < mean_classes <= len(federation.class_names) / 2:
+        return
+    skew = f"Clients have {mean_classes:.0f} of {len(federation.class_names)} classes on average."
+    keys = [m.key for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]
+    if keys and len(federation.clients) >= 3 and not scenario.needs_instance_weights:
+        yield Notice(
+            f"{skew} The objective of {', '.join(keys)} follows the median teacher, which has not "
+            "seen the class (accuracy 0.20 instead of 0.68 on 77 intents). "
+            "Set `objective = 'mixture'`.",
+            code="knot_label_skew",
+        )
+
+
+def _describe_instance_weights(count: int, num_clients: int) -> Notice:
+    text = (
+        f"{count} of {num_clients} clients use open-set instance weights, which reveal their class "
+        "distribution and which public samples resemble their data"
+        if count
+        else "no instance weights; they are disabled, or need private data and no privacy mechanism"
+    )
+    return Notice(text, code="instance_weights", count=count)
+
+
+def _describe_privacy(
+    scenario: Scenario, federation: Federation, resolved: ClientPolicies
+) -> Iterator[PlanItem]:
+    """Describe the guarantee and the privacy cost of each distinct client policy."""
+    if scenario.privacy is None:
+        yield "privacy", f"every client: {describe_guarantee(PrivacyPolicy())}"
+    elif scenario.privacy.selection:
+        yield "mechanism", scenario.privacy.selection
+    groups: dict[PrivacyPolicy, list[str]] = {}
+    for client, policy in resolved.policies.items():
+        groups.setdefault(policy, []).append(client)
+    for policy, clients in groups.items():
+        names = "every client" if len(groups) == 1 else ", ".join(clients)
+        yield "privacy", f"{names}: {describe_guarantee(policy)}"
+        event = resolved.events[clients[0]]
+        for sentence in describe_privacy_cost(scenario, federation, policy, event):
+            yield "", f"{sentence[0].upper()}{sentence[1:]}."
+
+
+def _plan_clients(
+    scenario: Scenario, federation: Federation, base_bytes: int
+) -> Iterator[PlannedClient]:
+    teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
+    for client, teacher in zip(federation.clients, teachers, strict=True):
+        counts = np.bincount(client.train.label, minlength=len(federation.class_names))
+        yield PlannedClient(
+            name=client.name,
+            teacher=teacher.model,
+            num_samples=len(client.train),
+            num_test=len(client.test),
+            label_counts=tuple(counts.tolist()),
+            sent_bytes=base_bytes + follow_up_bytes(scenario, federation, teacher.feature_dim),
+        )
+
+
+def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Iterator[PlanItem]:
+    """Describe each client's uploads, given their size in bytes by purpose."""
+    masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    encoding = "int64" if uses_prototypes(scenario.privacy) else str(scenario.release.encoding)
+    encoding = "masked, 4 bytes per value" if masked else encoding
+    parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
+    total = format_bytes(sum(byte_counts.values()))
+    yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of metrics"
+    if masked:
+        yield (
+            "",
+            "With secure aggregation, the server only learns the sum of the releases, "
+            "not those of a single client, unless most clients collude with it.",
+        )
+    rounds = scenario.rounds or RoundsConfig(count=1)
+    if rounds.count > 1:
+        sampling = describe_client_sampling(rounds, scenario.clients.count)
+        yield (
+            "rounds",
+            f"repeated in each of {rounds.count} rounds, with {sampling}; between rounds, "
+            "teachers train on the consensus of all predictions",
+        )
+    if scenario.clients.evaluate_student:
+        yield (
+            "student",
+            f"the {scenario.method[0].name!r} student is sent to the clients, which evaluate it on "
+            "their local test sets and report average metrics if their policies allow it",
+        )
+    yield "", "Clients send nothing else: no texts, model weights or private sample values."
+
+
+def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[PlanItem]:
+    attacks = attacks_by_client(scenario.adversary, names)
+    for attack in dict.fromkeys(attacks.values()):
+        clients = ", ".join(name for name in attacks if attacks[name] == attack)
+        yield "adversary", f"{clients}: {attack.kind}, on {100 * attack.fraction:g}% of the samples"
+
+
+def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> str:
+    if secagg is not None:
+        return f"secure aggregate of all teachers' probabilities, {secagg.weights} weighting"
+    kinds = " and ".join(["probabilities", *(kind for kind, _ in method.requirements.follow_ups)])
+    extra = ", bias vectors" if method.weights == "bias" else ""
+    return f"{kinds} of every teacher{extra}, {method.weights} weighting"

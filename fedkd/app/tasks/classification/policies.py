@@ -1,0 +1,302 @@
+"""Resolve the clients' privacy policies and forecast their privacy cost before a run."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.communication import (
+    distinct_follow_ups,
+    instance_weight_bytes,
+    prediction_bytes,
+)
+from fedkd.app.tasks.classification.prototypes import class_sum_bytes
+from fedkd.data.federation import Federation
+from fedkd.errors import Notice, PolicyError
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, uses_prototypes
+from fedkd.federation.privacy.forecast import (
+    describe_signal,
+    expected_vote_accuracy,
+)
+from fedkd.federation.privacy.keystream import NoiseKey
+from fedkd.federation.privacy.mechanisms.base import TeacherSetup
+from fedkd.federation.privacy.policy import (
+    calibrate_policy,
+    check_policy,
+    check_requests,
+    check_teacher,
+    restrict_requests,
+    scenario_error_paths,
+)
+from fedkd.federation.requests import RequestKind
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.methods import Method, needs_bias, parse_methods
+
+
+@dataclass(frozen=True)
+class ClientPolicies:
+    """Privacy policies of a simulated federation, by client name.
+
+    Attributes:
+        policies: Policies with calibrated noise. Empty if there is no ``[privacy]`` table.
+        refusals: Errors of the clients whose policy forbids the run.
+        events: Privacy event of one seed, or None without a differential privacy guarantee.
+    """
+
+    policies: dict[str, PrivacyPolicy]
+    refusals: dict[str, PolicyError]
+    events: dict[str, PrivacyEvent | None]
+
+
+def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies:
+    """Build and calibrate each client's policy from the ``[privacy]`` table.
+
+    Raises:
+        PolicyError: If a mechanism has neither a noise level nor a privacy budget, or if too few
+            clients would participate to reach the quorum.
+    """
+    resolved = ClientPolicies({}, {}, {})
+    if scenario.privacy is None:
+        return resolved
+    seeds = seeds_per_budget(scenario)
+    required = _required_requests(scenario, parse_methods(scenario.method))
+    queries, num_classes = (
+        count_queries(scenario, len(federation.transfer)),
+        len(federation.class_names),
+    )
+    rounds = scenario.rounds or RoundsConfig(count=1)
+    for index, client in enumerate(federation.clients):
+        policy = scenario.privacy.for_client(index, client.name)
+        error_scope = partial(scenario_error_paths, scenario.privacy, index, client.name)
+        with error_scope():
+            calibrated = calibrate_policy(policy, seeds * queries, num_classes)
+        setup = TeacherSetup(
+            folder=Path(os.devnull),  # nothing is trained or saved here
+            model=scenario.teacher.for_client(index, client.name),
+            class_names=federation.class_names,
+            seed=0,
+            noise_key=NoiseKey(0, client.name),
+            epsilon=policy.epsilon,
+            delta=policy.delta,
+            num_trainings=rounds.num_trainings * seeds,
+        )
+        mechanism = get_mechanism(calibrated)
+        num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
+        with error_scope():
+            training = mechanism.training_event(setup)
+        event = mechanism.event(queries, num_classes)
+        if training is not None:
+            event = replace(training, count=training.count * rounds.num_trainings)
+        size = len(client.train) or setup.model.settings.get("num_train_samples")
+        try:
+            with error_scope():
+                check_policy(policy, size)
+                check_teacher(policy, setup.model)
+                check_requests(policy, required)
+                _check_limits(policy, scenario, federation)
+                first = event and event_for_first_rounds(event, 1, num_rounds)
+                _check_budget(policy, first, queries // num_rounds, seeds)
+        except PolicyError as error:
+            resolved.refusals[client.name] = error
+        resolved.policies[client.name] = calibrated
+        resolved.events[client.name] = event
+    _require_quorum(scenario, resolved.refusals)
+    return resolved
+
+
+def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
+    """Raise ``PolicyError`` if fewer than a quorum of clients have enough training samples."""
+    if scenario.privacy is None:
+        return
+    refusals = {}
+    for index, client in enumerate(federation.clients):
+        try:
+            with scenario_error_paths(scenario.privacy, index, client.name):
+                check_policy(scenario.privacy.for_client(index, client.name), len(client.train))
+        except PolicyError as error:
+            refusals[client.name] = error
+    _require_quorum(scenario, refusals)
+
+
+def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> None:
+    count = scenario.clients.count
+    if count - len(refusals) < (scenario.clients.quorum or count):
+        raise PolicyError.from_errors(refusals.values())
+
+
+def count_queries(scenario: Scenario, num_transfer: int) -> int:
+    """Count the predictions a client sends per seed."""
+    if uses_prototypes(scenario.privacy):
+        return 1
+    rounds = scenario.rounds or RoundsConfig(count=1)
+    return rounds.count * rounds.num_queries(num_transfer)
+
+
+def seeds_per_budget(scenario: Scenario) -> int:
+    """Count the seeds that share a privacy budget: all in a deployment, one in a simulation."""
+    return len(scenario.seeds) if scenario.run.backend == "remote" else 1
+
+
+def describe_privacy_cost(
+    scenario: Scenario, federation: Federation, policy: PrivacyPolicy, event: PrivacyEvent | None
+) -> Iterator[str]:
+    """Describe a privacy policy's epsilon and utility loss, given one seed's DP ``event``."""
+    if event is None:
+        return
+    mechanism, delta = get_mechanism(policy), policy.delta
+    num_samples, num_classes = len(federation.transfer), len(federation.class_names)
+    rounds = scenario.rounds or RoundsConfig(count=1)
+    num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
+    cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
+    per_seed = compute_epsilon([event], delta)
+    spent = f"epsilon {per_seed:.3g}{cap}"
+    noise = f"noise multiplier {event.noise:.3g}"
+    if uses_prototypes(policy):
+        yield f"{noise}; the class sums cost {spent}"
+    elif mechanism.spends_per_release:
+        text = f"{noise}; the {event.count:,} predictions of a seed cost {spent}"
+        yield Notice(text, code="seed_cost", count=event.count, epsilon=per_seed)
+        accuracy = expected_vote_accuracy(
+            mechanism, len(federation.clients), num_samples, num_classes
+        )
+        yield (
+            f"if all teachers confidently agree, their noisy mean has the same top class on "
+            f"{accuracy:.0%} of the samples (chance level {1 / num_classes:.0%})"
+        )
+    else:
+        trained = f"training in {num_rounds} rounds" if num_rounds > 1 else "training"
+        yield f"{noise}; {trained} costs {spent}; predictions add no privacy cost"
+    covered, budget = num_rounds, policy.epsilon or math.inf
+    while (
+        covered
+        and compute_epsilon([event_for_first_rounds(event, covered, num_rounds)], delta) > budget
+    ):
+        covered -= 1
+    if covered < num_rounds:
+        yield f"the budget is exhausted after {covered} of {num_rounds} rounds"
+    seeds = len(scenario.seeds)
+    total = compute_epsilon([event] * seeds, delta)
+    if seeds > 1 and seeds_per_budget(scenario) == 1:
+        yield Notice(
+            f"each of the {seeds} seeds has a separate budget; in a deployment they would share "
+            f"one and cost epsilon {total:.3g} in total",
+            code="separate_budgets",
+            epsilon=total,
+        )
+    elif seeds > 1:
+        text = f"the {seeds} seeds share the budget and cost epsilon {total:.3g} in total"
+        yield Notice(text, code="shared_budget", epsilon=total)
+
+
+def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolicies) -> list[Notice]:
+    """Forecast the signal-to-noise ratio if all clients use DP-SGD or class prototypes."""
+    noises = [
+        event.noise / math.sqrt(event.count)
+        for name, event in resolved.events.items()
+        if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
+    ]
+    privacy, sizes = scenario.privacy, [len(client.train) for client in data.clients]
+    if privacy is None or len(noises) < len(sizes) or not any(sizes):
+        return []
+    shared = privacy.secure_aggregation and uses_prototypes(privacy)
+    noise = max(noises) if shared else median(noises)
+    return [describe_signal(privacy, noise, sizes, len(data.class_names), shared=shared)]
+
+
+def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
+    """Restrict a client's privacy policy to the server requests that the scenario needs."""
+    required = _required_requests(scenario, parse_methods(scenario.method))
+    optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
+    if scenario.clients.evaluate_student:
+        optional = (*optional, "send_student")
+    return restrict_requests(policy, (*required, *optional))
+
+
+def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
+    """Map each request kind needed for distillation to the setting that requires it."""
+    kinds: dict[RequestKind, str] = {"describe": "every scenario"}
+    if not (prototypes := uses_prototypes(scenario.privacy)):
+        kinds["train"] = "every scenario"
+    if scenario.privacy is not None and scenario.privacy.secure_aggregation:
+        secure: tuple[RequestKind, ...] = (
+            "secagg_keys",
+            "secagg_shares",
+            "secagg_masked",
+            "secagg_unmask",
+        )
+        return kinds | dict.fromkeys(secure, "privacy.secure_aggregation")
+    kinds["class_sums" if prototypes else "predict_transfer"] = "every scenario"
+    if scenario.rounds is not None and scenario.rounds.count > 1:
+        kinds["codistill"] = "[rounds]"
+    if needs_bias(methods, scenario.aggregation):
+        kinds["bias"] = "weights = 'bias' or prior_correction = 'bias'"
+    for method in methods:
+        if method.requirements.follow_ups:
+            kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
+    return kinds
+
+
+def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federation) -> None:
+    """Check that a client's ``max_queries`` and ``max_bytes`` cover all seeds sharing them."""
+    seeds, num_transfer = seeds_per_budget(scenario), len(federation.transfer)
+    methods = parse_methods(scenario.method)
+    masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    chunk_size = scenario.run.chunk_size
+    num_classes = len(federation.class_names)
+    rounds = scenario.rounds or RoundsConfig(count=1)
+    per_round = rounds.num_queries(num_transfer)
+    size = rounds.count * prediction_bytes(
+        scenario.release, per_round, num_classes, chunk_size, masked=masked
+    )
+    num_samples = rounds.count * per_round * (1 + len(distinct_follow_ups(scenario)))
+    if not masked and needs_bias(methods, scenario.aggregation):
+        num_samples += rounds.count * scenario.release.num_bias_inputs
+    if not masked and scenario.needs_instance_weights and policy.permits_instance_weights:
+        size += rounds.count * instance_weight_bytes(per_round, num_classes, chunk_size)
+    if uses_prototypes(policy):
+        num_samples, size = 1, class_sum_bytes(scenario, federation) if policy.max_bytes else 0
+    for key, limit, required in (
+        ("privacy.max_queries", policy.max_queries, seeds * num_samples),
+        ("privacy.max_bytes", policy.max_bytes, seeds * size),
+    ):
+        if limit is not None and limit < required:
+            raise PolicyError(
+                f"$key is $value, but the run requires {required}.",
+                key=key,
+                value=limit,
+                hint="Raise the limit or lower `data.transfer.max_samples`.",
+            )
+
+
+def event_for_first_rounds(
+    event: PrivacyEvent, num_completed: int, num_rounds: int
+) -> PrivacyEvent:
+    """Return the DP accounting event for the first ``num_completed`` of ``num_rounds`` rounds."""
+    return replace(event, count=-(-event.count * num_completed // num_rounds))
+
+
+def _check_budget(
+    policy: PrivacyPolicy, event: PrivacyEvent | None, queries: int, num_seeds: int
+) -> None:
+    if event is None or policy.epsilon is None:
+        return
+    spent = compute_epsilon([event] * num_seeds, policy.delta)
+    if spent > policy.epsilon:
+        work = f"{queries} predictions" if get_mechanism(policy).spends_per_release else "training"
+        hint = "Increase the noise, or omit it to have it calibrated to the budget."
+        if num_seeds > 1:
+            work += f" repeated for {num_seeds} seeds"
+            hint = "Use a single seed, a larger budget or more noise."
+        raise PolicyError(
+            f"$key is $value, but this noise level spends epsilon {spent:.4g} on {work}.",
+            key="privacy.epsilon",
+            value=policy.epsilon,
+            hint=hint,
+        )

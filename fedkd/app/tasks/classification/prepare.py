@@ -1,0 +1,344 @@
+"""Prepare a simulated classification run: partition the data and validate the models."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from fedkd._utils.cache.keys import digest, source_files
+from fedkd._utils.cache.stages import shared_cache_dir
+from fedkd._utils.files import hash_files, list_files
+from fedkd._utils.registry import plugin_modules
+from fedkd._utils.seeds import teacher_seed
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
+from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
+from fedkd.app.tasks.classification.prototypes import count_features
+from fedkd.app.tasks.classification.rounds import check_samples_per_round
+from fedkd.app.tasks.classification.server_model import check_server_name
+from fedkd.app.tasks.classification.transfer import augment_transfer_set
+from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation
+from fedkd.config import client_key_path
+from fedkd.data.federation import Federation, split_federation
+from fedkd.data.label_sets import LabelSet
+from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.samples import Samples
+from fedkd.data.transfer import held_out_start
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.errors import ModelError, Notice, rescope_error_key
+from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.privacy.secure_aggregation.plan import plan_secure_aggregation
+from fedkd.federation.protocol.client_config import LABELED_FILE
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.methods import Method, needs_bias, parse_methods
+from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
+from fedkd.models.base import DenseClassifier, EstimatorModel
+from fedkd.models.coverage import measure_text_loss
+from fedkd.models.hf.hub import local_model_files
+from fedkd.models.spec import TeacherSpec
+from fedkd.models.teachers.base import (
+    PretrainedTeacher,
+    TeacherContext,
+    longest_samples,
+    model_errors,
+    sample_few_shot,
+)
+from fedkd.models.teachers.callable import CallableTeacher
+from fedkd.models.training import trainer
+
+
+def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
+    """Build one seed's federation and write its policies and server data."""
+    federation = build_federation(scenario, seed)
+    build_label_spaces(
+        scenario.labels, parse_methods(scenario.method), federation, folder.cache.root
+    )
+    resolved = build_policies(scenario, federation)
+    for index, client in enumerate(federation.clients):
+        if client.name in resolved.policies:
+            write_policy(folder.client(index), resolved.policies[client.name])
+    if federation.server is not None:
+        federation.server.write(folder.server)
+        if scenario.server and scenario.server.pretrain_teachers:
+            federation.server.train.write(folder.public / LABELED_FILE)
+    notes = [n for n in forecast_signal(scenario, federation, resolved) if n.code == "low_signal"]
+    return replace(federation, warnings=(*federation.warnings, *notes))
+
+
+def input_hashes(scenario: Scenario) -> dict[str, str]:
+    """Hash every input of a run: datasets, cost matrix, models and encoders."""
+    data, labels = scenario.data, scenario.labels
+    files: dict[str, Path] = {}
+    commits: dict[str, str] = {}
+    splits, others = {"train", "test", data.transfer.from_}, [data.transfer.source]
+    if scenario.server is not None:
+        splits.add(scenario.server.from_)
+        others.append(scenario.server.source)
+    for source in resolve_sources(data.source):
+        files |= source.input_files(splits)
+        commits |= source.commit()
+    for other in others:
+        if other is not None:
+            (source,) = resolve_sources(other)
+            files |= source.input_files(("train",))
+            commits |= source.commit()
+    models = (scenario.student, scenario.teacher, *scenario.teacher.override)
+    locations = [model.settings.get(key) for model in models for key in ("name", "path")]
+    names = [labels.matrix, labels.encoder, *locations]
+    for function in filter(None, (model.settings.get("function") for model in models)):
+        with suppress(ModelError):  # reported when the teacher is checked
+            files |= list_files(CallableTeacher(function=function).files())
+    for module in plugin_modules(scenario.plugins):  # the plugin itself is in the config hash
+        files |= list_files(source_files(module)[1:])
+    files |= local_model_files(names)
+    return hash_files(files, scenario.run.input_dir) | commits
+
+
+def build_federation(scenario: Scenario, seed: int) -> Federation:
+    """Partition the data for one seed and check that every model can process it.
+
+    Raises:
+        FedkdError: If the data, client or model settings are invalid.
+    """
+    methods = parse_methods(scenario.method)
+    if scenario.data.labeled:
+        federation = split_federation(
+            scenario.data, scenario.labels, scenario.clients, seed, scenario.server
+        )
+    else:
+        federation = build_unlabeled_federation(scenario, seed)
+    if not scenario.data.has_test_set:
+        held_out_start(len(federation.transfer))  # raises if there are too few samples
+    check_samples_per_round(scenario.rounds, len(federation.transfer))
+    datasets = [federation.transfer, *(p.train for p in federation.clients)]
+    datasets += [client.test for client in federation.clients]
+    if federation.server is not None:
+        datasets += [federation.server.train, federation.server.validation]
+    inputs = concat_inputs(dataset.inputs for dataset in datasets)
+    test = concat_inputs(client.test.inputs for client in federation.clients)
+    federation = augment_transfer_set(federation, test, scenario, seed)
+    names = [client.name for client in federation.clients]
+    scenario.check_clients(names)
+    label_sets = resolve_label_sets(scenario.labels, federation, names)
+    federation = drop_unknown_classes(federation, label_sets)
+    teachers = parse_teachers(scenario.teacher, names)
+    student = parse_model(scenario.student, "student")
+    check_server_name(scenario.server, names)
+    num_classes, quorum = len(federation.class_names), scenario.clients.quorum or len(names)
+    _check_last_layers(
+        methods, scenario.teacher, names, student, num_classes=num_classes, quorum=quorum
+    )
+    trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
+    models = dict.fromkeys(trainable.values(), "teacher")
+    models.setdefault(student, "student")
+    private = {
+        teacher: mechanism.name
+        for i, teacher in trainable.items()
+        if scenario.privacy is not None
+        if (
+            mechanism := get_mechanism(scenario.privacy.for_client(i, names[i]))
+        ).needs_linear_layers
+    }
+    _check_models(models, inputs, num_classes, private)
+    if uses_prototypes(scenario.privacy):
+        count_features(scenario, federation.transfer.inputs)
+    for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
+        estimator.check_inputs(inputs, "teacher.model")
+        with rescope_error_key("model", "teacher"):
+            estimator.check_files()
+    _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
+    notes = [
+        Notice(
+            f"{client.name}: {note}", **getattr(note, "details", {}), code=getattr(note, "code", "")
+        )
+        for client, teacher in zip(federation.clients, teachers, strict=True)
+        if isinstance(teacher, PretrainedTeacher)
+        for note in check_pretrained_teacher(
+            teacher,
+            federation.transfer.inputs,
+            federation.class_names,
+            client.train,
+            label_set=label_sets.get(client.name),
+            seed=teacher_seed(seed, client.name),
+            cache_dir=shared_cache_dir(scenario.folder().parents[1]),
+            timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
+        )
+    ]
+    losses = list(_text_losses(federation, teachers, student, test.as_text()))
+    return replace(federation, warnings=(*federation.warnings, *notes)).with_text_loss(losses)
+
+
+def _text_losses(
+    data: Federation, teachers: Sequence[ModelConfig], student: ModelConfig, test: Sequence[str]
+) -> Iterator[Notice]:
+    """Measure the student, and each distinct teacher on the pooled texts of its clients."""
+    public = data.transfer.text[: len(data.transfer) - data.num_augmented]
+    groups: dict[str, tuple[ModelConfig, list[str]]] = {}
+    for client, teacher in zip(data.clients, teachers, strict=True):
+        groups.setdefault(repr(teacher), (teacher, []))[1].extend(client.train.text)
+    for teacher, private in groups.values():
+        yield from measure_text_loss("teacher", teacher, private, public)
+    yield from measure_text_loss("student", student, public, test)
+
+
+def _check_models(
+    models: Mapping[TrainableModel, str],
+    inputs: Inputs,
+    num_classes: int,
+    private: Mapping[TrainableModel, str],
+) -> None:
+    """Check each model's input type and files, and smoke-test it on the two longest samples.
+
+    ``models`` maps each model to its scenario table, and ``private`` maps teachers to the privacy
+    mechanism that requires them to consist of linear layers.
+    """
+    longest = longest_samples(inputs)
+    for model, table in models.items():
+        model.check_inputs(inputs, f"{table}.model")
+        with rescope_error_key("model", table):
+            model.check_files()
+            if not model.needs_smoke_test and model not in private:
+                continue
+            is_dense = _smoke_test(model, longest, num_classes)
+        if model in private and not is_dense:
+            raise ModelError(
+                f"The {private[model]!r} mechanism cannot train $key = $value.",
+                key="teacher.model",
+                value=model.model,
+                hint="Use 'bow', 'encoder', 'cnn' or 'mlp'.",
+            )
+
+
+def _check_last_layers(
+    methods: Sequence[Method],
+    table: TeacherSpec,
+    names: Sequence[str],
+    student: TrainableModel,
+    *,
+    num_classes: int,
+    quorum: int,
+) -> None:
+    """Check that the student and enough teachers have the hidden layers the methods need."""
+    teachers = parse_teachers(table, names)
+    for method in methods:
+        for _, split in method.requirements.follow_ups:
+            errors = {
+                index: error
+                for index, teacher in enumerate(teachers)
+                if (error := _follow_up_error(teacher, method, split, num_classes))
+            }
+            if len(teachers) - len(errors) < quorum:
+                index, error = next(iter(errors.items()))
+                keys, client = (str(error.key), "model"), (index, names[index])
+                error.key = client_key_path("teacher", table, table.override, keys, client)
+                raise error
+        if isinstance(method, FeatureMethod) and _is_linear(student):
+            message = f"{method.key!r} needs a hidden layer, but $key is 0."
+            raise ModelError(message, key="student.hidden_size", value=0, hint="Try 64.")
+
+
+def _follow_up_error(
+    teacher: ModelConfig, method: Method, split: SubclassConfig, num_classes: int
+) -> ModelError | None:
+    """Return an error if the teacher cannot provide embeddings or LELP pseudo-subclasses."""
+    if not isinstance(teacher, TrainableModel):
+        message = f"{method.key!r} needs access to the teacher's layers, but $key is $value."
+        return ModelError(message, key="model", value=teacher.model, hint="Try 'encoder' or 'mlp'.")
+    if split.splitter == "learned":
+        if teacher.num_subclasses == split.subclasses:
+            return None
+        message = f"{method.key!r} needs $key to be {split.subclasses}, but it is $value."
+        return ModelError(message, key="num_subclasses", value=teacher.num_subclasses)
+    if _is_linear(teacher):
+        message = f"{method.key!r} needs a hidden layer, but $key is 0."
+        return ModelError(message, key="hidden_size", value=0, hint="Try 64.")
+    num_outputs = num_classes * (teacher.num_subclasses or 1)
+    min_dim = max(split.min_embedding_dim(num_outputs), method.requirements.min_embedding_dim)
+    if teacher.feature_dim is None or teacher.feature_dim >= min_dim:
+        return None
+    return ModelError(
+        f"{method.key!r} needs teacher embeddings with at least {min_dim} dimensions, not $value.",
+        key="embedding",
+        value=teacher.feature_dim,
+        hint="Use a wider last hidden layer or fewer subclasses.",
+    )
+
+
+def _is_linear(model: TrainableModel) -> bool:
+    return model.model == "bow" and model.feature_dim is None
+
+
+_smoke_tests: dict[object, bool] = {}  # seeds and sweep trials share models and samples
+
+
+def _smoke_test(model: TrainableModel, inputs: Inputs, num_classes: int) -> bool:
+    """Run the untrained model on ``inputs``; return whether it consists of linear layers."""
+    if (key := (model, digest(inputs), num_classes)) not in _smoke_tests:
+        with model_errors(model):
+            classifier = model.build(num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs)
+            trainer.predict_proba(classifier, inputs)
+        _smoke_tests[key] = isinstance(classifier, DenseClassifier)
+    return _smoke_tests[key]
+
+
+def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario: Scenario) -> None:
+    """Check that pretrained teachers support class-bias estimation and size weights, if used."""
+    methods, count = parse_methods(scenario.method), scenario.clients.count
+    num_capable = count - sum(not teacher.accepts_any_text for teacher in pretrained)
+    if needs_bias(methods, scenario.aggregation) and num_capable < (
+        scenario.clients.quorum or count
+    ):
+        raise ModelError(
+            "Estimating class bias needs predictions on random texts, which $key = $value lacks.",
+            key="teacher.model",
+            value="predictions",
+            hint="Use `weights = 'norm'` or `prior_correction = 'mean-prediction'` instead.",
+        )
+    secagg = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
+    if secagg and secagg.weights == "size" and any(t.num_train_samples is None for t in pretrained):
+        raise ModelError(
+            "Size-weighted secure aggregation requires $key for every pretrained teacher.",
+            key="teacher.num_train_samples",
+        )
+
+
+def check_pretrained_teacher(
+    teacher: PretrainedTeacher,
+    transfer: Inputs,
+    class_names: tuple[str, ...],
+    private: Samples,
+    *,
+    seed: int,
+    timeout: float | None,
+    label_set: LabelSet | None,
+    cache_dir: Path | None = None,
+) -> Sequence[str]:
+    """Check that a pretrained teacher can predict the transfer set; return any warnings.
+
+    Few-shot examples are sampled from ``private`` with ``seed``.
+
+    Raises:
+        FedkdError: If the teacher fails or would need more than ``timeout`` seconds.
+    """
+    teacher.check_inputs(transfer, "teacher.model")
+    seconds = teacher.estimate_seconds(len(transfer))
+    if timeout is not None and seconds > timeout:
+        raise ModelError(
+            f"$key is $value, but the teacher needs at least {seconds:.0f} seconds for "
+            f"{len(transfer)} texts. Increase the timeout.",
+            key="run.timeout",
+            value=timeout,
+        )
+    indices = sample_few_shot(teacher.num_shots, private.label, len(class_names), seed)
+    examples = tuple((private.inputs[i], int(private.label[i])) for i in indices)
+    with rescope_error_key("model", "teacher"), model_errors(teacher):
+        return teacher.check(
+            transfer, TeacherContext(class_names, examples, cache_dir).relabel(label_set)
+        )

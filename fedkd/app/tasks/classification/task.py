@@ -1,0 +1,136 @@
+"""Entry points of the classification task, used by the CLI and the experiment runner."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rich.cells import cell_len
+
+from fedkd._utils.text import sanitize
+from fedkd.app.report.formatting import pad
+from fedkd.app.report.results import load_results, read_result
+from fedkd.app.report.summary import Summary, summarize
+from fedkd.app.report.summary_text import headline, print_results
+from fedkd.app.scenario.compatibility import check_compatibility
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.baselines import (
+    CENTRALIZED_BASELINE,
+    add_baselines,
+    check_baselines,
+)
+from fedkd.app.tasks.classification.deployment import ClassifierClientSetup, server_setup
+from fedkd.app.tasks.classification.label_sets import check_label_sets
+from fedkd.app.tasks.classification.plan import plan
+from fedkd.app.tasks.classification.prepare import input_hashes, prepare
+from fedkd.app.tasks.classification.prototypes import check_prototypes
+from fedkd.app.tasks.classification.rounds import check_pretraining, check_rounds
+from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
+from fedkd.app.tasks.classification.server_model import check_server
+from fedkd.app.tasks.classification.transfer import check_transfer
+from fedkd.app.tasks.classification.unlabeled import check_without_test_set
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import DeployError, ScenarioError
+from fedkd.federation.privacy.secure_aggregation.plan import plan_secure_aggregation
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods import parse_methods
+from fedkd.methods.distillation.students import TrainedClassifier
+from fedkd.models import check_model_specs, classifier, parse_model
+from fedkd.models.safe_load import check_portable
+
+
+class ClassificationTask:
+    """Implementation of :class:`fedkd.app.tasks.task_type.TaskType` for classification."""
+
+    name = "classification"
+    client_config_key = "teacher"
+
+    plan = staticmethod(plan)
+    input_hashes = staticmethod(input_hashes)
+    prepare = staticmethod(prepare)
+    add_baselines = staticmethod(add_baselines)
+    selection_metrics = staticmethod(selection_metrics)
+    evaluate = staticmethod(evaluate_students)
+    server_setup = staticmethod(server_setup)
+    client_setup = staticmethod(ClassifierClientSetup)
+    print_table = staticmethod(print_results)
+    headline = staticmethod(headline)
+
+    def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
+        """Validate the methods and models without loading any data."""
+        if not scenario.data.has_test_set:
+            check_without_test_set(scenario, deployed=deployed)
+        methods = parse_methods(scenario.method)
+        check_model_specs(scenario.teacher, scenario.student)
+        check_prototypes(scenario)
+        check_compatibility(methods, scenario.aggregation, scenario.privacy, scenario.adversary)
+        count = scenario.clients.count
+        secagg = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
+        check_server(scenario.server, methods, secure_aggregation=secagg is not None)
+        check_rounds(scenario, methods)
+        check_transfer(scenario)
+        check_pretraining(scenario)
+        check_label_sets(scenario, methods, deployed=deployed)
+        check_baselines(scenario, deployed=deployed)
+        if scenario.clients.evaluate_student:
+            check_portable(parse_model(scenario.student, "student"))
+            if not methods[0].requirements.one_output_per_class:
+                raise ScenarioError(
+                    "$key requires the first method's student to have one output per class.",
+                    key="clients.evaluate_student",
+                    value=True,
+                    hint="List a method such as 'knot' first.",
+                )
+        swept = () if scenario.sweep is None else scenario.sweep.axes
+        if deployed and any(key.partition(".")[0] == "privacy" for key in swept):
+            raise DeployError(
+                "A deployment ignores $key, so the privacy settings in it would not apply.",
+                key="sweep",
+                hint="Put one value of each swept privacy key in [privacy] and remove [sweep].",
+            )
+        if deployed and scenario.adversary:
+            raise DeployError(
+                "A deployed scenario cannot set $key, because clients control their own behavior.",
+                key="adversary",
+                hint="Add [adversary] to the client.toml of each attacking client instead.",
+            )
+
+    def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
+        """Return whether the result already includes the supervised baselines."""
+        if not scenario.data.has_test_set:
+            return True  # there is nothing to evaluate them on
+        return folder.result.is_file() and CENTRALIZED_BASELINE in read_result(folder).baselines
+
+    def write_report(self, folder: Path) -> Path:
+        """Write ``summary.json`` and ``report.html``."""
+        from fedkd.app.report.page import write_report  # noqa: PLC0415  # imports matplotlib
+
+        return write_report(folder)
+
+    def load_metrics(self, folder: Path) -> Summary:
+        """Summarize the metrics of all methods and baselines across completed seeds."""
+        return summarize(load_results(folder))
+
+    def load_student(self, folder: Path) -> TrainedClassifier:
+        """Load a saved classifier and its class names."""
+        return TrainedClassifier(
+            classifier.load_classifier(folder),
+            classifier.load_class_names(folder),
+            InputSpec.load(folder),
+        )
+
+    def format_predictions(self, student: Path, inputs: Inputs) -> list[str]:
+        """Return ``label  probability  text or name`` for each sample."""
+        prediction = self.load_student(student).predict(inputs)
+        width = max(map(cell_len, prediction.labels))
+        rows = zip(prediction.labels, prediction.probabilities, inputs.display_names(), strict=True)
+        return [f"{pad(label, width)}  {p.max():.3f}  {sanitize(text)}" for label, p, text in rows]
+
+    def export_student(self, student: Path, file: Path) -> str:
+        """Export a classifier as an ONNX graph that outputs class probabilities."""
+        from fedkd.app.report.onnx_readme import write_onnx_readme  # noqa: PLC0415
+        from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415  # only needed for exports
+
+        export = export_onnx(student, file)
+        write_onnx_readme(export)
+        return str(export)

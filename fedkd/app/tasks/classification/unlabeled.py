@@ -1,0 +1,102 @@
+"""Runs without a test set, including distillation of pretrained teachers on unlabeled texts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.config import DataConfig
+from fedkd.data.corpus import load_unlabeled
+from fedkd.data.federation import ClientDataset, Federation
+from fedkd.data.partition import numbered_clients
+from fedkd.data.samples import Samples
+from fedkd.data.transfer import unique_indices
+from fedkd.errors import ModelError, ScenarioError, rescope_error_key
+from fedkd.models import ModelConfig, parse_teachers
+from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher, model_errors
+
+NUM_PROBE_TEXTS = 16
+
+
+def check_without_test_set(scenario: Scenario, *, deployed: bool) -> None:
+    """Raise :class:`ScenarioError` for settings that need a test set or labels."""
+    data = scenario.data
+    cause = "data.test_size = 0" if data.labeled else "data.labeled = false"
+    if deployed and not data.labeled:
+        check_classes(scenario.labels.keep or ())
+    unsupported: dict[str, object] = {
+        "rounds": scenario.rounds,
+        "baseline": scenario.baseline,
+        "server": scenario.server,
+        "clients.evaluate_student": scenario.clients.evaluate_student and not deployed,
+    }
+    if not data.labeled:
+        teachers = (scenario.teacher, *scenario.teacher.override)
+        unsupported |= {
+            "data.test_size": data.test_size not in (0, DataConfig(source="").test_size),
+            "data.transfer.source": data.transfer.source,
+            "data.transfer.from": data.transfer.from_ != "train",
+            "clients.partition": scenario.clients.partition.by != "iid",
+            "labels.rename": scenario.labels.rename,
+            # IDs index the shuffled transfer set, but would be mistaken for rows of the file.
+            "teacher.transfer_hash": any(t.settings.get("transfer_hash") for t in teachers),
+        }
+    for key, is_set in unsupported.items():
+        if is_set:
+            raise ScenarioError(f"$key is not supported with `{cause}`. Remove it.", key=key)
+
+
+def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
+    """Use the distinct texts of ``data.source`` as the transfer set. Clients get no data."""
+    data, names = scenario.data, numbered_clients(scenario.clients.count)
+    teachers = parse_teachers(scenario.teacher, names)
+    for teacher in teachers:
+        if not isinstance(teacher, PretrainedTeacher) and scenario.run.backend != "remote":
+            message = "$key is $value, which cannot be trained without labels."
+            hint = (
+                "Use a pretrained teacher such as 'frozen', or deploy (`run.backend = 'remote'`)."
+            )
+            raise ScenarioError(message, key="teacher.model", value=teacher.model, hint=hint)
+    transfer, warnings = load_transfer_set(data, seed)
+    classes = scenario.labels.keep or _infer_classes(teachers, transfer.inputs[:NUM_PROBE_TEXTS])
+    check_classes(classes)
+    for key in ("values", "coordinates"):
+        if isinstance(getattr(scenario.labels, key), tuple) and not scenario.labels.keep:
+            message = "$key is a list, so `labels.keep` must define the order of the classes."
+            raise ScenarioError(message, key=f"labels.{key}")
+    clients = tuple(ClientDataset(name, transfer.select([]), transfer.select([])) for name in names)
+    return Federation(classes, None, None, clients, transfer, warnings)
+
+
+def load_transfer_set(data: DataConfig, seed: int) -> tuple[Samples, tuple[str, ...]]:
+    """Return the shuffled distinct texts of an unlabeled ``data.source``, and any warnings."""
+    samples, warnings = load_unlabeled(data.source, data)
+    indices, _ = unique_indices(samples, seed, {})
+    transfer = samples.select(indices[: data.max_samples][: data.transfer.max_samples])
+    return transfer, warnings
+
+
+def check_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the class names, or raise :class:`ScenarioError` if they cannot define a task."""
+    if len(set(classes)) < max(len(classes), 2):
+        message = "Set $key to two or more distinct class names. The classes found are $value."
+        raise ScenarioError(message, key="labels.keep", value=list(classes))
+    return classes
+
+
+def _infer_classes(teachers: Sequence[ModelConfig], texts: Sequence[str]) -> tuple[str, ...]:
+    """Return the teachers' common class names after ``label_map``, or () if none has any."""
+    found = []
+    for teacher in teachers:
+        if isinstance(teacher, LabelMappedTeacher):
+            with rescope_error_key("model", "teacher"), model_errors(teacher):
+                names = teacher.class_names or teacher.predict_raw(texts)[0]
+            if not names:
+                message = "The teacher's outputs have no names. List them in order in $key."
+                raise ModelError(message, key="teacher.class_names")
+            found.append(tuple(dict.fromkeys(teacher.label_map.get(n, n) for n in names)))
+    if len(set(map(frozenset, found))) > 1:
+        message = "The teachers have different classes: $value."
+        hint = "Align them with `teacher.label_map`, or list all classes in `labels.keep`."
+        raise ModelError(message, key="teacher.label_map", value=sorted(set(found)), hint=hint)
+    return found[0] if found else ()

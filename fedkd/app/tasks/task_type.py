@@ -1,0 +1,227 @@
+"""The interface shared by the two task types, classification and topic modeling.
+
+Only this module dispatches on the task type. Other code uses the :class:`TaskType` protocol.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from fedkd._utils.files import read_json
+from fedkd._utils.runtime import default_device, use_runtime
+from fedkd._utils.uploads import check_output_dir
+from fedkd.app.report.metrics import Metric
+from fedkd.app.report.summary import Summary
+from fedkd.app.report.terminal.plan import Plan
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.samples import Samples
+from fedkd.data.types.base import Inputs
+from fedkd.errors import DataError
+from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.protocol.client_config import ClientConfig, check_transfer_size
+from fedkd.federation.protocol.job import PublicData
+from fedkd.federation.requests import RequestKind
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.student import Student
+
+
+class ServerSetup(Protocol):
+    """Task-specific setup of a deployed server for one seed of a job."""
+
+    @property
+    def public(self) -> PublicSets:
+        """The public datasets, with any labels."""
+
+    def public_data(self) -> PublicData:
+        """Return the public inputs that the job delivers to the clients."""
+
+    def prepare(self, folder: RunDirectory) -> Sequence[str]:
+        """Validate the student, precompute the server's inputs and return any warnings."""
+
+
+class ClientSetup(Protocol):
+    """Task-specific setup of a deployed client for one seed of a job."""
+
+    @property
+    def num_queries(self) -> int:
+        """Number of predictions that per-prediction DP noise must cover."""
+
+    @property
+    def teacher_inputs(self) -> object:
+        """JSON values outside of the client's configuration that the teacher depends on."""
+
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
+        """Load a private dataset and data quality warnings, or raise ``DataError``."""
+
+    def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
+        """Restrict a policy to the job's requests, or raise ``PolicyError`` if it cannot apply."""
+
+    def describe_releases(self) -> Mapping[RequestKind, str]:
+        """Describe the arrays that each kind of request returns. "" means that it returns none."""
+
+    def write(
+        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
+    ) -> Sequence[str]:
+        """Validate the teacher, write the task's files to ``folder`` and return any warnings."""
+
+
+class TaskType(Protocol):
+    """Task-specific steps of a run, implemented in ``<name>/task.py``."""
+
+    @property
+    def name(self) -> str:
+        """Name of the task's subpackage in ``fedkd``, ``clients`` and ``server``."""
+
+    def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
+        """Validate the scenario's methods and settings without reading any data.
+
+        Raises:
+            ScenarioError: If the settings are invalid for this task.
+            DeployError: If ``deployed`` is true and a setting only works in a simulation.
+        """
+
+    def plan(self, scenario: Scenario) -> Plan:
+        """Load the first seed's data and describe the run. Called by :func:`make_plan`."""
+
+    def input_hashes(self, scenario: Scenario) -> dict[str, str]:
+        """Return the SHA-256 hash of each input file, or a Hub dataset's commit, by name."""
+
+    def prepare(self, scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
+        """Partition the data across simulated clients and write the task-specific run files.
+
+        Raises :class:`~fedkd.errors.FedkdError` if the data, models or policies are invalid.
+        """
+
+    def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
+        """Return whether a seed's result already contains all baselines."""
+
+    def add_baselines(self, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
+        """Train the baselines outside the federated protocol and add them to the result."""
+
+    def selection_metrics(self, scenario: Scenario) -> Mapping[str, Metric]:
+        """Return the metrics for hyperparameter selection by name, the preferred one first.
+
+        Only the metrics named ``test/...`` use the test set.
+        """
+
+    def evaluate(
+        self, scenario: Scenario, seed: int, names: Collection[str]
+    ) -> Mapping[str, Mapping[str, float]]:
+        """Compute each student's model selection metrics for a completed seed."""
+
+    @property
+    def client_config_key(self) -> str:
+        """The table of ``client.toml`` that describes a client's model."""
+
+    def server_setup(self, scenario: Scenario, seed: int) -> ServerSetup:
+        """Load a seed's public datasets on a deployed server."""
+
+    def client_setup(
+        self, scenario: Scenario, settings: ClientSettings, public: PublicData
+    ) -> ClientSetup:
+        """Combine a job's scenario and public data with a deployed client's own settings."""
+
+    def write_report(self, folder: Path) -> Path:
+        """Write the summary and HTML report of the completed seeds and return the report path."""
+
+    def print_table(self, folder: Path) -> None:
+        """Print the metrics of a configuration's completed seeds."""
+
+    def load_metrics(self, folder: Path) -> Summary:
+        """Summarize the metrics of completed seeds, or raise ``DataError`` if there are none."""
+
+    def headline(self, summary: Summary) -> Sequence[str]:
+        """Summarize a run's results in a few sentences for the top of its report."""
+
+    def load_student(self, folder: Path) -> Student:
+        """Load a saved student for inference."""
+
+    def format_predictions(self, student: Path, inputs: Inputs, /) -> list[str]:
+        """Format a saved student's predictions for ``inputs`` as lines of terminal output."""
+
+    def export_student(self, student: Path, file: Path) -> str:
+        """Export a saved student to ONNX and return a line that reports the numerical error."""
+
+
+def get_task(scenario: Scenario) -> TaskType:
+    """Return the scenario's task, importing only that task's modules."""
+    return _load_task("classification" if scenario.topics is None else "topics")
+
+
+def make_plan(scenario: Scenario) -> Plan:
+    """Run the checks that precede a run and return its plan, without training anything."""
+    task = get_task(scenario)
+    task.check(scenario, deployed=scenario.run.backend == "remote")
+    check_execution(scenario.run)
+    check_resumable(scenario)
+    with use_runtime(scenario.run):
+        plan = task.plan(scenario)
+    if scenario.run.backend == "remote":
+        check_transfer_size(plan.num_transfer)
+    return plan
+
+
+def check_execution(run: ExecutionConfig) -> None:
+    """Raise :class:`ScenarioError` if the output location or the device is unusable."""
+    check_output_dir(run.output_dir)
+    with use_runtime(run):
+        default_device()
+
+
+def check_resumable(scenario: Scenario) -> None:
+    """Raise :class:`DataError` if the input files have changed since existing results were made.
+
+    Otherwise a resumed run could skip or average seeds that used different data.
+    """
+    for file in scenario.folder().glob("*/scenario.toml"):
+        RunDirectory(file.parent).check_format()
+    for file in sorted(scenario.folder().glob("*/federation.json")):
+        before = read_json(file).get("inputs")
+        if before is None:
+            continue  # deployments record no input hashes
+        try:
+            now = get_task(scenario).input_hashes(scenario)
+        except DataError:
+            return  # the data are gone, so nothing new can be added to the results
+        changed = sorted(n for n in before.keys() | now.keys() if before.get(n) != now.get(n))
+        if changed:
+            raise DataError(
+                f"The inputs $value have changed since the run in {file.parent} was started.",
+                value=changed,
+                code="inputs_changed",
+                hint="Use `fedkd run --fresh` (in Python, `fresh=True`) to discard those results.",
+            )
+
+
+def task_from_results(folder: Path) -> TaskType:
+    """Detect the task of a results directory without loading plugins, which may no longer exist."""
+    for file in folder.glob("*/scenario.toml"):
+        scenario = tomllib.loads(file.read_text(encoding="utf-8"))
+        return _load_task("topics" if "topics" in scenario else "classification")
+    hint = "Pass a directory written by `fedkd run`, such as runs/NAME."
+    raise DataError("No run was found in $value.", key="folder", value=str(folder), hint=hint)
+
+
+def task_from_student(folder: Path) -> TaskType:
+    """Detect the task of a saved student. The task's loader reports any missing files."""
+    try:
+        kind = read_json(folder / "fedkd.json")["kind"]
+    except (OSError, ValueError, KeyError, TypeError):
+        kind = None
+    return _load_task("topics" if kind == "topics" else "classification")
+
+
+def _load_task(name: str) -> TaskType:
+    if name == "topics":
+        from fedkd.app.tasks.topics.task import TopicTask  # noqa: PLC0415
+
+        return TopicTask()
+    from fedkd.app.tasks.classification.task import ClassificationTask  # noqa: PLC0415
+
+    return ClassificationTask()

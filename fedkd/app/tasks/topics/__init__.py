@@ -1,0 +1,1 @@
+"""Planning, data preparation, baselines and reports for topic modeling scenarios."""

@@ -1,0 +1,192 @@
+"""Prepare the server and client directories of a topic modeling deployment."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import compress
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.files import write_json, write_rows
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.topics.prepare import (
+    baseline_warnings,
+    corpus_class_names,
+    corpus_to_dataset,
+    read_corpus,
+    split_corpus,
+)
+from fedkd.data.federation import PublicSets
+from fedkd.data.readers.sources import read_table
+from fedkd.data.readers.tables import SUFFIXES, ColumnNames
+from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.types.text import Texts
+from fedkd.errors import DataError, Notice
+from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import check_topic_policy, restrict_requests
+from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.job import PublicData
+from fedkd.federation.requests import RequestKind
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.topics.client_config import ALLOWED_QUERIES_FILE, topic_client_config
+from fedkd.models.determinism import single_thread
+from fedkd.topics.config import TopicModelConfig, TopicsConfig
+from fedkd.topics.data.corpus import build_corpus, build_vectorizer, is_pretokenized
+from fedkd.topics.data.octis import is_octis, read_octis
+from fedkd.topics.method import distinct_queries, parse_topic_methods
+from fedkd.topics.model.factory import load_embeddings
+from fedkd.topics.model.settings import (
+    TopicModelSettings,
+    check_num_topics,
+    student_settings,
+    teacher_settings,
+)
+from fedkd.topics.model.text_encoder import check_encoder
+
+_REQUESTS: tuple[RequestKind, ...] = ("describe", "train", "predict_transfer", "evaluate")
+
+
+class TopicClientSetup:
+    """Implementation of :class:`fedkd.app.tasks.task_type.ClientSetup` for topic models."""
+
+    num_queries = 0  # No privacy mechanism applies to topic predictions.
+
+    def __init__(self, scenario: Scenario, settings: ClientSettings, public: PublicData) -> None:
+        self.scenario, self.settings, self.public = scenario, settings, public
+        topics = scenario.topics or TopicsConfig()
+        self.config = topic_client_config(topics, settings.topics or TopicModelConfig())
+        analyzer = build_vectorizer(topics.preprocessing).build_analyzer()
+        self.tokenize = str.split if public.pretokenized else analyzer
+        preprocessing = public.pretokenized or topics.preprocessing.model_dump()
+        self.teacher_inputs = self.config.model_dump(), preprocessing
+
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
+        """Read and tokenize a client's documents, and return them with any warnings.
+
+        The test split of an OCTIS directory is used for evaluation and the rest for training. Empty
+        documents are dropped. Labels are not read.
+        """
+        if is_octis(file.path):
+            corpus = build_corpus(*read_octis(file.path, file.raw_path))
+            in_split = (corpus.splits == "test") == (file.key == "data.test")
+            texts, notices = list(compress(corpus.texts, in_split)), list(corpus.warnings)
+        else:
+            file.check_suffix(SUFFIXES)
+            data = self.settings.data
+            columns = ColumnNames(
+                data.text_column, None, None, delimiter=data.delimiter, on_bad_rows=data.on_bad_rows
+            )
+            table, warnings = read_table(file.path, file.raw_path, columns)
+            documents = [" ".join(self.tokenize(text)) for text in table.inputs]
+            texts, notices = [text for text in documents if text], list(warnings)
+            numbered = zip(table.row_numbers, documents, strict=True)
+            empty = [number for number, text in numbered if not text]
+            if empty:
+                notices.append(
+                    Notice(
+                        f"Dropped {len(empty)} documents with no words from {file.raw_path} "
+                        f"(rows {format_truncated(empty)}).",
+                        code="short_documents",
+                        count=len(empty),
+                    )
+                )
+        if not texts:
+            raise DataError(
+                "$key ($value) has no documents that contain words.",
+                key=file.key,
+                value=file.raw_path,
+            )
+        return Samples.of(Texts(texts), np.zeros(len(texts), np.int64)), notices
+
+    def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
+        """Validate a client's privacy policy and restrict it to the requests this run needs."""
+        check_topic_policy(policy)
+        has_rounds = self.scenario.rounds is not None and self.scenario.rounds.count > 1
+        return restrict_requests(policy, (*_REQUESTS, "codistill") if has_rounds else _REQUESTS)
+
+    def describe_releases(self) -> Mapping[RequestKind, str]:
+        """Describe the topic model's outputs and the private words that leave the client."""
+        words, count = self.config.vocabulary, len(self.public.transfer)
+        text = f"topics, their top words, and word distributions of {count} public documents"
+        if words.strategy != "public":
+            noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
+            text += f"; words in at least {words.min_client_df} private documents, with {noise}"
+        train = "training metrics and which of the server's words occur in any private document"
+        return {"predict_transfer": text, "train": train}
+
+    def write(
+        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
+    ) -> Sequence[str]:
+        """Validate the topic model, precompute embeddings and write the allowed queries."""
+        model, public = teacher_settings(self.config.model, self.config.encoder), self.public
+        _check_topics(model, private.text, "private documents", "topics.num_topics")
+        sets = {"private": private.text, "own-test": test.text}
+        sets |= {"transfer": tuple(public.transfer), "test": tuple(public.test)}
+        _embed(model, (folder / config.teacher_dir).resolve(), sets)
+        self.config.write(folder)
+        queries = distinct_queries(parse_topic_methods(self.scenario.method))
+        write_json(folder / ALLOWED_QUERIES_FILE, {"queries": [q.model_dump() for q in queries]})
+        return ()
+
+
+@dataclass(frozen=True)
+class TopicServerSetup:
+    """Implementation of :class:`fedkd.app.tasks.task_type.ServerSetup` for topic models."""
+
+    topics: TopicsConfig
+    public: PublicSets
+    pretokenized: bool
+
+    def public_data(self) -> PublicData:
+        """Return the public documents for the clients."""
+        return PublicData(
+            class_names=self.public.class_names,
+            transfer=self.public.transfer.text,
+            test=self.public.test.text,
+            pretokenized=self.pretokenized,
+        )
+
+    def prepare(self, folder: RunDirectory) -> Sequence[str]:
+        """Validate the student, precompute embeddings and write the evaluation data.
+
+        Coherence is computed on the transfer and test documents, since the server has no others.
+        """
+        transfer, test = self.public.transfer, self.public.test
+        student = student_settings(self.topics.student, self.topics.encoder)
+        _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
+        _embed(student, folder.public, {"transfer": transfer.text, "test": test.text})
+        documents = [*transfer.text, *test.text]
+        write_rows(folder.root / "reference.jsonl", {"text": documents})
+        losses = check_encoder(student.encoder, transfer.text)
+        return [*baseline_warnings(self.topics), *(note for note in losses if note.code)]
+
+
+def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[str]]) -> None:
+    with single_thread():
+        for name in filter(sets.get, sets):
+            load_embeddings(model, folder, name, list(sets[name]), sets["transfer"])
+
+
+def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
+    """Load the public corpus and sample the transfer and test documents."""
+    topics = scenario.topics or TopicsConfig()
+    corpus = read_corpus(scenario, seed)
+    split, dataset = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
+    public = PublicSets(
+        class_names=corpus_class_names(corpus),
+        values=None,
+        coordinates=None,
+        transfer=dataset.select(split.public),
+        test=dataset.select(split.test),
+        warnings=(*corpus.warnings, *split.warnings),
+    )
+    return TopicServerSetup(topics, public, is_pretokenized(str(scenario.data.source)))
+
+
+def _check_topics(model: TopicModelSettings, texts: Sequence[str], noun: str, key: str) -> None:
+    words = len({word for text in texts for word in text.split()})
+    sizes = {noun: len(texts), f"distinct words in the {noun}": words}
+    check_num_topics(model.num_topics, sizes, key)

@@ -1,0 +1,312 @@
+"""Validate and summarize a topic modeling scenario without running it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from fedkd.app.engines.placement import plan_placement
+from fedkd.app.report.formatting import format_bytes
+from fedkd.app.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.topics.prepare import (
+    CorpusSplit,
+    baseline_warnings,
+    build_policies,
+    build_topic_federation,
+    check_encoders,
+    corpus_class_names,
+    read_corpus,
+    resolve_teachers,
+    split_corpus,
+)
+from fedkd.data.federation import Federation
+from fedkd.data.samples import Samples
+from fedkd.errors import (
+    DataError,
+    FedkdError,
+    Notice,
+    PolicyError,
+    QuorumError,
+    ScenarioError,
+    add_seed_to_errors,
+)
+from fedkd.federation.privacy.laplace_threshold import WordNoise
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.topics.encoding import encode_beta
+from fedkd.federation.topics.release import ExpectedRelease
+from fedkd.federation.topics.vocabulary import (
+    build_shared_vocabulary,
+    document_frequencies,
+    release_word_counts,
+)
+from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.data.corpus import TopicCorpus
+from fedkd.topics.method import TopicMethod, distinct_queries, parse_topic_methods
+from fedkd.topics.model.settings import (
+    TopicModelSettings,
+    check_num_topics,
+    student_settings,
+    teacher_settings,
+)
+
+SMALL_CORPUS = 1000  # Below this many documents, the partition of every seed is validated.
+_MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word in 40,000.
+
+
+def plan(scenario: Scenario) -> Plan:
+    """Validate a topic scenario without training and describe the run for its first random seed."""
+    topics, count = scenario.topics or TopicsConfig(), scenario.clients.count
+    seed, *other_seeds = scenario.seeds
+    methods = parse_topic_methods(scenario.method)
+    queries, rounds = len(distinct_queries(methods)), scenario.rounds or RoundsConfig(count=1)
+    run = scenario.run
+    engine = plan_placement(scenario)
+    corpus, documents = _load_corpus(scenario, seed)
+    clients: tuple[PlannedClient, ...] = ()
+    if run.backend == "remote":
+        teacher = _describe_model(teacher_settings(topics.teacher, topics.encoder))
+        details: tuple[PlanItem, ...] = (
+            ("clients", f"{count} with local documents; the rest of the public corpus is unused"),
+            ("teachers", f"set in each client.toml; the scenario's default is {teacher}"),
+        )
+        warnings = (*corpus.warnings, *documents.warnings, *baseline_warnings(topics))
+    else:
+        federation, teachers, warnings = _check_seed(scenario, corpus, seed)
+        for other_seed in other_seeds if len(corpus) < SMALL_CORPUS else ():
+            with add_seed_to_errors(other_seed):
+                _check_seed(scenario, _load_corpus(scenario, other_seed)[0], other_seed)
+        names = [client.name for client in federation.clients]
+        sampled = [rounds.sample_clients(names, seed, index) for index in range(rounds.count)]
+        query_counts = [queries * sum(name in selected for selected in sampled) for name in names]
+        clients = tuple(_plan_clients(topics, corpus, federation, teachers, query_counts))
+        details = tuple(("text", note) for note in federation.text_loss)
+    return Plan(
+        scenario=scenario,
+        class_names=corpus_class_names(corpus),
+        num_transfer=len(documents.public),
+        num_test=len(documents.test),
+        clients=clients,
+        data=(
+            ("engine", f"{run.backend}: {engine}"),
+            (
+                "documents",
+                f"{len(corpus.texts):,} with a vocabulary of {len(corpus.vocabulary):,} words; "
+                f"{len(documents.public):,} public, {len(documents.test):,} test",
+            ),
+            ("text", f"{corpus.dropped:.0%} of words dropped as stop, short, rare or common words"),
+            *details,
+        ),
+        releases=(
+            ("sends", f"{queries} set(s) of soft labels for the public documents"),
+            *_describe_rounds(rounds, count, clients, topics, len(corpus.vocabulary)),
+            ("privacy", _describe_privacy(topics.vocabulary)),
+        ),
+        students=tuple((method.key, _describe_targets(method)) for method in methods),
+        warnings=warnings,
+    )
+
+
+def _check_seed(
+    scenario: Scenario, corpus: TopicCorpus, seed: int
+) -> tuple[Federation, list[TopicModelSettings], tuple[str, ...]]:
+    """Validate one random seed's data partition; return clients, teacher settings and warnings."""
+    topics, count = scenario.topics or TopicsConfig(), scenario.clients.count
+    federation = check_encoders(topics, build_topic_federation(scenario, corpus, seed))
+    build_policies(scenario, federation)
+    teachers = resolve_teachers(topics, federation)
+    words, warnings = _estimate_vocabulary(topics, federation, corpus)
+    student = student_settings(topics.student, topics.encoder)
+    _check_dataset(federation.transfer, student, words, "topics.student.num_topics", ScenarioError)
+    test_texts = (text for client in federation.clients for text in client.test.text)
+    if all(words.isdisjoint(text.split()) for text in test_texts):
+        raise ScenarioError(
+            "No test document contains a word from the shared vocabulary.",
+            code="empty_test_documents",
+            hint="Lower `topics.vocabulary.min_df` or use longer documents.",
+        )
+    if topics.vocabulary.epsilon is None:  # Otherwise the vocabulary size depends on the noise.
+        _check_bytes(scenario, federation, teachers, len(words))
+    excluded = _check_clients(federation, teachers, words, scenario.clients.quorum or count)
+    return federation, teachers, (*federation.warnings, *excluded, *warnings)
+
+
+def _check_bytes(
+    scenario: Scenario, federation: Federation, teachers: list[TopicModelSettings], vocab_size: int
+) -> None:
+    top_k = (scenario.topics or TopicsConfig()).upload.effective_top_k
+    num_queries = len(distinct_queries(parse_topic_methods(scenario.method)))
+    limit = None if scenario.privacy is None else scenario.privacy.max_bytes
+    row = max(
+        ExpectedRelease("", "", vocab_size, t.num_topics, top_k).row_bytes() for t in teachers
+    )
+    required = num_queries * len(federation.transfer) * row
+    if limit is not None and limit < required:
+        raise PolicyError(
+            f"$key is $value, but one round of predictions needs {required} bytes.",
+            key="privacy.max_bytes",
+            value=limit,
+            hint="Increase it or lower `data.transfer.max_samples`.",
+        )
+
+
+def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSplit]:
+    """Load and split the corpus, and check that it is large enough for the student."""
+    corpus = read_corpus(scenario, seed)
+    split = split_corpus(scenario, corpus, seed)
+    topics, public = scenario.topics or TopicsConfig(), len(split.public)
+    student = student_settings(topics.student, topics.encoder)
+    sizes = {"words": len(corpus.vocabulary), "documents": len(corpus)}
+    check_num_topics(student.num_topics, sizes, "topics.student.num_topics")
+    size = topics.vocabulary.max_size
+    if size is not None and size < student.num_topics:
+        raise ScenarioError(
+            f"$key must be at least the number of topics ({student.num_topics}), got $value.",
+            key="topics.vocabulary.max_size",
+            value=size,
+        )
+    if public < student.num_topics:
+        raise ScenarioError(
+            f"There are only {public} public documents for {student.num_topics} student topics.",
+            key="topics.public_fraction",
+            value=topics.public_fraction,
+            hint="Increase `topics.public_fraction` or use fewer topics.",
+        )
+    return corpus, split
+
+
+def _plan_clients(
+    topics: TopicsConfig,
+    corpus: TopicCorpus,
+    federation: Federation,
+    teachers: list[TopicModelSettings],
+    query_counts: Sequence[int],
+) -> Iterator[PlannedClient]:
+    """Yield each client's teacher, dataset sizes and estimated upload size for the run plan."""
+    top_k = topics.upload.effective_top_k
+    for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
+        release = ExpectedRelease("", "", len(corpus.vocabulary), teacher.num_topics, top_k)
+        counts = np.bincount(client.train.label, minlength=len(federation.class_names))
+        yield PlannedClient(
+            name=client.name,
+            teacher=_describe_model(teacher),
+            num_samples=len(client.train),
+            num_test=len(client.test),
+            label_counts=tuple(counts.tolist()),
+            sent_bytes=queries * len(federation.transfer) * release.row_bytes(),
+        )
+
+
+def _describe_rounds(
+    rounds: RoundsConfig,
+    count: int,
+    clients: Sequence[PlannedClient],
+    topics: TopicsConfig,
+    vocab_size: int,
+) -> Iterator[PlanItem]:
+    if rounds.count == 1:
+        return
+    student = student_settings(topics.student, topics.encoder)
+    beta_bytes = len(encode_beta(np.zeros((student.num_topics, vocab_size))))
+    total = sum(client.sent_bytes for client in clients)
+    upload = f"; total upload of at most {format_bytes(total)}" if clients else ""
+    yield (
+        "rounds",
+        f"{rounds.count} rounds with {describe_client_sampling(rounds, count)}{upload}. "
+        "Between rounds, teachers are initialized from the first student's topics (at most "
+        f"{format_bytes(beta_bytes)} per client and round). Word counts are sent only once",
+    )
+
+
+def _check_clients(
+    federation: Federation, teachers: list[TopicModelSettings], words: frozenset[str], quorum: int
+) -> list[str]:
+    """Warn about clients with too little data, or raise ``QuorumError`` if too few remain."""
+    errors = {}
+    for client, teacher in zip(federation.clients, teachers, strict=True):
+        try:
+            _check_dataset(client.train, teacher, words, "topics.teacher.num_topics", DataError)
+        except DataError as error:
+            error.message = f"{client.name} would be excluded: {error.message}"
+            error.hint = "Use fewer topics in `topics.teacher.override` or lower `clients.quorum`."
+            errors[client.name] = error
+    if len(federation.clients) - len(errors) < quorum:
+        raise QuorumError.from_errors(errors.values())
+    return [
+        Notice(str(error), code="client_excluded", client=name) for name, error in errors.items()
+    ]
+
+
+def _estimate_vocabulary(
+    topics: TopicsConfig, federation: Federation, corpus: TopicCorpus
+) -> tuple[frozenset[str], tuple[str, ...]]:
+    """Return the words that the shared vocabulary may contain, and any warnings.
+
+    A vocabulary that is too small raises an error, or only warns if DP noise could enlarge it.
+    """
+    config, min_df, min_true_df = topics.vocabulary, topics.vocabulary.min_client_df, math.inf
+    max_docs = max(len(client.train) for client in federation.clients)
+    if config.epsilon is not None and config.strategy != "public":
+        if config.delta * max_docs >= 1:
+            raise ScenarioError(
+                f"$key must be below 1/{max_docs} for a client with {max_docs} documents.",
+                key="topics.vocabulary.delta",
+                value=config.delta,
+            )
+        noise = WordNoise(config.epsilon, config.delta, config.max_words_per_doc)
+        min_df = max(min_df, round(noise.threshold))
+        min_true_df = min_df - _MAX_NOISE * config.max_words_per_doc / config.epsilon
+    texts = {client.name: client.train.text for client in federation.clients}
+    counts = {name: release_word_counts(docs, min_df=min_df) for name, docs in texts.items()}
+    sizes = {name: len(docs) for name, docs in texts.items()}
+    try:
+        vocabulary, warnings = build_shared_vocabulary(
+            counts, sizes, federation.transfer.text, topics
+        )
+    except FedkdError as error:
+        if not any(
+            max(document_frequencies(docs).values()) >= min_true_df for docs in texts.values()
+        ):
+            raise
+        message = f"Depending on the DP noise, the run may fail with this error: {error}"
+        return frozenset(corpus.vocabulary), (Notice(message, code="small_vocabulary"),)
+    return frozenset(vocabulary.words if min_true_df == math.inf else corpus.vocabulary), warnings
+
+
+def _check_dataset(
+    dataset: Samples,
+    model: TopicModelSettings,
+    vocabulary: frozenset[str],
+    key: str,
+    error_class: type[FedkdError],
+) -> None:
+    documents = [vocabulary.intersection(text.split()) for text in dataset.text]
+    sizes = {
+        "non-empty training documents": sum(map(bool, documents)),
+        "distinct in-vocabulary words": len(frozenset().union(*documents)),
+    }
+    check_num_topics(model.num_topics, sizes, key, error_class)
+
+
+def _describe_model(settings: TopicModelSettings) -> str:
+    return f"{settings.inputs}, {settings.num_topics} topics"
+
+
+def _describe_targets(method: TopicMethod) -> str:
+    return f"soft labels {method.query.name}" if method.alpha else "public documents only"
+
+
+def _describe_privacy(settings: VocabularyConfig) -> str:
+    if settings.strategy == "public":
+        return "clients send no word counts; predictions have no DP guarantee"
+    threshold, guarantee = float(settings.min_client_df), "no DP guarantee"
+    if settings.epsilon is not None:
+        noise = WordNoise(settings.epsilon, settings.delta, settings.max_words_per_doc)
+        threshold = max(noise.threshold, threshold)
+        guarantee = (
+            f"counts are noised for document-level DP (epsilon {noise.epsilon:g}, delta "
+            f"{noise.delta:g}); predictions have no DP guarantee"
+        )
+    return f"clients release words that occur in at least {threshold:.0f} documents: {guarantee}"

@@ -1,0 +1,291 @@
+"""Split a corpus and prepare the client directories of a topic modeling simulation."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import Float16Array, Int64Array
+from fedkd._utils.files import (
+    hash_files,
+    write_array,
+    write_rows,
+)
+from fedkd._utils.seeds import make_rng
+from fedkd._utils.text import normalize_text
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.federation import ClientDataset, Federation
+from fedkd.data.partition import partition
+from fedkd.data.samples import Samples
+from fedkd.data.types.text import Texts
+from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import (
+    check_policy,
+    check_requests,
+    scenario_error_paths,
+    write_policy,
+)
+from fedkd.federation.requests import RequestKind
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.topics.client_config import topic_client_config
+from fedkd.models.determinism import single_thread
+from fedkd.models.hf.hub import local_model_files
+from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.data.corpus import TopicCorpus, corpus_files, load_corpus
+from fedkd.topics.method import distinct_queries, parse_topic_methods
+from fedkd.topics.model.settings import (
+    TopicModelSettings,
+    embeddings_filename,
+    student_settings,
+    teacher_settings,
+)
+from fedkd.topics.model.text_encoder import check_encoder, embed_documents
+
+DEFAULT_CLASS_NAME = "document"
+_BASE_REQUESTS: tuple[RequestKind, ...] = ("describe", "predict_transfer", "train")
+
+
+def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
+    """Load the corpus of a topic modeling scenario."""
+    source = scenario.data.source
+    if not isinstance(source, str):
+        raise ScenarioError(
+            "$key must be a single corpus for topic modeling.", key="data.source", value=source
+        )
+    topics, data = scenario.topics or TopicsConfig(), scenario.data
+    return load_corpus(
+        source,
+        text=data.text_column,
+        label=data.label_column if data.labeled else None,
+        delimiter=data.delimiter,
+        on_bad_rows=data.on_bad_rows,
+        preprocessing=topics.preprocessing,
+        seed=seed,
+    )
+
+
+def input_hashes(scenario: Scenario) -> dict[str, str]:
+    """Return the SHA-256 hash of every corpus and text encoder file."""
+    topics = scenario.topics or TopicsConfig()
+    models = (topics.student, topics.teacher, *topics.teacher.override)
+    encoders = [topics.encoder, *(model.encoder for model in models)]
+    files = local_model_files(encoders)
+    return hash_files(corpus_files(str(scenario.data.source)) | files, scenario.run.input_dir)
+
+
+@dataclass(frozen=True)
+class CorpusSplit:
+    """Sorted indices of the public, test and private documents, with deduplication warnings."""
+
+    public: Int64Array
+    test: Int64Array
+    private: Int64Array
+    warnings: tuple[str, ...] = ()
+
+
+def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSplit:
+    """Split a corpus into public, test and private documents.
+
+    If the corpus has no test split, ``data.test_size`` of it is sampled. ``topics.public_fraction``
+    is relative to the whole corpus. Duplicates of test documents are dropped to prevent leakage.
+    With ``topics.centralized``, all documents are public and private, so metrics are in-sample.
+    """
+    topics, count = scenario.topics or TopicsConfig(), len(corpus.texts)
+    generator = make_rng(seed, "", 0, "public documents")
+    if not scenario.data.has_test_set:  # Only in a deployment, whose whole corpus is public.
+        public = np.sort(generator.permutation(count)[: scenario.data.transfer.max_samples])
+        return CorpusSplit(public, public[:0], public[:0])
+    test = np.flatnonzero(corpus.splits == "test")
+    if not len(test):
+        size = max(1, round(scenario.data.test_size * count))
+        test = np.sort(generator.permutation(count)[:size])
+    if topics.centralized:
+        if scenario.clients.count != 1:
+            raise ScenarioError(
+                "$key must be 1 when `topics.centralized` is true, got $value.",
+                key="clients.count",
+                value=scenario.clients.count,
+            )
+        return CorpusSplit(np.arange(count), test, np.arange(count))
+    non_test = np.setdiff1d(np.arange(count), test)
+    test_texts = {normalize_text(corpus.texts[i]) for i in test}
+    train = np.array([j for j in non_test if normalize_text(corpus.texts[j]) not in test_texts])
+    if len(train) < 2:
+        message = "Fewer than 2 documents remain after removing the test set and its duplicates."
+        raise DataError(
+            " ".join([message, *corpus.warnings]),
+            code="too_few_documents",
+            hint="Add more distinct documents or lower `topics.preprocessing.min_df`.",
+        )
+    public_size = scenario.data.transfer.max_samples or round(topics.public_fraction * count)
+    if public_size >= len(train):
+        max_samples = scenario.data.transfer.max_samples
+        raise ScenarioError(
+            f"$key is $value, so all {len(train)} training documents would be public.",
+            key="data.transfer.max_samples" if max_samples else "topics.public_fraction",
+            value=max_samples or topics.public_fraction,
+            hint="Lower it so that the clients have private documents.",
+        )
+    public = np.sort(generator.permutation(train)[:public_size])
+    duplicates = len(non_test) - len(train)
+    warning = Notice(
+        f"Dropped {duplicates} duplicates of test documents.",
+        code="test_duplicates",
+        count=duplicates,
+    )
+    return CorpusSplit(public, test, np.setdiff1d(train, public), (warning,) if duplicates else ())
+
+
+def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -> Federation:
+    """Sample the public documents and partition the remaining ones across clients."""
+    split, dataset = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
+    private, test = dataset.select(split.private), dataset.select(split.test)
+    shards = partition(private, test, scenario.clients, seed)
+    scenario.check_clients([shard.name for shard in shards])
+    return Federation(
+        class_names=corpus_class_names(corpus),
+        values=None,
+        coordinates=None,
+        clients=tuple(
+            ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shards
+        ),
+        transfer=dataset.select(split.public),
+        warnings=(*corpus.warnings, *split.warnings),
+    )
+
+
+def corpus_class_names(corpus: TopicCorpus) -> tuple[str, ...]:
+    """Return the class names, or a single placeholder for an unlabeled corpus."""
+    return corpus.class_names or (DEFAULT_CLASS_NAME,)
+
+
+def corpus_to_dataset(corpus: TopicCorpus) -> Samples:
+    """Convert a corpus to a dataset, assigning unlabeled documents to class 0."""
+    count = len(corpus.texts)
+    labels = np.zeros(count, np.int64) if corpus.labels is None else corpus.labels
+    return Samples.of(Texts(corpus.texts), np.maximum(labels, 0))
+
+
+def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
+    """Partition the corpus and write client configs, policies, embeddings and evaluation data."""
+    corpus = read_corpus(scenario, seed)
+    federation = build_topic_federation(scenario, corpus, seed)
+    topics, public = scenario.topics or TopicsConfig(), federation.transfer.text
+    policies = build_policies(scenario, federation)
+    teachers = resolve_teachers(topics, federation)
+    encoders = {student_settings(topics.student, topics.encoder).encoder}
+    encoders |= {teacher.encoder for teacher in teachers if teacher.inputs != "bow"}
+    vectors = {
+        encoder: _embed(corpus.texts, encoder, folder.cache.root, public)
+        for encoder in sorted(encoders)
+    }
+    for index, (client, teacher) in enumerate(zip(federation.clients, teachers, strict=True)):
+        client_dir = folder.client(index)
+        client_dir.mkdir(parents=True, exist_ok=True)
+        topic_client_config(topics, topics.teacher.for_client(index, client.name)).write(client_dir)
+        if client.name in policies:
+            write_policy(client_dir, policies[client.name])
+        if teacher.inputs != "bow":
+            for name, texts in (("private", client.train.text), ("own-test", client.test.text)):
+                file = client_dir / embeddings_filename(name, teacher.encoder)
+                _write_vectors(file, vectors[teacher.encoder], texts)
+    test = [text for client in federation.clients for text in client.test.text]
+    for encoder, embeddings in vectors.items():
+        _write_vectors(folder.public / embeddings_filename("transfer", encoder), embeddings, public)
+        _write_vectors(folder.public / embeddings_filename("test", encoder), embeddings, test)
+    write_rows(folder.root / "reference.jsonl", {"text": corpus.texts})
+    return check_encoders(topics, federation)
+
+
+def build_policies(scenario: Scenario, federation: Federation) -> dict[str, PrivacyPolicy]:
+    """Resolve each client's privacy policy and check that it permits the run."""
+    if scenario.privacy is None:
+        return {}
+    policies, requests = {}, dict.fromkeys(_BASE_REQUESTS, "every scenario")
+    rounds = 1 if scenario.rounds is None else scenario.rounds.count
+    if rounds > 1:
+        requests["codistill"] = "[rounds]"
+    queries = len(distinct_queries(parse_topic_methods(scenario.method)))
+    for index, client in enumerate(federation.clients):
+        policies[client.name] = scenario.privacy.for_client(index, client.name)
+        with scenario_error_paths(scenario.privacy, index, client.name):
+            check_policy(policies[client.name], len(client.train))
+            check_requests(policies[client.name], requests)
+            _check_vocabulary_budget(
+                policies[client.name], (scenario.topics or TopicsConfig()).vocabulary
+            )
+            _check_query_limit(policies[client.name], queries * len(federation.transfer), rounds)
+    return policies
+
+
+def _check_query_limit(policy: PrivacyPolicy, per_round: int, num_rounds: int) -> None:
+    # Each document is charged twice per query: for the topic summary and for its prediction.
+    required = 2 * per_round * (1 if policy.allow_codistillation is False else num_rounds)
+    if policy.max_queries is not None and policy.max_queries < required:
+        raise PolicyError(
+            f"$key is $value, but predicting on the public documents needs {required} queries.",
+            key="privacy.max_queries",
+            value=policy.max_queries,
+            hint="Increase it or lower `data.transfer.max_samples`.",
+        )
+
+
+def _check_vocabulary_budget(policy: PrivacyPolicy, vocabulary: VocabularyConfig) -> None:
+    if policy.vocabulary_epsilon is None or vocabulary.strategy == "public":
+        return
+    if vocabulary.epsilon is None:
+        raise PolicyError(
+            "$key is required when `privacy.vocabulary_epsilon` is set.",
+            key="topics.vocabulary.epsilon",
+            hint=f"Set it to at most {policy.vocabulary_epsilon:g}.",
+        )
+    for key, budget, spent in (
+        ("privacy.vocabulary_epsilon", policy.vocabulary_epsilon, vocabulary.epsilon),
+        ("privacy.delta", policy.delta, vocabulary.delta),
+    ):
+        if spent > budget:
+            raise PolicyError(
+                f"$key is $value, but [topics.vocabulary] needs {spent:g}.", key=key, value=budget
+            )
+
+
+def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
+    """Check the text encoders of the student and all teachers, and record their text loss."""
+    student = student_settings(topics.student, topics.encoder)
+    teachers = (t for t in resolve_teachers(topics, federation) if t.inputs != "bow")
+    names, texts = dict.fromkeys(m.encoder for m in (student, *teachers)), federation.transfer.text
+    return federation.with_text_loss([n for name in names for n in check_encoder(name, texts)])
+
+
+def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:
+    """Return a warning that a deployment skips baselines, if the scenario lists any."""
+    if not topics.baselines:
+        return ()
+    names = ", ".join(topics.baselines)
+    message = f"Baselines ({names}) need pooled private data and are skipped in a deployment."
+    return (Notice(message, code="baselines_skipped"),)
+
+
+def resolve_teachers(topics: TopicsConfig, federation: Federation) -> list[TopicModelSettings]:
+    """Return each client's topic model settings with overrides applied."""
+    return [
+        teacher_settings(topics.teacher.for_client(index, client.name), topics.encoder)
+        for index, client in enumerate(federation.clients)
+    ]
+
+
+def _embed(
+    texts: Sequence[str], encoder: str, cache_dir: Path, public: Sequence[str]
+) -> dict[str, Float16Array]:
+    with single_thread():
+        vectors = embed_documents(texts, encoder, cache_dir, fit_inputs=public)
+    return dict(zip(texts, vectors, strict=True))
+
+
+def _write_vectors(file: Path, vectors: Mapping[str, Float16Array], texts: Sequence[str]) -> None:
+    if texts:
+        write_array(file, np.stack([vectors[text] for text in texts]))

@@ -1,0 +1,83 @@
+"""Summarize topic model metrics across seeds."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from fedkd.app.report.formatting import format_interval, join_words
+from fedkd.app.report.metrics import Metric
+from fedkd.app.report.results import SeedResult, load_results
+from fedkd.app.report.summary import TEACHER_PREFIX, Summary, SummaryRow, summarize_metrics
+from fedkd.app.report.summary_text import print_metrics
+from fedkd.app.report.terminal.table import print_notes
+from fedkd.errors import Notice
+from fedkd.metrics.intervals import CONFIDENCE_LEVEL, holm_correction
+
+TOPIC_METRIC_SPECS = {
+    "npmi": Metric("NPMI"),
+    "c_v": Metric("C_V"),
+    "diversity": Metric("Diversity"),
+    "irbo": Metric("IRBO"),
+    "perplexity": Metric("Perplexity", higher_is_better=False, decimals=0),
+    "accuracy": Metric("Accuracy of θ", short_name="acc"),
+}
+BEST_TEACHERS, MEAN_TEACHERS = "teachers: best", "teachers: mean"
+
+
+def summarize_topics(results: Sequence[SeedResult]) -> Summary:
+    """Summarize a topic modeling run. The baseline is the first method; NPMI ranks the methods."""
+    baseline = next(iter(results[0].methods))
+    return summarize_metrics(
+        [_add_teacher_rows(r) for r in results], TOPIC_METRIC_SPECS, baseline, "npmi"
+    )
+
+
+def _add_teacher_rows(result: SeedResult) -> SeedResult:
+    """Add baseline rows with the best and the mean value of each metric across teachers."""
+    teachers = [row for name, row in result.baselines.items() if name.startswith(TEACHER_PREFIX)]
+    best, mean = {}, {}
+    for name, metric in TOPIC_METRIC_SPECS.items():
+        if values := [row[name] for row in teachers if row.get(name) is not None]:
+            best[name] = max(values) if metric.higher_is_better else min(values)
+            mean[name] = statistics.fmean(values)
+    return replace(result, baselines={**result.baselines, BEST_TEACHERS: best, MEAN_TEACHERS: mean})
+
+
+def headline(summary: Summary) -> tuple[str, ...]:
+    """Compare the first student with the no-teacher control and with the teachers."""
+    student = summary.students[0]
+    seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
+    sentences = [f"The {student.name} student has {_describe(student)} {seeds}."]
+    if (control := summary.row("student-alone")) and control is not student:
+        p_values = holm_correction([d.p_value for d in control.paired.values()])
+        tests = zip(control.paired.items(), p_values, strict=True)
+        effects = [(summary.titles[name], d) for (name, d), p in tests if p <= 1 - CONFIDENCE_LEVEL]
+        gains = [metric.title for metric, d in effects if metric.improves(d) is False]
+        losses = [metric.title for metric, d in effects if metric.improves(d)]
+        text = f"Without teachers, it has {_describe(control)}. "
+        if len(summary.seeds) == 1:
+            text += "One seed cannot establish a gain."
+        else:
+            text += f"The teachers significantly improve {join_words(gains) or 'no metric'}"
+            text += f", and worsen {join_words(losses)}." if losses else "."
+        sentences.append(Notice(text, code="no_teacher_control", gains=gains, losses=losses))
+    if teachers := summary.row(MEAN_TEACHERS):
+        sentences.append(f"The average teacher has {_describe(teachers)}.")
+    return tuple(sentences)
+
+
+def _describe(row: SummaryRow) -> str:
+    text = f"an NPMI of {format_interval(row.metrics['npmi'].interval)}"
+    perplexity = row.metrics["perplexity"].interval
+    return f"{text} and a perplexity of {format_interval(perplexity, 0)}" if perplexity else text
+
+
+def print_topic_table(folder: Path) -> None:
+    """Print the main metrics of each topic model and the comparison with the no-teacher control."""
+    summary = summarize_topics(load_results(folder))
+    titles = {name: summary.titles[name] for name in ("npmi", "diversity", "perplexity")}
+    print_metrics(replace(summary, titles=titles))
+    print_notes("", *headline(summary))

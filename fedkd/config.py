@@ -1,0 +1,95 @@
+"""Base classes, constrained types and per-client overrides for configuration tables."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Annotated, Any, get_args
+
+from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationInfo, field_validator
+
+from fedkd._utils.files import MAX_NAME_LENGTH
+from fedkd._utils.validation import NAME_PATTERN
+from fedkd.errors import ScenarioError, closest
+
+PositiveInt = Annotated[int, Field(ge=1)]
+PositiveFloat = Annotated[float, Field(gt=0)]
+FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=MAX_NAME_LENGTH)]
+Fraction = Annotated[float, Field(gt=0, lt=1)]
+ClientKeys = tuple[StrictInt | str, ...]  # client indices or names
+
+
+class BaseConfig(BaseModel):
+    """Immutable configuration that rejects unknown keys."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, strict=False)
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _reject_booleans(cls, value: Any, info: ValidationInfo) -> Any:
+        """Reject booleans in non-boolean fields, which pydantic would coerce to 1 and 0."""
+        kind = cls.model_fields[str(info.field_name)].annotation
+        items = value if isinstance(value, list | tuple) else (value,)
+        if any(isinstance(item, bool) for item in items) and bool not in (kind, *get_args(kind)):
+            message = "$key does not accept true or false. Use a number or a quoted string."
+            raise ScenarioError(message, key=info.field_name, value=value, code="invalid_value")
+        return value
+
+
+class OverrideConfig(BaseModel):
+    """Settings that override the shared ones for specific clients."""
+
+    clients: ClientKeys = Field(min_length=1, description="Clients to override, by name or index.")
+
+    def applies_to(self, index: int, name: str) -> bool:
+        """Return whether this override lists the client, by index or by name."""
+        return index in self.clients or name in self.clients
+
+
+def unknown_client_error(key: str, client: int | str, names: Sequence[str]) -> ScenarioError:
+    """Build the error for a client name or index that is not in the scenario."""
+    message = f"Unknown client $value in $key. The {len(names)} clients are: {', '.join(names)}."
+    return ScenarioError(message, key=key, value=client, suggestion=closest(str(client), names))
+
+
+def apply_overrides(
+    settings: Mapping[str, Any], overrides: Iterable[OverrideConfig], index: int, name: str
+) -> dict[str, Any]:
+    """Merge the shared settings with the overrides for one client. Later overrides win."""
+    values = dict(settings)
+    for override in overrides:
+        if override.applies_to(index, name):
+            values |= override.model_dump(exclude={"clients"}, exclude_none=True)
+    return values
+
+
+def client_key_path(
+    path: str,
+    common: BaseModel,
+    overrides: Iterable[OverrideConfig],
+    keys: Sequence[str],
+    client: tuple[int, str],
+) -> str:
+    """Return the dotted config key (shared or override) that sets a client's value, for errors.
+
+    Args:
+        path: Key path of the shared table, such as "teacher".
+        common: The shared table.
+        overrides: Its per-client overrides.
+        keys: The key, followed by related keys that identify the table if it is not set.
+        client: The client's index and name.
+    """
+    tables = [(path, common)]
+    for index, override in enumerate(overrides):
+        if override.applies_to(*client):
+            tables.append((f"{path}.override.{index}", override))
+    for key in keys:
+        for table, settings in reversed(tables):
+            if getattr(settings, key, None) is not None:
+                return f"{table}.{keys[0]}"
+    return f"{path}.{keys[0]}"
+
+
+class ExtensibleConfig(BaseModel):
+    """A table that names a method, mechanism or model, whose class validates the other keys."""
+
+    model_config = ConfigDict(extra="allow", frozen=True)

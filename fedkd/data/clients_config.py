@@ -1,0 +1,82 @@
+"""The ``[clients]`` table: the number of clients and the partitioning of the private data."""
+
+from __future__ import annotations
+
+from typing import Literal, Self
+
+from pydantic import Field, model_validator
+
+from fedkd.config import (
+    BaseConfig,
+    PositiveFloat,
+    PositiveInt,
+)
+from fedkd.errors import ScenarioError
+
+
+class PartitionConfig(BaseConfig):
+    """The IID or non-IID partitioning of the private data across clients."""
+
+    by: Literal["source", "domain", "iid", "dirichlet", "shards", "quantity", "custom"] = Field(
+        "iid",
+        description="Partitioning scheme: one client per entry of `data.source` (the default for a "
+        "list, unless `count` differs), one per domain, IID, Dirichlet label skew, a few "
+        "classes per client (shards), or dataset sizes in the ratio 1:2:3:... (quantity). "
+        "`fedkd.run` sets 'custom' when it is given a flwr-datasets partitioner.",
+    )
+    alpha: PositiveFloat | None = Field(
+        None,
+        description="Concentration of the Dirichlet partition. Smaller values are more non-IID. "
+        "With 100 or more clients, one that would be empty gets a single sample.",
+    )
+    shards_per_client: PositiveInt = Field(
+        2, description="Number of label-sorted shards that each client gets with `by = 'shards'`."
+    )
+
+    @model_validator(mode="after")
+    def _check_alpha(self) -> Self:
+        if self.by == "dirichlet" and self.alpha is None:
+            raise ScenarioError(
+                "A Dirichlet partition requires $key.",
+                key="alpha",
+                code="missing_key",
+                hint="Try alpha = 0.5.",
+            )
+        if self.alpha is not None and self.by != "dirichlet":
+            raise ScenarioError(
+                "$key only applies to `by = 'dirichlet'`.", key="alpha", value=self.alpha
+            )
+        return self
+
+
+class ClientsConfig(BaseConfig):
+    """The clients, each of which has private data and a teacher model."""
+
+    count: PositiveInt = Field(description="Number of clients. Optional with one file per client.")
+    partition: PartitionConfig = PartitionConfig()
+    quorum: PositiveInt | None = Field(
+        None,
+        description="Number of clients that must reply for the run to continue. Defaults to all.",
+    )
+    names: tuple[str, ...] | None = Field(
+        None, description="Domains to use as clients when partitioning by domain. Defaults to all."
+    )
+    evaluate_student: bool = Field(
+        False,
+        description="Send the first method's student to the clients for federated evaluation.",
+    )
+
+    @model_validator(mode="after")
+    def _check_quorum_and_names(self) -> Self:
+        if self.quorum is not None and self.quorum > self.count:
+            message = f"$key is $value, but there are only {self.count} clients."
+            raise ScenarioError(message, key="quorum", value=self.quorum)
+        if self.names is not None:
+            if self.partition.by != "domain":
+                raise ScenarioError("$key only applies to a partition by domain.", key="names")
+            if len(set(self.names)) != len(self.names) or len(self.names) != self.count:
+                message = (
+                    f"$key must list {self.count} distinct names to match `count`, got $value."
+                )
+                raise ScenarioError(message, key="names", value=list(self.names))
+        return self

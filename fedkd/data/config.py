@@ -1,0 +1,145 @@
+"""The ``[data]`` and ``[labels]`` tables."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, Self
+
+from pydantic import Field, model_validator
+
+from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
+from fedkd.data.label_sets import LabelName, LabelSetConfig
+from fedkd.errors import ScenarioError
+from fedkd.transport.ground_cost import Geometry
+
+
+class TransferConfig(BaseConfig):
+    """The public, unlabeled transfer set on which teachers are queried."""
+
+    from_: str = Field("train", alias="from", description="Dataset split to distill on.")
+    source: str | None = Field(
+        None, description="Separate dataset whose training split supplies the transfer set."
+    )
+    max_samples: PositiveInt | None = Field(
+        None, description="Maximum number of public samples to distill on. Unlimited by default."
+    )
+    num_augmented: Annotated[int, Field(ge=0, strict=True)] | None = Field(
+        None,
+        description="Maximum number of augmented samples, or 0 for none. Defaults to four per "
+        "sample, up to 8,000, in one-shot runs with at most 100 bow, mlp or sklearn teachers "
+        "and no DP or quotas.",
+    )
+    num_selected: PositiveInt | None = Field(
+        None,
+        description="Treat the transfer set as a pool: teachers predict all of it, and students "
+        "train on this many samples, those with the highest summed odds for each class.",
+    )
+
+
+class ReaderConfig(BaseConfig):
+    """The columns and parsing options that a scenario and a ``client.toml`` have in common."""
+
+    input_type: str | None = Field(
+        None,
+        description="What a sample is: 'text', 'pair', 'table', 'image' or a plugin's type. The "
+        "default is 'text', except for arrays and image folders.",
+    )
+    input_columns: tuple[str, ...] = Field(
+        (), description="Columns that make up a sample, in order. The default depends on the type."
+    )
+    text_column: str = Field("text", description="Name of the text column.")
+    label_column: str = Field("label", description="Name of the label column.")
+    delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
+        None, description="CSV delimiter. Detected from the header by default."
+    )
+    on_bad_rows: Literal["error", "drop"] = Field(
+        "error",
+        description="Whether malformed, empty or unlabeled rows raise an error or are dropped.",
+    )
+    context_turns: Annotated[int, Field(ge=0)] = Field(
+        0, description="Number of previous dialogue turns appended to each text, most recent first."
+    )
+    dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
+    turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
+
+
+class DataConfig(ReaderConfig):
+    """The dataset that supplies the private, transfer and test samples."""
+
+    source: str | tuple[str, ...] | dict[str, str] = Field(
+        description="Dataset to load: a built-in name such as 'generated:moods', a file or "
+        "directory, 'hub:owner/name[:configuration][@revision]', a list of these, or a table of "
+        "files by split. `fedkd datasets` lists the datasets that are downloaded by name."
+    )
+    domain_column: str | None = Field(
+        None,
+        description="Column that assigns each sample to a domain, such as a site, for partitioning "
+        "by domain. 'source' uses the name of the sample's dataset.",
+    )
+    transfer: TransferConfig = TransferConfig()
+    labeled: bool = Field(
+        True,
+        description="Set to false to distill pretrained teachers on unlabeled texts. `source` is "
+        "then the transfer set, and the classes come from `labels.keep` or the teachers.",
+    )
+    test_size: Annotated[float, Field(ge=0, lt=1)] = Field(
+        0.2,
+        description="Fraction of the training data held out if there is no test split. With 0, no "
+        "test set is used and the run reports agreement with the teachers instead of accuracy.",
+    )
+    max_samples: PositiveInt | None = Field(
+        None, description="Randomly subsample the training set to this size. Unlimited by default."
+    )
+
+    @property
+    def has_test_set(self) -> bool:
+        """Whether students are evaluated on true labels rather than against the teachers."""
+        return self.labeled and self.test_size > 0
+
+    @model_validator(mode="after")
+    def _check_context(self) -> Self:
+        from_train = self.transfer.source is None and self.transfer.from_ == "train"
+        if self.context_turns and self.labeled and from_train:
+            message = (
+                "$key would leak private dialogue turns into a transfer set drawn from 'train'."
+            )
+            hint = "Set `data.transfer.from = 'validation'`, or use `data.transfer.source`."
+            raise ScenarioError(message, key="context_turns", value=self.context_turns, hint=hint)
+        return self
+
+
+class LabelsConfig(BaseConfig):
+    """The classes, and the ground cost of confusing one class with another."""
+
+    geometry: Geometry = Field(
+        "onehot",
+        description="Ground cost between classes: equal for all errors (onehot), a custom matrix, "
+        "or the distance between `values` (ordinal), `coordinates`, `values` combined with class "
+        "identity (hybrid) or class name embeddings (embedding).",
+    )
+    values: dict[str, float] | tuple[float, ...] | None = Field(
+        None,
+        description="Numeric value of each class by name, for the ordinal and hybrid geometries. A "
+        "list is allowed if the labels are numeric or `keep` defines their order.",
+    )
+    coordinates: dict[str, tuple[float, ...]] | tuple[tuple[float, ...], ...] | None = Field(
+        None,
+        description="Coordinates of each class for the ground cost, by name or in class order.",
+    )
+    matrix: str | None = Field(
+        None,
+        description="CSV or npy file with the class-by-class ground cost for the matrix geometry, "
+        "either in class order or with class names as row and column headers.",
+    )
+    encoder: str | None = Field(
+        None, description="Sentence encoder that embeds class names to compute class distances."
+    )
+    power: PositiveFloat = Field(1.0, description="Ground cost is class distance to this power.")
+    normalize: bool = Field(True, description="Divide the ground cost by its largest entry.")
+    keep: tuple[LabelName, ...] | None = Field(
+        None, description="Classes to use, in order. Samples of other classes are dropped."
+    )
+    rename: dict[str, LabelName] = Field(
+        {},
+        description="Mapping from old to new class names. Classes given the same name are merged.",
+    )
+    override: tuple[LabelSetConfig, ...] = ()

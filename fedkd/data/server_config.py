@@ -1,0 +1,50 @@
+"""The ``[server]`` table: labeled data on the server."""
+
+from __future__ import annotations
+
+from pydantic import Field
+
+from fedkd.config import BaseConfig, Fraction, PositiveInt
+
+SERVER = "server"  # name of the server teacher in lists of clients
+SERVER_MODEL = "server-model"  # name of the server model among the baselines
+SERVER_LABELS_BASELINE = "student-server-labels"
+
+
+class ServerConfig(BaseConfig):
+    """Settings for the server's own labeled data and the classifier that it trains on them.
+
+    In the KNOT paper, this model initializes the student and acts as an additional teacher.
+    """
+
+    from_: str = Field("train", alias="from", description="Dataset split for the server's data.")
+    source: str | None = Field(
+        None,
+        description="Separate dataset whose training split supplies the server's labeled data. In "
+        "a deployment, only the server needs this file.",
+    )
+    domain: str | None = Field(None, description="Restrict the server's data to this domain.")
+    max_samples: PositiveInt | None = Field(
+        None, description="Maximum number of labeled samples on the server. Unlimited by default."
+    )
+    validation_fraction: Fraction = Field(
+        0.25, description="Fraction of the server's labeled data held out as a validation set."
+    )
+    use_as_teacher: bool = Field(True, description="Add the server-trained model as a teacher.")
+    warm_start: bool = Field(
+        True, description="Initialize students from the model trained on server data."
+    )
+    pretrain_teachers: bool = Field(
+        False,
+        description="Send the server's training set to the clients, which pretrain their teachers "
+        "on it before training on private data, as in FedMD.",
+    )
+    calibrate: bool = Field(
+        True,
+        description="Calibrate students by temperature scaling on the server's validation set.",
+    )
+    select_on_validation: bool = Field(
+        False,
+        description="Use the server's validation set, instead of the teachers' consensus, for "
+        "early stopping and hyperparameter selection.",
+    )

@@ -1,0 +1,131 @@
+"""The interface that every input type implements."""
+
+from __future__ import annotations
+
+import inspect
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, BinaryIO, ClassVar, Self, overload
+
+import numpy as np
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.cache.keys import Digestible
+
+Schema = Mapping[str, Any]
+
+
+class Inputs(Sequence[Any], Digestible):
+    """An immutable sequence of unlabeled samples of one type, such as texts or images.
+
+    An integer index returns one sample. A slice or an index array returns inputs of the same type.
+    See ``docs/inputs.md`` for a complete subclass.
+
+    Attributes:
+        name: The value of ``data.input_type`` that selects this class.
+        default_model: A small model for this type, which also serves as its open-set model.
+    """
+
+    name: ClassVar[str]
+    default_model: ClassVar[str]
+
+    @classmethod
+    @abstractmethod
+    def from_columns(cls, columns: Mapping[str, Any], origin: str, root: Path | None) -> Self:
+        """Build inputs from raw columns, keeping unusable rows for :meth:`invalid_samples`.
+
+        Args:
+            columns: Equally long sequences of cells by column name. CSV cells are strings.
+            origin: Name of the file or argument, for error messages.
+            root: The directory that paths in cells are relative to, if there is one.
+        """
+
+    @abstractmethod
+    def sample(self, index: int) -> Any:
+        """Return one sample, or raise ``IndexError``."""
+
+    @abstractmethod
+    def select(self, indices: Int64Array) -> Self:
+        """Return the samples at ``indices``, which may repeat or be empty."""
+
+    @abstractmethod
+    def concat(self, others: Sequence[Self]) -> Self:
+        """Return these samples followed by ``others``, which have the same schema."""
+
+    @abstractmethod
+    def content_keys(self) -> Sequence[str]:
+        """Return a string per sample, such as a hash, that depends on its content alone."""
+
+    @abstractmethod
+    def write(self, file: BinaryIO) -> None:
+        """Serialize the samples deterministically, without references to other files."""
+
+    @classmethod
+    @abstractmethod
+    def from_buffer(cls, buffer: memoryview) -> Self:
+        """Invert :meth:`write`. The buffer is untrusted, and may be a memory map worth keeping."""
+
+    @classmethod
+    def default_columns(cls, available: Sequence[str]) -> Sequence[str]:
+        """Choose the input columns among those that hold neither labels nor domains."""
+        return available
+
+    @classmethod
+    def from_python(cls, data: Any, origin: str) -> Self:
+        """Build inputs from a list or array of samples, which has no column names."""
+        return cls.from_columns({"x": data}, origin, None)
+
+    def to_python(self) -> Any:
+        """Return the samples as a user's own function or estimator expects them."""
+        return list(self)
+
+    @property
+    def schema(self) -> Schema:
+        """The structure that all samples share, as JSON. It is public, so it holds no statistics.
+
+        A saved student reads the columns listed under ``"columns"``, if present.
+        """
+        return {}
+
+    def conform(self, schema: Schema, origin: str) -> Self:
+        """Convert to another set's :attr:`schema`, or raise a ``DataError`` naming ``origin``."""
+        return self
+
+    def invalid_samples(self) -> Mapping[int, str]:
+        """Map the index of each unusable sample to a phrase such as "no text"."""
+        return {}
+
+    def duplicate_keys(self) -> Sequence[str]:
+        """Return keys that are equal for samples too similar to be in different splits."""
+        return self.content_keys()
+
+    def augment(self, count: int, rng: np.random.Generator) -> Self | None:
+        """Return ``count`` new unlabeled samples derived from these, or None if unsupported."""
+        return None
+
+    def content_free(self, count: int, rng: np.random.Generator) -> Self:
+        """Return samples that favor no class, to estimate a teacher's bias. Default: resample."""
+        return self.select(rng.integers(len(self), size=count))
+
+    def as_text(self) -> Sequence[str]:
+        """Return each sample as text for reports and text checks, or () if it is not language."""
+        return ()
+
+    def display_names(self) -> Sequence[str]:
+        """Identify each sample in the output of ``fedkd predict``."""
+        return self.as_text() or [f"sample {row + 1}" for row in range(len(self))]
+
+    @overload
+    def __getitem__(self, index: int) -> Any: ...
+    @overload
+    def __getitem__(self, index: slice | Int64Array | Sequence[int]) -> Self: ...
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, int | np.integer):
+            return self.sample(int(index))
+        rows = np.arange(*index.indices(len(self))) if isinstance(index, slice) else index
+        return self.select(np.asarray(rows, np.int64))
+
+    def digest_parts(self) -> object:
+        """Identify the samples in a cache key, together with the code that decodes them."""
+        return self.name, self.schema, list(self.content_keys()), inspect.getmodule(type(self))

@@ -1,0 +1,100 @@
+"""The inputs that a model or a federation expects, and conversion of Python objects to them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.files import read_json, write_json
+from fedkd.data.types import get_input_type
+from fedkd.data.types.base import Inputs, Schema
+from fedkd.data.types.text import TextPairs, Texts
+from fedkd.errors import ArgumentError, ArgumentTypeError, DataError
+
+SPEC_FILE = "inputs.json"
+
+
+@dataclass(frozen=True)
+class InputSpec:
+    """An input type, the columns to read it from (by default the type's choice) and its schema."""
+
+    input_type: str = "text"
+    columns: Sequence[str] = ()
+    schema: Schema = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, inputs: Inputs, columns: Sequence[str] = ()) -> InputSpec:
+        """Describe inputs that were read from ``columns``."""
+        return cls(inputs.name, tuple(inputs.schema.get("columns", columns)), inputs.schema)
+
+    @classmethod
+    def load(cls, folder: Path) -> InputSpec:
+        """Read the specification of a saved student. Models without one take texts."""
+        return cls(**read_json(folder / SPEC_FILE)) if (folder / SPEC_FILE).is_file() else cls()
+
+    def save(self, folder: Path) -> None:
+        """Write the specification to a student's directory."""
+        write_json(folder / SPEC_FILE, asdict(self))
+
+    def conform(self, inputs: Inputs, origin: str) -> Inputs:
+        """Convert inputs to the schema, or raise a :class:`DataError` that names ``origin``."""
+        if inputs.name != self.input_type:
+            message = f"{origin} has $value inputs instead of {self.input_type!r}. Check $key."
+            raise DataError(message, key="data.input_type", value=inputs.name)
+        return inputs.conform(self.schema, origin) if self.schema else inputs
+
+    def read(self, data: Any, key: str) -> Inputs:
+        """Convert a list, array, DataFrame or Dataset. ``key`` names the argument in errors."""
+        if isinstance(data, Inputs):
+            return self.conform(data, key)
+        kind = get_input_type(self.input_type)
+        names = self.columns or kind.default_columns(column_names(data) or ())
+        data = select_samples(data, names, key)
+        # Unlike the cells of a file, a caller's texts are neither stripped nor converted.
+        if kind in (Texts, TextPairs) or not isinstance(data, dict):
+            inputs = kind.from_python(as_rows(data), key)
+            if len(inputs.schema.get("columns", ())) != len(names) or not names:
+                return self.conform(inputs, key)
+            data = dict(zip(names, np.asarray(data, object).T, strict=True))  # by position
+        inputs = kind.from_columns(data, key, None)
+        for index, reason in inputs.invalid_samples().items():
+            raise ArgumentError(f"Sample $value of $key has {reason}.", key=key, value=index)
+        return self.conform(inputs, key)
+
+
+def column_names(data: Any) -> list[Any] | None:
+    """Return the columns of a DataFrame, Dataset or mapping, or None for any other type."""
+    if isinstance(data, Mapping):
+        return list(data)
+    names = getattr(data, "column_names", getattr(data, "columns", None))
+    return None if names is None or isinstance(data, Inputs) else list(names)
+
+
+def select_samples(data: Any, columns: Sequence[str], key: str) -> Any:
+    """Return a dict with a DataFrame's or Dataset's ``columns``, or else a list or an array."""
+    if (names := column_names(data)) is not None:
+        found, wanted = list(map(str, names)), list(map(str, columns))
+        if missing := [name for name in wanted or [""] if found.count(name) != 1]:
+            message = f"$key must have one column named {missing[0]!r}, but its columns are $value."
+            hint = "Rename it, or pass `input_column` to `distill`."
+            raise ArgumentError(message, key=key, value=names, hint=hint)
+        return {name: select_samples(data[names[found.index(name)]], (), key) for name in wanted}
+    if hasattr(data, "iloc") and columns and all(name in data.index for name in columns):
+        return {name: [data[name]] for name in columns}  # one row of a DataFrame
+    is_loader = hasattr(data, "batch_sampler")
+    if isinstance(data, str | bytes | Set) or is_loader or not isinstance(data, Iterable):
+        message = "$key must be a list of samples, an array, a DataFrame or a Dataset, not $value."
+        raise ArgumentTypeError(message, key=key, value=type(data).__name__)
+    return data if getattr(data, "ndim", 1) > 1 else list(data)
+
+
+def as_rows(data: Any) -> Any:
+    """Convert a result of :func:`select_samples` to one item per sample."""
+    if not isinstance(data, dict):
+        return data
+    first, *others = data.values()
+    return list(zip(first, *others, strict=True)) if others else first

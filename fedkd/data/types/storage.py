@@ -1,0 +1,101 @@
+"""Datasets in run directories and jobs.
+
+A dataset is a JSON Lines file with one row per sample. Texts are stored in the rows. For other
+types, the rows hold content keys, and the samples are in a memory-mapped ``.inputs`` file.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import io
+import mmap
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any, TypedDict
+
+from fedkd._utils.files import atomic_open, read_rows, write_rows
+from fedkd.data.types import get_input_type
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.text import Texts
+from fedkd.errors import ArgumentError
+
+INPUTS_SUFFIX = ".inputs"
+_HEADER_SIZE = 64  # holds the type's name, and keeps the arrays after it aligned
+
+
+class StoredDataset(TypedDict):
+    """Samples and their class indices. The list of labels is empty for a public set."""
+
+    inputs: Inputs
+    label: list[int]
+
+
+def write_dataset(
+    path: Path, inputs: Inputs, keys: Sequence[str] | None = None, **columns: Sequence[Any]
+) -> None:
+    """Write inputs with further per-sample ``columns``, and ``keys`` instead of their own."""
+    if not (is_text := type(inputs) is Texts):
+        with atomic_open(path.with_suffix(INPUTS_SUFFIX)) as file:
+            _write(inputs, file)
+    write_rows(path, {"text" if is_text else "key": keys or inputs.content_keys(), **columns})
+
+
+def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
+    """Read a dataset. It is empty if the file is missing and ``missing_ok`` is set."""
+    rows, binary = read_rows(path, missing_ok=missing_ok), path.with_suffix(INPUTS_SUFFIX)
+    inputs: Inputs = Texts(rows.get("text", ()))
+    if "key" in rows or (not rows and binary.is_file()):
+        with binary.open("rb") as file:
+            inputs = _parse(memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)))
+    return {"inputs": inputs, "label": rows.get("label", [])}
+
+
+def read_keys(path: Path) -> list[str]:
+    """Return a dataset's content keys without loading its samples."""
+    rows = read_rows(path)
+    return rows.get("key", rows.get("text", []))
+
+
+def encode_inputs(inputs: Inputs) -> Any:
+    """Convert inputs to JSON: a list of texts, which an operator can read, or a base64 string."""
+    if type(inputs) is Texts:
+        return tuple(inputs)
+    _write(inputs, buffer := io.BytesIO())
+    return base64.b64encode(buffer.getbuffer()).decode()
+
+
+def decode_inputs(value: Any) -> Inputs:
+    """Invert :func:`encode_inputs`, raising ``ValueError`` if an untrusted value is malformed."""
+    try:
+        if isinstance(value, Inputs):
+            return value
+        if isinstance(value, list | tuple):
+            return Texts.from_python(value, "inputs")
+        inputs = _parse(memoryview(base64.b64decode(value, validate=True)))
+        "".join(inputs.content_keys()).encode()  # Lazy types must fail here, not during a run.
+        if not inputs.as_text() and inputs.invalid_samples():
+            raise ValueError("unusable samples")
+    except Exception as error:  # Each type's parser has its own exceptions.
+        raise ArgumentError("The inputs are malformed.", code="malformed_inputs") from error
+    return inputs
+
+
+def _write(inputs: Inputs, file: Any) -> None:
+    file.write(inputs.name.encode().ljust(_HEADER_SIZE))
+    inputs.write(file)
+
+
+def _parse(buffer: memoryview) -> Inputs:
+    name = bytes(buffer[:_HEADER_SIZE]).decode().strip()
+    return get_input_type(name).from_buffer(buffer[_HEADER_SIZE:])
+
+
+def fingerprint(items: Iterable[str]) -> str:
+    """Return the SHA-256 hash of a sequence of length-prefixed strings, or of content keys."""
+    hasher = hashlib.sha256()
+    for item in items.content_keys() if isinstance(items, Inputs) else items:
+        data = item.encode("utf-8")
+        hasher.update(len(data).to_bytes(8, "big"))
+        hasher.update(data)
+    return hasher.hexdigest()

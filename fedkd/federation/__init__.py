@@ -1,0 +1,1 @@
+"""The federation layer: releases, policies, privacy, ledgers and the Flower adapter."""

@@ -1,0 +1,86 @@
+"""The ``client.toml`` file, in which an operator configures one client of a deployment."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
+
+from fedkd.config import BaseConfig, PositiveInt
+from fedkd.data.config import ReaderConfig
+from fedkd.data.label_sets import LabelName
+from fedkd.errors import DataError
+from fedkd.federation.adversaries import AttackConfig
+from fedkd.models.spec import ModelSpec
+from fedkd.topics.config import TopicModelConfig
+
+CLIENT_NAME_PATTERN = r"[A-Za-z0-9][A-Za-z0-9_.+-]{0,99}"
+ClientName = Annotated[str, Field(pattern=f"^{CLIENT_NAME_PATTERN}$")]
+Port = Annotated[int, Field(ge=1, le=65535)]
+
+
+class ClientDataConfig(ReaderConfig):
+    """A client's private data files. Paths are relative to the client directory."""
+
+    path: str = Field("", description="CSV, JSON Lines or Parquet file with the training data.")
+    num_samples: PositiveInt | None = Field(
+        None, description="Training set size to report instead of the exact one. Required with DP."
+    )
+    class_names: tuple[LabelName, ...] | None = Field(
+        None, description="Classes that the labels may have, in index order. Required with DP."
+    )
+    test: str | None = Field(None, description="File with the client's local test set.")
+
+
+class ServiceSettings(BaseConfig):
+    """Settings that the server and the clients of a deployment have in common."""
+
+    monitor: str | None = Field(
+        None, description="HOST:PORT at which to serve /health and Prometheus /metrics over HTTP."
+    )
+    max_message_mb: int = Field(256, ge=6, description="Size limit of an incoming message, in MB.")
+    max_disk_mb: int = Field(
+        50_000, gt=0, description="Refuse new work while the state and results exceed this size."
+    )
+
+
+class ClientSettings(ServiceSettings):
+    """Configuration of one client in a deployment."""
+
+    name: ClientName
+    server: str = Field(description="Address of the server, as HOST:PORT.")
+    data: ClientDataConfig = ClientDataConfig()
+    teacher: ModelSpec = ModelSpec()
+    topics: TopicModelConfig | None = Field(None, description="Topic model to use as the teacher.")
+    plugins: tuple[str, ...] = Field(
+        (), description="Python files with custom models or mechanisms."
+    )
+    adversary: AttackConfig | None = Field(None, description="Poisoning attack, for testing only.")
+
+
+@dataclass(frozen=True)
+class PrivateFile:
+    """A private data file: its key and path in ``client.toml``, and its resolved path."""
+
+    key: str
+    raw_path: str
+    path: Path
+
+    @classmethod
+    def find(cls, folder: Path, key: str, raw_path: str) -> PrivateFile:
+        """Locate a file relative to the client directory, or raise :class:`DataError`."""
+        if not raw_path or not (folder / raw_path).exists():
+            hint = "Set it in client.toml to an existing CSV, JSONL or Parquet file."
+            raise DataError(
+                "$key is $value, which is not a file.", key=key, value=raw_path, hint=hint
+            )
+        return cls(key, raw_path, folder / raw_path)
+
+    def check_suffix(self, suffixes: Collection[str]) -> None:
+        """Raise :class:`DataError` unless the file has one of these formats."""
+        if self.path.suffix not in suffixes and not self.path.is_dir():
+            message = f"$key is $value, but it must end in one of {', '.join(suffixes)}."
+            raise DataError(message, key=self.key, value=self.raw_path)

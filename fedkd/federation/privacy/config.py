@@ -1,0 +1,317 @@
+"""Client privacy policies and the ``[privacy]`` table: mechanism, budget and limits."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import Field, field_validator, model_validator
+
+from fedkd.config import (
+    BaseConfig,
+    ExtensibleConfig,
+    Fraction,
+    OverrideConfig,
+    PositiveFloat,
+    PositiveInt,
+    apply_overrides,
+)
+from fedkd.errors import ScenarioError
+from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
+from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
+from fedkd.federation.requests import REQUESTS, RequestKind
+
+ConsentKey = Literal["allow_codistillation", "allow_pretraining", "allow_student_evaluation"]
+
+
+class MechanismSpec(ExtensibleConfig):
+    """The privacy mechanism applied to a teacher's training or to its predictions."""
+
+    name: str = Field(
+        "none", description="Differential privacy mechanism, or post-processing without DP."
+    )
+
+    @model_validator(mode="after")
+    def _check_settings(self) -> Self:
+        self.resolve()
+        return self
+
+    @classmethod
+    def from_mechanism(cls, mechanism: Mechanism) -> Self:
+        """Return the ``mechanism`` table that selects a configured mechanism in a policy."""
+        return cls(name=mechanism.name, **mechanism.parameters)
+
+    def resolve(self) -> Mechanism:
+        """Build the configured :class:`~fedkd.federation.privacy.mechanisms.base.Mechanism`."""
+        return MECHANISMS.parse(self.model_dump(), "mechanism")
+
+
+class PrivacyPolicy(BaseConfig):
+    """A client's privacy policy, read from ``policy.toml`` or, in simulation, the scenario."""
+
+    unit: PrivacyUnit | None = Field(
+        None,
+        description="Unit of privacy: one training record or a client's whole dataset. Defaults to "
+        "the mechanism's unit, or else to 'record'.",
+    )
+    epsilon: PositiveFloat | None = Field(
+        None,
+        description="Total differential privacy budget ε of a client, across all releases. "
+        "Without a `mechanism`, fedkd selects one.",
+    )
+    delta: Fraction = Field(
+        1e-5,
+        description="The δ of (ε, δ)-DP. It must be below 1 / (the client's training set size).",
+    )
+    vocabulary_epsilon: PositiveFloat | None = Field(
+        None,
+        description="Privacy budget for the word counts released to build a topic model "
+        "vocabulary, across all runs. It does not cover the topic model's predictions.",
+    )
+    mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
+    # Only the built-in ones: a plugin must be accepted explicitly.
+    allowed_mechanisms: tuple[str, ...] = Field(
+        (
+            "none",
+            "dp-sgd",
+            "pate",
+            "prototypes",
+            "client-prototypes",
+            "temperature",
+            "top-k",
+            "rounding",
+            "argmax",
+        ),
+        description="Privacy mechanisms that a scenario may request instead of the client's "
+        "default.",
+    )
+    allowed_requests: tuple[RequestKind, ...] | None = Field(
+        None,
+        description="Request kinds that the client serves. Defaults to all kinds that preserve the "
+        "mechanism's privacy guarantee.",
+    )
+    max_queries: PositiveInt | None = Field(
+        None,
+        description="Maximum total number of public samples that a client sends predictions for.",
+    )
+    max_bytes: PositiveInt | None = Field(
+        None, description="Maximum total number of bytes that a client sends."
+    )
+    min_train_samples: PositiveInt = Field(
+        1,
+        description="Minimum number of private training samples that a client needs to "
+        "participate.",
+    )
+    min_clients: Annotated[int, Field(ge=3)] | None = Field(
+        None, description="Minimum clients in a secure aggregation, besides `max_dropout`."
+    )
+    max_colluding: Annotated[float, Field(ge=0, lt=1)] = Field(
+        1 / 3,
+        description="Fraction of clients that may collude with the server without breaking secure "
+        "aggregation or distributed DP. Larger values need more noise.",
+    )
+    max_dropout: Annotated[float, Field(ge=0, lt=1)] = Field(
+        1 / 3,
+        description="Fraction of clients that may drop out of secure aggregation. Beyond it, "
+        "nothing is unmasked. Larger values need more noise.",
+    )
+    allow_codistillation: bool | None = Field(
+        None,
+        description="Allow training the teacher on the consensus of all clients' predictions "
+        "([rounds]). Defaults to true in a simulation and false in a deployment.",
+    )
+    allow_pretraining: bool | None = Field(
+        None,
+        description="Allow pretraining the teacher on the server's data "
+        "(`server.pretrain_teachers`). Defaults to true in a simulation and false in a deployment.",
+    )
+    allow_student_evaluation: bool | None = Field(
+        None,
+        description="Allow evaluating the student on local test data (`clients.evaluate_student`). "
+        "Defaults to true in a simulation and false in a deployment.",
+    )
+    allow_instance_weights: bool = Field(
+        True,
+        description="Allow sending open-set odds and class frequencies with the predictions. They "
+        "are never sent with a privacy mechanism.",
+    )
+
+    @field_validator("allowed_mechanisms")
+    @classmethod
+    def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+        for name in names:
+            MECHANISMS.require(name, "allowed_mechanisms")
+        return names
+
+    @model_validator(mode="after")
+    def _check_unit_epsilon_and_requests(self) -> Self:
+        name, unit = self.mechanism.name, self.mechanism.resolve().unit
+        if self.unit is not None and unit is not None and self.unit != unit:
+            message = f"$key is $value, but the {name!r} mechanism gives {unit}-level privacy."
+            raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
+        allowed = (MECHANISMS.find(other) for other in self.allowed_mechanisms)
+        provides_dp = unit is not None or any(kind and kind.unit for kind in allowed)
+        if self.epsilon is not None and not provides_dp:
+            message = f"$key is set, but neither {name!r} nor any allowed mechanism provides DP."
+            hint = "Remove it, or use a mechanism such as `mechanism = { name = 'dp-sgd' }`."
+            raise ScenarioError(message, key="epsilon", value=self.epsilon, hint=hint)
+        uncovered = sorted(set(self.allowed_requests or ()) - set(self.covered_requests))
+        if uncovered:
+            message = f"$key includes $value, which the {name!r} mechanism does not protect."
+            hint = f"Protected request kinds: {', '.join(self.covered_requests)}."
+            raise ScenarioError(message, key="allowed_requests", value=uncovered, hint=hint)
+        return self
+
+    @property
+    def needs_selection(self) -> bool:
+        """Whether the policy has a budget but leaves the mechanism to fedkd."""
+        return self.epsilon is not None and "mechanism" not in self.model_fields_set
+
+    @property
+    def permits_instance_weights(self) -> bool:
+        """Whether open-set odds and class frequencies may be sent. No mechanism protects them."""
+        return self.allow_instance_weights and self.mechanism.name == "none"
+
+    @property
+    def covered_requests(self) -> tuple[RequestKind, ...]:
+        """The kinds of server request that the privacy mechanism's guarantee covers."""
+        protection = self.mechanism.resolve().protection
+        return tuple(kind for kind, r in REQUESTS.items() if protection not in r.not_covered_by)
+
+    @property
+    def effective_requests(self) -> tuple[RequestKind, ...]:
+        """The server requests a client accepts: ``allowed_requests`` or ``covered_requests``."""
+        return self.covered_requests if self.allowed_requests is None else self.allowed_requests
+
+
+class ApprovalPolicy(BaseConfig):
+    """The conditions under which a deployed client accepts a job."""
+
+    automatic: bool = Field(False, description="Approve jobs within the policy without a review.")
+    require_secure_aggregation: bool = Field(
+        False, description="Refuse jobs without secure aggregation. `min_clients` implies this."
+    )
+    min_client_df: PositiveInt = Field(
+        5, description="Refuse topic jobs that release words found in fewer private documents."
+    )
+
+
+class ClientPolicy(PrivacyPolicy):
+    """The ``policy.toml`` of a deployed client, with conditions that no scenario can set."""
+
+    approval: ApprovalPolicy = ApprovalPolicy()
+
+
+class PrivacyOverride(OverrideConfig, BaseConfig):
+    """Privacy settings for specific clients. Unset keys are inherited from [privacy]."""
+
+    epsilon: PositiveFloat | None = Field(None, description="Privacy budget ε of these clients.")
+    delta: Fraction | None = Field(None, description="The δ of (ε, δ)-DP for these clients.")
+    mechanism: MechanismSpec | None = Field(None, description="Privacy mechanism of these clients.")
+    max_queries: PositiveInt | None = Field(
+        None, description="Maximum number of public samples that each of these clients predicts."
+    )
+    min_train_samples: PositiveInt | None = Field(
+        None,
+        description="Minimum number of training samples that these clients need to participate.",
+    )
+    allow_codistillation: bool | None = Field(
+        None, description="Allow training these clients' teachers on aggregated predictions."
+    )
+    allow_pretraining: bool | None = Field(
+        None, description="Allow pretraining these clients' teachers on the server's labeled data."
+    )
+    allow_student_evaluation: bool | None = Field(
+        None, description="Allow evaluating the student on these clients' local test sets."
+    )
+    allow_instance_weights: bool | None = Field(
+        None, description="Allow these clients to send open-set odds and class frequencies."
+    )
+
+
+class PrivacyConfig(PrivacyPolicy):
+    """A scenario's privacy settings, which become the client policies in a simulation."""
+
+    secure_aggregation: bool = Field(
+        False, description="Reveal only the weighted sum of the clients' predictions to the server."
+    )
+    override: tuple[PrivacyOverride, ...] = ()
+    _reason: str = ""
+
+    @model_validator(mode="after")
+    def _check_overridden_units(self) -> Self:
+        for override in self.override:
+            unit = None if override.mechanism is None else override.mechanism.resolve().unit
+            if self.unit is not None and unit not in (None, self.unit):
+                message = f"$key is $value, but a per-client mechanism gives {unit}-level privacy."
+                raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
+        return self
+
+    @property
+    def selection(self) -> str:
+        """A sentence on why fedkd selected the mechanism, or "" if it did not."""
+        return self._reason and f"Selected {self.mechanism.name!r} because {self._reason}."
+
+    def select_mechanism(self, teacher: Mapping[str, Any], conflicts: Sequence[str]) -> Self:
+        """Return a copy with a mechanism, selected from public settings and never from data.
+
+        Args:
+            teacher: The settings in ``[teacher]``.
+            conflicts: Scenario keys that rule out class prototypes.
+        """
+        own = {
+            "privacy.override": any(override.mechanism for override in self.override),
+            "privacy.allowed_requests": "train" in (self.allowed_requests or ()),
+            "privacy.allowed_mechanisms": "prototypes" not in self.allowed_mechanisms,
+        }
+        is_head = teacher["model"] in ("bow", "encoder", "backbone")
+        if self.unit == "client":
+            name, reason = "client-prototypes", "no other mechanism gives client-level DP"
+        elif keys := [*conflicts, *filter(own.get, own)]:
+            name, reason = "dp-sgd", f"`{keys[0]}` rules out class prototypes"
+        elif self.secure_aggregation and (is_head or teacher["model"] == "mlp"):
+            name, reason = "prototypes", "secure aggregation lets the clients share its noise"
+        elif is_head and not teacher.get("hidden_size"):
+            name, reason = "prototypes", "noisy class sums suit a linear model on frozen features"
+        else:
+            name, reason = "dp-sgd", "the teacher is not a linear model on frozen features"
+        selected = self.model_copy(update={"mechanism": MechanismSpec(name=name)})
+        selected.model_fields_set.remove("mechanism")  # A saved, then edited copy selects anew.
+        selected._reason = reason
+        return selected
+
+    def for_client(self, index: int, name: str) -> PrivacyPolicy:
+        """Return one client's privacy policy, with its overrides applied.
+
+        If an override changes the mechanism, the shared ``allowed_requests`` are restricted to
+        those it covers, and the shared ``epsilon`` is dropped if it has no DP guarantee.
+        """
+        values = self.model_dump(exclude={"override", "secure_aggregation"}, exclude_unset=True)
+        overrides = [override for override in self.override if override.applies_to(index, name)]
+        mechanisms = [
+            override.mechanism for override in overrides if override.mechanism is not None
+        ]
+        if not mechanisms and "mechanism" not in values:
+            if self.selection:
+                mechanisms = [self.mechanism]
+            elif self.unit != "client" and any(override.epsilon for override in overrides):
+                mechanisms = [MechanismSpec(name="dp-sgd")]  # Prototypes need every client.
+            if mechanisms:
+                values["mechanism"] = mechanisms[0].model_dump()
+        if mechanisms and mechanisms[-1].resolve().unit is None:
+            values.pop("epsilon", None)
+        if mechanisms and self.allowed_requests is not None:
+            covered = PrivacyPolicy(mechanism=mechanisms[-1]).covered_requests
+            values["allowed_requests"] = [kind for kind in self.allowed_requests if kind in covered]
+        return PrivacyPolicy(**apply_overrides(values, overrides, index, name))
+
+
+def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
+    """Return the mechanism configured in a privacy policy."""
+    return policy.mechanism.resolve()
+
+
+def uses_prototypes(policy: PrivacyPolicy | None) -> bool:
+    """Return whether a policy releases class sums instead of predictions."""
+    return policy is not None and isinstance(policy.mechanism.resolve(), Prototypes)

@@ -1,0 +1,117 @@
+"""Human-readable descriptions of ledger entries, mechanisms and privacy guarantees."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedkd.federation.privacy import laplace_threshold
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
+from fedkd.federation.requests import REQUESTS
+
+_KINDS: dict[str, str] = {
+    **{kind: spec.reply_description for kind, spec in REQUESTS.items() if spec.reply_description},
+    "probabilities": "class probabilities for public samples",
+    "statistic": "bias vector on random inputs, which reflects the client's class distribution",
+    "class_sums": "class sizes and per-class sums of private samples' features",
+    "embeddings": "embeddings of public samples",
+    "subclasses": "subclass probabilities for public samples",
+    "topics": "topic proportions and word distributions of public documents",
+    "masked": "weighted class probabilities for public samples, masked for secure aggregation",
+}
+_UNITS = {
+    "record": "adding or removing one training record",
+    "client": "adding or removing all of a client's records",
+    "document": "adding or removing one private document (released vocabulary only)",
+}
+
+
+def describe_entry(entry: Mapping[str, Any]) -> str:
+    """Describe the content and privacy cost of a ledger entry in one line."""
+    subject = _KINDS.get(str(entry["kind"]), str(entry["kind"]))
+    if set(entry["metric_names"]) - {REFUSED_KEY, REFUSED_CODE} == {REFUSED}:
+        return f"refusal to send {subject}"
+    if entry["row_range"] is None:
+        return f"{subject}; exact values, no privacy guarantee"
+    count = int(entry["row_range"][1]) - int(entry["row_range"][0])
+    if "frequencies" in entry["arrays"]:
+        subject = "words from private documents with their document frequencies"
+        count = int(entry["arrays"]["frequencies"]["shape"][0])
+    elif "top_words" in entry["arrays"]:
+        subject = "top words, topic proportions and mean word distribution on public documents"
+    elif "log_odds" in entry["arrays"]:
+        subject = f"open-set odds and {subject}"
+        if "class_prior" in entry["arrays"]:
+            subject = f"the client's class frequencies, {subject}"
+    parameters, trust = entry["parameters"], ""
+    if "num_honest" in parameters:
+        subject = f"masked {_KINDS['class_sums']}"
+        trust = ", if at most {num_colluding:d} clients collude in a sum of {min_survivors:d}+"
+    if parameters.get("epsilon_unmasked"):
+        trust += "; epsilon {epsilon_unmasked:.4g} if the server unmasks this client's replies"
+    processing = getattr(MECHANISMS.find(entry["mechanism"]), "description", entry["mechanism"])
+    if processing == laplace_threshold.NAME:
+        processing = "thresholded after adding Laplace noise"
+    if entry["epsilon_spent"] is None:
+        return f"{subject} ({count}), {processing}; no privacy guarantee"
+    cost = "no additional privacy cost" if entry["event"] is None else "spends privacy budget"
+    return (
+        f"{subject} ({count}), {processing}; {cost}: total epsilon {entry['epsilon_spent']:.4g} "
+        f"at delta {entry['delta']:g} for {_UNITS[str(entry['unit'])]}"
+    ) + trust.format_map(parameters)
+
+
+def mechanism_label(name: str) -> str:
+    """Return a privacy mechanism's display name, flagging post-processing without DP."""
+    is_heuristic = getattr(MECHANISMS.find(name), "protection", None) == "heuristic"
+    return f"none (post-processing: {name})" if is_heuristic else name
+
+
+def describe_guarantee(policy: PrivacyPolicy) -> str:
+    """Describe a policy's privacy guarantee, including its budget and privacy unit."""
+    mechanism = get_mechanism(policy)
+    if mechanism.unit is None:
+        claim = "No formal privacy guarantee is claimed (mechanism: none, epsilon: none)."
+        if mechanism.protection is None:
+            return claim
+        return f"{claim} Post-processing: {mechanism.name} (predictions {mechanism.description})."
+    budget = "no epsilon limit" if policy.epsilon is None else f"epsilon {policy.epsilon:g}"
+    return (
+        f"{mechanism.name}, {budget} at delta {policy.delta:g}, "
+        f"for {_UNITS[mechanism.unit]}. Method: {mechanism.rationale}."
+    )
+
+
+def describe_trust(policy: PrivacyPolicy) -> str:
+    """Describe the assumption behind secure aggregation and distributed DP."""
+    shared = get_mechanism(policy).protection == "noisy-sums"
+    loss = "Epsilon no longer holds" if shared else "Replies can be unmasked"
+    return f"{loss} if over {policy.max_colluding:.0%} of the clients collude with the server."
+
+
+def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
+    """Return the limitations of a privacy configuration, for display in reports."""
+    lines = ["A client's participation, name, sample count and teacher type are not protected."]
+    specs = [privacy.mechanism, *(table.mechanism for table in privacy.override)] if privacy else []
+    lines += [describe_trust(privacy)] if privacy and privacy.secure_aggregation else []
+    units = {spec.resolve().unit for spec in specs if spec is not None} or {None}
+    if None in units:
+        lines.append(
+            "Without a privacy guarantee, a teacher's predictions can reveal its class "
+            "distribution and, if it overfits, allow membership inference. Metrics on local test "
+            "sets are sent without noise."
+        )
+    if units == {None}:
+        return tuple(lines)
+    lines += [
+        "Simulations derive the noise from the seed for reproducibility, so the guarantee applies "
+        "to the method but not to the files of a simulated run.",
+        "Noise is sampled in floating point, whereas the proofs assume real numbers.",
+        "Simulations account for each seed and configuration separately. A deployed client "
+        "accumulates the privacy cost of all its runs.",
+    ]
+    if "record" in units:
+        lines.append("The guarantee is weaker for a person who contributes several records.")
+    return tuple(lines)

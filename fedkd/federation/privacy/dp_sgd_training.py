@@ -1,0 +1,173 @@
+"""Full-batch DP-SGD (Abadi et al., 2016) on the principal components of public features.
+
+Noise grows with the number of trained weights, so the first layer is only updated along the few
+directions in which the public samples vary most. See
+:mod:`fedkd.federation.privacy.mechanisms.dp_sgd` for the privacy analysis.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+
+import numpy as np
+import torch
+from opacus.grad_sample import GradSampleModuleFastGradientClipping
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.progress import Progress
+from fedkd.federation.privacy.accountant import PrivacyEvent
+from fedkd.federation.privacy.keystream import NoiseKey
+from fedkd.federation.privacy.prototypes import fit_projection, signal_to_noise
+from fedkd.federation.privacy.public_features import latent_basis, sample_features
+from fedkd.models.base import DenseNetwork
+from fedkd.models.inputs import ModelInputs
+from fedkd.models.training.checkpoints import Checkpoint
+
+logging.getLogger("opacus").setLevel(logging.WARNING)
+
+# Chosen on held-out training samples of banking77, ag_news, sst2 and adult.
+BASE_DIM = 32  # Components at a signal-to-noise ratio of 1, growing with its square root.
+BIAS_FEATURE = 0.15  # A constant of 1 would dominate the clipped gradients.
+# The learning rate is set so that each trained weight accumulates noise of this standard deviation.
+LINEAR_WEIGHT_NOISE, HIDDEN_WEIGHT_NOISE = 1.0, 0.5
+MAX_STEP_PER_CLASS = 20.0  # Keeps training stable when there is little noise.
+MOMENTUM = 0.8
+MICROBATCH_SIZE = 1024
+MAX_DENSE_DIM = 1024  # A larger covariance matrix is slow to decompose.
+
+
+def fit_dp_sgd(
+    network: DenseNetwork,
+    inputs: ModelInputs,
+    label: Int64Array,
+    public: ModelInputs,
+    *,
+    event: PrivacyEvent,
+    max_grad_norm: float,
+    key: NoiseKey,
+    learning_rate: float | None = None,
+    declared_samples: int | None = None,
+) -> None:
+    """Train a network in place, without early stopping, which would consume privacy budget.
+
+    Args:
+        network: Layers to train. Their features must not have been fitted on private data.
+        inputs: The private samples.
+        label: Their class indices, shape (num_samples,).
+        public: Unlabeled public samples, which determine the principal components.
+        event: Noise multiplier and number of steps.
+        max_grad_norm: Maximum L2 norm of each per-sample gradient.
+        key: Source of the noise.
+        learning_rate: Step size. By default, it shrinks as the noise grows.
+        declared_samples: Public size of the training set. Defaults to the exact one.
+    """
+    first, *rest = network.layers
+    assert isinstance(first, nn.Linear)
+    size, num_classes = declared_samples or len(label), len([*network.layers.parameters()][-1])
+    snr = signal_to_noise(size, num_classes, event.noise / math.sqrt(event.count))
+    dim = round(BASE_DIM * math.sqrt(max(snr, 1)))
+    adapter = _Adapter(first, *_fit_components(sample_features(network, public), dim))
+    layers = nn.Sequential(adapter, *rest)
+    batches = [
+        (adapter.precompute(network.features(inputs, rows)), torch.from_numpy(label[rows]))
+        for rows in np.array_split(np.arange(len(label)), len(label) // MICROBATCH_SIZE + 1)
+    ]
+    weight_noise = HIDDEN_WEIGHT_NOISE if rest else LINEAR_WEIGHT_NOISE
+    step = weight_noise * num_classes * min(snr / event.count, MAX_STEP_PER_CLASS)
+    learning_rate = learning_rate or (1 - MOMENTUM) * step / max_grad_norm
+    optimizer = torch.optim.SGD(layers.parameters(), learning_rate / size, MOMENTUM)
+    _train(layers, optimizer, batches, event=event, max_grad_norm=max_grad_norm, key=key)
+    adapter.merge()
+
+
+def _train(
+    layers: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    batches: list[tuple[Tensor, Tensor]],
+    *,
+    event: PrivacyEvent,
+    max_grad_norm: float,
+    key: NoiseKey,
+) -> None:
+    """Take ``event.count`` steps, each on the noisy sum of all clipped gradients."""
+    wrapped = GradSampleModuleFastGradientClipping(
+        layers.train(), max_grad_norm=max_grad_norm, loss_reduction="sum", use_ghost_clipping=True
+    )
+    # Resuming adds no step, and the steps lost since the checkpoint were never released.
+    checkpoint = Checkpoint(event, layers, optimizer)
+    steps = range(checkpoint.restore(0), event.count)
+    with Progress("DP-SGD teacher", len(steps)) as bar:
+        for step in steps:
+            sums = zip(*(_clipped_sum(wrapped, *batch) for batch in batches), strict=True)
+            for (name, parameter), parts in zip(layers.named_parameters(), sums, strict=True):
+                noise = key.stream(f"step {step}", f"dp-sgd {name}").normal(tuple(parameter.shape))
+                noise *= event.noise * max_grad_norm
+                parameter.grad = sum(parts, torch.from_numpy(noise)).float()
+            optimizer.step()
+            checkpoint.save(step + 1)
+            bar.advance()
+    wrapped.to_standard_module()
+
+
+class _Adapter(nn.Module):
+    """A frozen linear layer plus a trainable function of the components ``x @ matrix + shift``."""
+
+    def __init__(self, layer: nn.Linear, matrix: Tensor, shift: Tensor) -> None:
+        super().__init__()
+        self.weight, self.bias = layer.weight.detach(), layer.bias.detach()
+        self.matrix, self.shift = matrix, shift
+        self.update = nn.Linear(len(shift), layer.out_features, bias=False)
+        nn.init.zeros_(self.update.weight)
+
+    def precompute(self, features: Tensor) -> Tensor:
+        """Concatenate the frozen layer's output and the components."""
+        frozen = features @ self.weight.T + self.bias
+        return torch.hstack([frozen, features @ self.matrix + self.shift])
+
+    def forward(self, precomputed: Tensor) -> Tensor:
+        frozen, components = precomputed.tensor_split([len(self.bias)], dim=1)
+        return torch.add(frozen, self.update(components))
+
+    def merge(self) -> None:
+        """Add the update to the original layer."""
+        self.weight += self.update.weight.detach() @ self.matrix.T
+        self.bias += self.update.weight.detach() @ self.shift
+
+
+def _fit_components(features: Tensor, dim: int) -> tuple[Tensor, Tensor]:
+    """Fit the map ``x @ matrix + shift`` to components of mean norm 1 and a constant feature."""
+    basis = None
+    if features.is_sparse or features.shape[1] > MAX_DENSE_DIM:
+        basis = latent_basis(features, dim)
+        features = features @ basis
+    mean, matrix = (torch.from_numpy(a).float() for a in fit_projection(features.numpy(), dim))
+    matrix /= ((features - mean) @ matrix).norm(dim=1).mean().clamp(min=1e-3)
+    shift, matrix = F.pad(-mean @ matrix, (0, 1), value=BIAS_FEATURE), F.pad(matrix, (0, 1))
+    return matrix if basis is None else basis @ matrix, shift
+
+
+def _clipped_sum(
+    wrapped: GradSampleModuleFastGradientClipping, features: Tensor, targets: Tensor
+) -> tuple[Tensor, ...]:
+    """Return the sum of the clipped per-sample gradients for each parameter.
+
+    Ghost clipping (Li et al., 2022) uses one backward pass for the norms and one for the weighted
+    sum. Samples with a non-finite gradient norm cannot be clipped and contribute zero.
+    """
+    if not len(targets):
+        return tuple(map(torch.zeros_like, wrapped.parameters()))
+    wrapped.zero_grad()
+    # Opacus's backward hooks need an input that requires gradients.
+    logits = wrapped(features.detach().requires_grad_())
+    loss = F.cross_entropy(logits, targets, reduction="none")
+    torch.autograd.backward(loss.sum(), retain_graph=True)
+    finite = torch.isfinite(wrapped.get_norm_sample())
+    if not finite.all():  # Zero times NaN is still NaN, so remove these samples from the batch.
+        return _clipped_sum(wrapped, features[finite], targets[finite])
+    wrapped.disable_hooks()
+    sums = torch.autograd.grad((wrapped.get_clipping_coef() * loss).sum(), [*wrapped.parameters()])
+    wrapped.enable_hooks()
+    return sums

@@ -1,0 +1,102 @@
+"""Compose a client's ledger entries into an overall differential privacy guarantee.
+
+The result holds for the weakest privacy unit involved: client-level DP implies record-level DP,
+but not the reverse. A single unprotected release voids the guarantee for the underlying data.
+
+>>> def entry(unit, epsilon):
+...     cost = {"unit": unit, "delta": 1e-5, "epsilon_spent": epsilon}
+...     return {"kind": "probabilities", "row_range": [0, 9], "mechanism": "pate", **cost}
+>>> compose_guarantee([entry("client", 2.0), entry("record", 5.625)])
+Guarantee(unit='record', delta=1e-05, epsilon=5.625)
+>>> compose_guarantee([entry(None, None), entry("record", 5.625)]).unit is None
+True
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from fedkd.federation.privacy import laplace_threshold
+from fedkd.federation.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
+
+UNPROTECTED = "unprotected"
+PRIVACY_UNITS = ("client", "record", "document", UNPROTECTED)  # From strongest to weakest.
+_TRAINING_KINDS = ("train", "codistill")
+# Fields of a training reply that reveal nothing new: the sample count is reported anyway.
+_PUBLIC_FIELDS = {"num_samples", REFUSED, REFUSED_KEY, REFUSED_CODE}
+
+
+@dataclass(frozen=True)
+class Guarantee:
+    """The (ε, δ)-DP guarantee for everything that a client has released.
+
+    Attributes:
+        unit: Privacy unit ("client", "record" or "document"), or None if there is no guarantee.
+        delta: The δ at which epsilon holds.
+        epsilon: Total epsilon, or 0 if nothing was released.
+    """
+
+    unit: str | None = None
+    delta: float | None = None
+    epsilon: float | None = None
+
+
+def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
+    """Compose one client's ledger entries since its budget was last reset for a new dataset."""
+    current: list[Mapping[str, Any]] = []
+    units: set[str | None] = set()
+    for entry in entries:
+        if "opening_totals" in entry:
+            units = set(entry["opening_totals"]["units"])
+            current = current if units else []
+        current.append(entry)
+        units.add(get_privacy_unit(entry))
+    unit = weakest_unit(units)
+    if unit is None:
+        return Guarantee()
+    releases = [entry for entry in current if entry["row_range"] is not None]
+    # Each epsilon is a running total, but vocabulary releases are totaled separately.
+    words = [entry for entry in releases if entry["mechanism"] == laplace_threshold.NAME]
+    others = [entry for entry in releases if entry["mechanism"] != laplace_threshold.NAME]
+    totals = (_largest(words, name) + _largest(others, name) for name in ("delta", "epsilon_spent"))
+    return Guarantee(unit, *totals)
+
+
+def guarantees_by_client(entries: Iterable[Mapping[str, Any]]) -> dict[str, Guarantee]:
+    """Return the composed privacy guarantee of each client, by name."""
+    by_client: dict[str, list[Mapping[str, Any]]] = {}
+    for entry in entries:
+        by_client.setdefault(str(entry["client"]), []).append(entry)
+    return {client: compose_guarantee(group) for client, group in by_client.items()}
+
+
+def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
+    """Return the guarantee that holds for every client: the weakest unit and largest ε and δ."""
+    values = [vars(guarantee) for guarantee in guarantees]
+    unit = weakest_unit(value["unit"] or UNPROTECTED for value in values)
+    if unit is None:
+        return Guarantee()
+    return Guarantee(unit, _largest(values, "delta"), _largest(values, "epsilon"))
+
+
+def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
+    """Return the unit of data that DP protects in a reply, or None if it has no private data."""
+    if entry["row_range"] is not None:
+        bounded = entry["epsilon_spent"] is not None and entry["unit"] in PRIVACY_UNITS
+        return str(entry["unit"]) if bounded else UNPROTECTED
+    leaks = entry["kind"] in _TRAINING_KINDS and set(entry["metric_names"]) - _PUBLIC_FIELDS
+    return UNPROTECTED if leaks or entry["kind"] == "evaluate" else None
+
+
+def weakest_unit(units: Iterable[str | None]) -> str | None:
+    """Return the weakest of the privacy units, or None if any is ``UNPROTECTED``."""
+    weakest = max((PRIVACY_UNITS.index(unit) for unit in units if unit is not None), default=0)
+    return None if PRIVACY_UNITS[weakest] == UNPROTECTED else PRIVACY_UNITS[weakest]
+
+
+def _largest(values: Iterable[Mapping[str, Any]], name: str) -> float:
+    """Return the maximum of a field, treating None as infinity and an empty input as 0."""
+    return max((math.inf if v[name] is None else v[name] for v in values), default=0.0)

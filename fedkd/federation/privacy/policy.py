@@ -1,0 +1,255 @@
+"""Read, merge and enforce ``policy.toml``, with which each client limits what it releases."""
+
+from __future__ import annotations
+
+import json
+import tomllib
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, get_args
+
+import tomli_w
+
+from fedkd._utils.files import write_text
+from fedkd._utils.toml_files import validate_file
+from fedkd.config import client_key_path
+from fedkd.errors import PolicyError
+from fedkd.federation.privacy.accountant import calibrate_noise
+from fedkd.federation.privacy.config import (
+    ClientPolicy,
+    ConsentKey,
+    MechanismSpec,
+    PrivacyConfig,
+    PrivacyPolicy,
+    get_mechanism,
+)
+from fedkd.federation.privacy.mechanisms.base import require_epsilon
+from fedkd.federation.requests import RequestKind
+from fedkd.models import is_trainable
+from fedkd.models.spec import ModelSpec
+
+POLICY_FILE = "policy.toml"
+_STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
+    **dict.fromkeys(("epsilon", "delta", "vocabulary_epsilon", "allow_instance_weights"), min),
+    **dict.fromkeys(("max_queries", "max_bytes", "max_dropout"), min),
+    **dict.fromkeys(("min_train_samples", "min_clients", "max_colluding"), max),
+}
+
+
+def read_policy(folder: Path) -> PrivacyPolicy | None:
+    """Read a client's policy, or return None if absent. An invalid file raises ``PolicyError``."""
+    file = folder / POLICY_FILE
+    if not file.is_file():
+        return None
+    try:
+        text = file.read_text(encoding="utf-8")
+        return parse_policy(tomllib.loads(text), text)
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise PolicyError(
+            f"{POLICY_FILE} is not valid TOML: {error}.", code="invalid_toml"
+        ) from error
+
+
+def read_client_policy(folder: Path) -> ClientPolicy:
+    """Read a deployed client's own policy, including its conditions for approving jobs."""
+    return ClientPolicy(**(read_policy(folder) or PrivacyPolicy()).model_dump(exclude_unset=True))
+
+
+def parse_policy(values: dict[str, Any], text: str = "") -> PrivacyPolicy:
+    """Validate policy values, raising :class:`PolicyError` with the offending key and line."""
+    kind = ClientPolicy if "approval" in values else PrivacyPolicy
+    return validate_file(kind, values, POLICY_FILE, text, error_type=PolicyError)
+
+
+@contextmanager
+def scenario_error_paths(privacy: PrivacyConfig, index: int, name: str) -> Iterator[None]:
+    """Make a client's policy errors name the matching setting in the scenario's ``[privacy]``."""
+    try:
+        yield
+    except PolicyError as error:
+        key = (error.key or "").removeprefix("privacy.")
+        if error.file is None and key in PrivacyPolicy.model_fields:
+            keys, client = (key, "mechanism"), (index, name)
+            error.key = client_key_path("privacy", privacy, privacy.override, keys, client)
+        raise
+
+
+def calibrate_policy(policy: PrivacyPolicy, num_samples: int, num_classes: int) -> PrivacyPolicy:
+    """Return the policy with noise calibrated so that ``num_samples`` predictions spend epsilon.
+
+    DP-SGD is calibrated later, when training starts.
+    """
+    mechanism = get_mechanism(policy)
+    if mechanism.is_calibrated or not mechanism.spends_per_release:
+        return policy
+    epsilon = require_epsilon(policy.epsilon, mechanism.name)
+    event = partial(mechanism.planned_event, num_samples, num_classes)
+    mechanism = mechanism.with_noise(calibrate_noise(event, epsilon, policy.delta))
+    return policy.model_copy(update={"mechanism": MechanismSpec.from_mechanism(mechanism)})
+
+
+def write_policy(folder: Path, policy: PrivacyPolicy) -> None:
+    """Write ``policy.toml`` to a client's directory."""
+    values = json.loads(policy.model_dump_json(exclude_unset=True, exclude_none=True))
+    header = "# Privacy policy: limits on what this client releases. The server cannot change it.\n"
+    write_text(folder / POLICY_FILE, header + tomli_w.dumps(values))
+
+
+def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy) -> PrivacyPolicy:
+    """Merge a client's policy with a scenario's, keeping the stricter value of each setting.
+
+    Raises :class:`PolicyError` if their privacy units or mechanisms are incompatible.
+    """
+    if client_policy.unit and scenario_policy.unit and client_policy.unit != scenario_policy.unit:
+        raise PolicyError(
+            f"$key is $value, but the client's policy requires {client_policy.unit!r}.",
+            key="privacy.unit",
+            value=scenario_policy.unit,
+        )
+    unit, requested = client_policy.unit or scenario_policy.unit, scenario_policy.mechanism
+    if client_policy.needs_selection and requested.name == "none" and unit != "client":
+        requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
+    mechanism = _merge_mechanisms(client_policy, requested)
+    values: dict[str, Any] = {
+        "unit": unit,
+        "mechanism": mechanism,
+        "allowed_mechanisms": client_policy.allowed_mechanisms,
+        "allowed_requests": _merge_requests(client_policy, scenario_policy, mechanism),
+    }
+    for key, stricter in _STRICTER_LIMIT.items():
+        limits = getattr(client_policy, key), getattr(scenario_policy, key)
+        values[key] = stricter((limit for limit in limits if limit is not None), default=None)
+    for key in get_args(ConsentKey):
+        values[key] = getattr(scenario_policy, key) is not False and getattr(client_policy, key)
+    return parse_policy({key: value for key, value in values.items() if value is not None})
+
+
+def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:
+    """Check that a policy can be satisfied with ``num_samples`` private samples, if known."""
+    if num_samples is not None and num_samples < policy.min_train_samples:
+        raise PolicyError(
+            "The client has fewer private samples than $key ($value).",
+            key="min_train_samples",
+            value=policy.min_train_samples,
+            hint="Add training data or lower the limit.",
+        )
+    mechanism = get_mechanism(policy)
+    if num_samples is not None and num_samples < mechanism.min_train_samples:
+        raise PolicyError(
+            f"{mechanism.name!r} needs at least {mechanism.min_train_samples} private samples.",
+            code="too_few_samples",
+            hint="Lower `mechanism.num_teachers` or add training data.",
+        )
+    if policy.epsilon is not None and mechanism.unit is None:
+        raise PolicyError(
+            "`epsilon` is set, but $key is $value, which is not differentially private.",
+            key="mechanism",
+            value=mechanism.name,
+            hint="Set `epsilon` and `unit` in the scenario, or `vocabulary_epsilon` for topics.",
+        )
+    if mechanism.unit is not None and policy.delta * (num_samples or 1) >= 1:
+        raise PolicyError(
+            "$key is $value, but it must be below 1 / (number of private samples).",
+            key="delta",
+            value=policy.delta,
+        )
+
+
+def _merge_requests(
+    client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy, mechanism: MechanismSpec
+) -> tuple[RequestKind, ...] | None:
+    """Return the request types that both policies allow and the privacy mechanism protects.
+
+    Return None if neither policy sets ``allowed_requests``.
+    """
+    policies = scenario_policy, client_policy
+    lists = [policy.allowed_requests for policy in policies if policy.allowed_requests is not None]
+    if not lists:
+        return None
+    covered = PrivacyPolicy(mechanism=mechanism).covered_requests
+    return tuple(kind for kind in lists[0] if all(kind in allowed for allowed in (*lists, covered)))
+
+
+def check_requests(policy: PrivacyPolicy, requested: Mapping[RequestKind, str]) -> None:
+    """Check that a policy allows ``requested``, a map from request kind to the feature using it."""
+    for kind, source in requested.items():
+        if kind in policy.effective_requests:
+            continue
+        if kind in policy.covered_requests:
+            raise PolicyError(
+                f"$key does not include {kind!r}, which is required by {source}.",
+                key="privacy.allowed_requests",
+                value=list(policy.allowed_requests or ()),
+                hint="Add it, or remove `allowed_requests`.",
+            )
+        raise PolicyError(
+            f"$key is $value, which cannot protect the {kind!r} requests required by {source}.",
+            key="privacy.mechanism",
+            value=policy.mechanism.name,
+            hint="Choose a different mechanism or distillation method.",
+        )
+
+
+def restrict_requests(policy: PrivacyPolicy, requested: Collection[RequestKind]) -> PrivacyPolicy:
+    """Narrow a policy's allowlist to the requests that the scenario needs.
+
+    A disallowed ``codistill`` request stays listed with ``allow_codistillation = false``, so that
+    the client can decline it without dropping out of the round.
+    """
+    kinds = tuple(kind for kind in policy.effective_requests if kind in requested)
+    update: dict[str, Any] = {"allowed_requests": kinds}
+    if "codistill" in requested and "codistill" not in kinds:
+        update = {"allowed_requests": (*kinds, "codistill"), "allow_codistillation": False}
+    return policy.model_copy(update=update)
+
+
+def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> None:
+    """Raise :class:`PolicyError` unless the client's policy enables the opt-in setting ``key``.
+
+    An unset value counts as disabled in deployments and as enabled in simulations.
+    """
+    if (allowed := getattr(policy, key)) is False or (allowed is None and deployed):
+        raise PolicyError("This client declines because $key is off.", key=key, value=allowed)
+
+
+def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:
+    """Raise :class:`PolicyError` if the policy's mechanism must train the teacher but cannot."""
+    mechanism = get_mechanism(policy)
+    if mechanism.trains_teacher and not is_trainable(teacher.model):
+        raise PolicyError(
+            f"$key is $value, which cannot train a {teacher.model!r} teacher.",
+            key="mechanism",
+            value=mechanism.name,
+            hint="Use a trainable teacher.",
+        )
+
+
+def _merge_mechanisms(client_policy: PrivacyPolicy, mechanism: MechanismSpec) -> MechanismSpec:
+    required = client_policy.mechanism.name
+    if mechanism.name == required:
+        merged = get_mechanism(client_policy).merge(mechanism.resolve())
+        return MechanismSpec.from_mechanism(merged)
+    if mechanism.name == "none":
+        return client_policy.mechanism
+    allowed = client_policy.allowed_mechanisms if required == "none" else (required,)
+    if mechanism.name not in allowed:
+        raise PolicyError(
+            f"$key is $value, but the client's policy only allows: {', '.join(allowed) or 'none'}.",
+            key="privacy.mechanism",
+            value=mechanism.name,
+            hint=f"To allow it, edit `mechanism` or `allowed_mechanisms` in {POLICY_FILE}.",
+        )
+    return mechanism
+
+
+def check_topic_policy(policy: PrivacyPolicy) -> None:
+    """Raise :class:`PolicyError` if a privacy mechanism is set, as topic models support none."""
+    if policy.mechanism.name != "none":
+        raise PolicyError(
+            "$key is $value, but topic models do not support privacy mechanisms.",
+            key="mechanism",
+            value=policy.mechanism.name,
+            hint="Remove it. `topics.vocabulary.epsilon` protects the word counts only.",
+        )

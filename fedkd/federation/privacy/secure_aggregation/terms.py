@@ -1,0 +1,140 @@
+"""The public parameters of a secure aggregation: roster, thresholds and committee.
+
+The server proposes them. Each client checks them against its own policy and signs them with its
+keys. ``docs/secure-aggregation.md`` has the security argument.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+from pydantic import BaseModel, ConfigDict
+
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import PolicyError
+from fedkd.federation.privacy.config import PrivacyPolicy
+
+MIN_CLIENTS = 3
+COMMITTEE_SIZE = 128
+MAX_MASKED_SIMULATION = 100  # Larger simulations add the same integers without masks.
+# Per roster, so it must leave room for a server that tries many names and keys.
+FAILURE_PROBABILITY = 2.0**-80
+_MAX_THRESHOLD_FRACTION = 0.8  # The rest of the committee may drop out.
+
+
+@dataclass(frozen=True)
+class Tolerance:
+    """The maximum number of colluding clients, and the minimum size of an unmasked sum."""
+
+    num_colluding: int
+    min_survivors: int
+
+    @property
+    def num_honest(self) -> int:
+        """Minimum number of honest clients in a sum, who together must add all of its DP noise."""
+        return self.min_survivors - self.num_colluding
+
+    def check(self, policy: PrivacyPolicy, num_members: int, num_enrolled: int = 0) -> None:
+        """Raise ``PolicyError`` if this is weaker than :func:`plan_tolerance` for a policy."""
+        required = plan_tolerance(policy, num_members, num_enrolled)
+        for key, actual, minimum in (
+            ("max_colluding", self.num_colluding, required.num_colluding),
+            ("min_clients", self.min_survivors, policy.min_clients or 0),
+            ("max_dropout", self.min_survivors, required.min_survivors),
+            ("max_dropout", self.min_survivors, _min_survivors(num_members, self.num_colluding)),
+        ):
+            if actual < minimum:
+                raise PolicyError(
+                    f"A sum of {self.min_survivors} clients, of which {self.num_colluding} may "
+                    "collude, is weaker than this client's $key ($value) allows.",
+                    key=key,
+                    value=getattr(policy, key),
+                    hint="Set the same value in the scenario's [privacy] table.",
+                )
+
+
+def plan_tolerance(policy: PrivacyPolicy, num_members: int, num_enrolled: int = 0) -> Tolerance:
+    """Return the tolerance that a policy requires of a sum over ``num_members`` clients.
+
+    Colluders are counted among all enrolled clients, since the server chooses whom to leave out.
+
+    >>> plan_tolerance(PrivacyPolicy(), 10)
+    Tolerance(num_colluding=3, min_survivors=7)
+    """
+    colluding = math.floor(round(policy.max_colluding * max(num_members, num_enrolled), 6))
+    remaining = num_members - math.floor(round(policy.max_dropout * num_members, 6))
+    minimum = max(policy.min_clients or MIN_CLIENTS, _min_survivors(num_members, colluding))
+    return Tolerance(colluding, max(remaining, minimum))
+
+
+def _min_survivors(num_members: int, num_colluding: int) -> int:
+    """Return the size at which a group has two honest clients, and shares one with any other."""
+    return max(num_colluding + 2, (num_members + num_colluding) // 2 + 1)
+
+
+@dataclass(frozen=True)
+class Committee:
+    """The clients that hold all secret shares, of whom fewer than ``threshold`` collude."""
+
+    members: list[str]
+    threshold: int
+
+    def neighbors(self, client: str, names: Collection[str]) -> list[str]:
+        """Return those of ``names`` that a client shares keys with: all, if it is a member."""
+        return list(names) if client in self.members else [n for n in self.members if n in names]
+
+
+class Terms(BaseModel):
+    """Everything that the clients of one secure aggregation must agree on.
+
+    Attributes:
+        session: Name of the public set and a prefix of its fingerprint.
+        members: Names of the invited clients.
+        tolerance: Collusion and dropout bounds.
+        settings: How each client computes its input, such as weights or the noise multiplier.
+        masked: Whether inputs are masked. Only simulated clients accept False.
+    """
+
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    session: str
+    members: list[str]
+    tolerance: Tolerance
+    settings: dict[str, int | float | str]
+    masked: bool = True
+
+    @cached_property
+    def digest(self) -> str:
+        """Hash of the terms. Masks only cancel between clients with the same one."""
+        return fingerprint([self.model_dump_json()])
+
+    def select_committee(self, key_files: Mapping[str, Path]) -> Committee:
+        """Sample the committee by hashing all members' names and node keys (none if simulated)."""
+        count = len(self.members)
+        size, threshold = committee_size(count, self.tolerance)
+        keys = [key_files[name].read_bytes().hex() for name in self.members if key_files]
+        seed = fingerprint([*self.members, *keys])
+        ranked = sorted(self.members, key=lambda name: fingerprint([seed, name]))
+        return Committee(sorted(ranked[:size]), threshold)
+
+
+def committee_size(num_members: int, tolerance: Tolerance) -> tuple[int, int]:
+    """Return the size of a random committee, and a threshold that its colluders stay below.
+
+    >>> committee_size(10, Tolerance(3, 7)), committee_size(1000, Tolerance(333, 667))
+    ((10, 7), (128, 96))
+    """
+    for size in range(COMMITTEE_SIZE, num_members, COMMITTEE_SIZE):
+        from scipy.stats import hypergeom  # noqa: PLC0415  # slow import
+
+        counts = np.arange(size, -1, -1)
+        tail = np.exp(hypergeom.logpmf(counts, num_members, tolerance.num_colluding, size)).cumsum()
+        threshold = max(int((tail > FAILURE_PROBABILITY).sum()), size // 2 + 1)
+        if threshold <= _MAX_THRESHOLD_FRACTION * size:
+            return size, threshold
+    return num_members, tolerance.min_survivors

@@ -1,0 +1,147 @@
+"""A client's local run configuration, which the server cannot change."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import TypeAdapter
+
+from fedkd._utils.files import read_json, read_json_or_none, read_text_or_none, write_json
+from fedkd._utils.registry import load_plugins
+from fedkd._utils.runtime import RuntimeConfig
+from fedkd.data.label_sets import LabelSet
+from fedkd.errors import DataError, PolicyError
+from fedkd.federation.adversaries import AttackConfig
+from fedkd.federation.faults import FaultsConfig
+from fedkd.federation.protocol.config import Encoding
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.models.spec import ModelSpec
+
+CLIENT_CONFIG_FILE = "client.json"
+TOPIC_CONFIG_FILE = "topics.json"
+LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the public texts
+AGREEMENT_FILE = "agreement.json"
+FORECAST_FILE = "forecast.json"  # a deployed teacher's noisy predictions: approved and drawn
+MIN_TRANSFER_SAMPLES = 50  # deployed clients refuse smaller transfer sets
+REFUSALS_FILE = "refusals.jsonl"  # refusals with a withheld reason, pending operator review
+
+
+@dataclass(frozen=True)
+class ClientConfig:
+    """Settings of one client for one run, stored in its ``client.json``.
+
+    Attributes:
+        name: Client name.
+        seed: Run seed, from which the client derives its random streams.
+        class_names: Class names, in the order shared by all participants.
+        label_set: The client's own classes, if they differ from ``class_names``.
+        teacher: Model type and hyperparameters of the teacher.
+        encoding: Wire format of the class probabilities.
+        bias_estimator: Whether the bias vector averages probabilities or argmax predictions.
+        num_bias_inputs: Number of random inputs used to estimate the bias vector.
+        public_dir: Directory of the public texts, relative to the client's directory.
+        faults: Faults to inject in a simulation.
+        num_augmented: Number of augmented samples at the end of the transfer set.
+        runtime: Device and determinism settings.
+        top_k: Number of classes per sample kept by the "top-k" encoding.
+        secure_aggregation: Whether predictions are only released in masked form.
+        code_version: The scenario's ``run.code_version``, for the cache keys of custom teachers.
+        deployed: Whether the privacy noise is random. In simulations it depends on the seed,
+            so that runs are reproducible.
+        plugins: Python files to import, chosen by the operator or by a simulated scenario.
+        adversary: Poisoning attack to apply to the predictions, if any.
+        ground_cost: Cost matrix between classes, for the "farthest" attack.
+        instance_weights: Whether the scenario asks for open-set odds and class frequencies.
+        rounds: Co-distillation settings. If None, the client does not train on a consensus.
+        student: Model settings of the student that the client agrees to evaluate, if any.
+        pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
+        declared_samples: Training set size that is reported in place of the exact one.
+        teacher_dir: Relative path of the first round's teacher, which deployed jobs can share.
+    """
+
+    name: str
+    seed: int
+    class_names: tuple[str, ...]
+    teacher: ModelSpec
+    encoding: Encoding
+    bias_estimator: Literal["mean", "argmax"]
+    num_bias_inputs: int
+    public_dir: str
+    faults: FaultsConfig = field(default_factory=FaultsConfig)
+    num_augmented: int = 0
+    runtime: RuntimeConfig = field(default_factory=RuntimeConfig)
+    top_k: int = 8
+    label_set: LabelSet | None = None
+    secure_aggregation: bool = False
+    code_version: str | None = None
+    deployed: bool = False
+    plugins: tuple[str, ...] = ()
+    adversary: AttackConfig | None = None
+    ground_cost: tuple[tuple[float, ...], ...] = ()
+    instance_weights: bool = False
+    rounds: RoundsConfig | None = None
+    student: ModelSpec | None = None
+    pretrain_teacher: bool = False
+    declared_samples: int | None = None
+    teacher_dir: str = "."
+
+    def to_dict(self, exclude: set[str]) -> dict[str, Any]:
+        """Return the non-default settings as JSON values, which stay stable as fields are added."""
+        return dict(_ADAPTER.dump_python(self, mode="json", exclude=exclude, exclude_defaults=True))
+
+    def write(self, folder: Path) -> None:
+        """Write ``client.json`` to the client's directory."""
+        values = _ADAPTER.dump_python(self, exclude_unset=True)
+        write_json(folder / CLIENT_CONFIG_FILE, values)
+
+
+_ADAPTER = TypeAdapter(ClientConfig)
+
+
+def read_client_config(folder: Path) -> ClientConfig:
+    """Read ``client.json`` from a client's directory and import its plugins."""
+    values = read_json(folder / CLIENT_CONFIG_FILE)
+    values["plugins"] = load_plugins(values["plugins"])
+    return _ADAPTER.validate_python(values)
+
+
+def check_transfer_size(num_samples: int) -> None:
+    """Raise :class:`DataError` if the transfer set is small enough to probe individual texts."""
+    if num_samples < MIN_TRANSFER_SAMPLES:
+        raise DataError(
+            f"A deployment needs at least {MIN_TRANSFER_SAMPLES} transfer samples, but there are "
+            "only $value. Add data or raise $key.",
+            key="data.transfer.max_samples",
+            value=num_samples,
+        )
+
+
+def write_agreement(state: Path, policy: str | None, runs: Sequence[str]) -> None:
+    """Record the runs that a deployed client approves and the text of its policy file.
+
+    This revokes the approval of all other runs in the client's ``state`` directory.
+    """
+    write_json(state / AGREEMENT_FILE, {"runs": runs, "policy": policy})
+
+
+def approved_runs(state: Path, policy: str | None) -> list[str]:
+    """Return the runs approved under this policy text. Editing it withdraws all approvals."""
+    agreement = read_json_or_none(state / AGREEMENT_FILE)
+    return agreement["runs"] if agreement and agreement["policy"] == policy else []
+
+
+def is_approved(state: Path, name: str) -> bool:
+    """Return whether a deployed client currently serves a job (``ID``) or run (``ID/SEED``)."""
+    runs = approved_runs(state, read_text_or_none(state.parent / "policy.toml"))
+    return any(name in (run, run.partition("/")[0]) for run in runs)
+
+
+def check_agreement(state: Path, run: str) -> None:
+    """Raise :class:`PolicyError` unless a deployed client has approved a run."""
+    if "/" not in run or not is_approved(state, run):
+        message = "This client has not approved run $value."
+        hint = "Its operator can run `fedkd deploy review DIR`."
+        raise PolicyError(message, key="run", value=run, code="not_approved", hint=hint)

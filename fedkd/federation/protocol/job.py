@@ -1,0 +1,99 @@
+"""A job: the scenario and public data that a deployed server asks its clients to approve."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import cached_property
+from typing import Annotated, Any, Self
+
+from pydantic import (
+    Field,
+    NonNegativeInt,
+    PlainSerializer,
+    PlainValidator,
+    ValidationError,
+    model_validator,
+)
+
+from fedkd.config import BaseConfig
+from fedkd.data.label_sets import LabelSet
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import decode_inputs, encode_inputs
+from fedkd.data.types.text import Texts
+from fedkd.errors import DeployError, ScenarioError
+from fedkd.federation.client_settings import ClientName
+
+JOB_FILE = "job.json"
+MAX_SEEDS, MAX_CLASSES = 100, 10_000
+JobInputs = Annotated[Inputs, PlainValidator(decode_inputs), PlainSerializer(encode_inputs)]
+
+
+class PublicData(BaseConfig):
+    """The public inputs of one seed. Clients use these and never open a scenario's data paths.
+
+    Attributes:
+        num_augmented: Number of augmented samples at the end of ``transfer``.
+        ground_cost: Cost matrix between classes. Empty if all errors cost the same.
+        label_sets: Classes of the clients that have their own.
+        labeled: Samples that teachers are pretrained on.
+        labels: Their class indices.
+        pretokenized: Whether a topic model's documents are only split on whitespace.
+    """
+
+    class_names: Annotated[tuple[str, ...], Field(max_length=MAX_CLASSES)]
+    transfer: JobInputs
+    test: JobInputs
+    num_augmented: NonNegativeInt = 0
+    ground_cost: tuple[tuple[Annotated[float, Field(ge=0, le=1e12)], ...], ...] = ()
+    label_sets: dict[str, LabelSet] = Field(default_factory=dict)
+    labeled: JobInputs = Texts()
+    labels: tuple[int, ...] = ()
+    pretokenized: bool = False
+
+    @model_validator(mode="after")
+    def _check_class_indices(self) -> Self:
+        # An invalid index or cost would make training fail only on clients that have that class.
+        valid = range(len(self.class_names))
+        if len(self.labels) != len(self.labeled) or any(
+            label not in valid for label in self.labels
+        ):
+            raise ScenarioError("$key refers to an unknown class.", key="labeled")
+        if self.ground_cost and list(map(len, self.ground_cost)) != [len(valid)] * len(valid):
+            raise ScenarioError("$key needs one row and column per class.", key="ground_cost")
+        for own in self.label_sets.values():
+            groups = dict(enumerate(own.groups)) if len(own.groups) == len(valid) else {}
+            if not groups or any(groups.get(i) not in valid for i in own.classes.values()):
+                raise ScenarioError("$key refers to an unknown class.", key="label_sets")
+        return self
+
+
+class Job(BaseConfig):
+    """One submission of a scenario, with its participants and the public data of each seed."""
+
+    submitted: str = Field(max_length=40)
+    scenario: dict[str, Any]
+    clients: tuple[ClientName, ...]
+    public: Annotated[dict[NonNegativeInt, PublicData], Field(min_length=1, max_length=MAX_SEEDS)]
+
+    @cached_property
+    def id(self) -> str:
+        """Hash of the whole job, so that an approval covers exactly these settings and texts."""
+        return hashlib.sha256(self.to_bytes()).hexdigest()[:16]
+
+    @property
+    def runs(self) -> dict[int, str]:
+        """Each seed's run directory, relative to the server's results directory."""
+        return {seed: f"runs/{self.scenario['name']}/{self.id}/{seed}" for seed in self.public}
+
+    def to_bytes(self) -> bytes:
+        """Serialize the job as JSON."""
+        return self.model_dump_json(indent=1).encode()
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Job:
+        """Parse an untrusted job, raising :class:`DeployError` if it is malformed."""
+        try:
+            return cls.model_validate_json(data)
+        except ValidationError as error:
+            hint = "Check that the server and this client run compatible versions of fedkd."
+            raise DeployError("The job is malformed.", code="malformed_job", hint=hint) from error

@@ -1,0 +1,256 @@
+"""Convert protocol messages to and from Flower records.
+
+A request is a record of scalars. A reply is a release (arrays with metadata), client-level metrics,
+a description (a record of scalars) or a refusal.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from pydantic import TypeAdapter
+
+from fedkd.errors import FedkdError, ReleaseError
+from fedkd.federation.protocol.release import (
+    PrivacyCost,
+    Release,
+    ReleaseKind,
+    check_field,
+    malformed,
+)
+
+Scalar = int | float | str
+Fields = Mapping[str, Scalar]
+Metrics = dict[str, float]
+MAX_ID_LENGTH = 512
+REQUEST = "request"
+REFUSAL = "refusal"
+METRICS = "metrics"
+ROUND = "round_number"  # request field, omitted in the first round
+REFUSED = "refused"  # reply field with the reason for declining co-distillation
+REFUSED_KEY, REFUSED_CODE = "refused_key", "refused_code"
+DESCRIPTION = "description"
+ARRAYS = "release.arrays"
+METADATA = "release.metadata"
+_COST_ADAPTER = TypeAdapter(PrivacyCost)
+_FIELD = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,63}")
+# Only this numeric .npy header is accepted, so a peer can never have an expression evaluated.
+_NPY_HEADER = re.compile(
+    rb"\x93NUMPY\x01\x00(?P<length>..)\{'descr': '(?P<dtype>[<|](?:f[248]|[iu][1248]))', "
+    rb"'fortran_order': (?:False|True), 'shape': \((?P<shape>[0-9, ]{0,200})\), \} *\n",
+    re.DOTALL,
+)
+
+
+def request_content(fields: Fields) -> RecordDict:
+    """Build a request from named scalar fields."""
+    return RecordDict({REQUEST: ConfigRecord(dict(fields))})
+
+
+def parse_request(content: RecordDict) -> dict[str, Scalar]:
+    """Return the scalar fields of a request; raise ``ReleaseError`` if its ID is too long."""
+    fields = _scalars(content.config_records[REQUEST])
+    if len(str(fields.get("request_id"))) > MAX_ID_LENGTH:  # It is copied into the ledger.
+        raise ReleaseError(f"$key is longer than {MAX_ID_LENGTH} characters.", key="request_id")
+    return fields
+
+
+def max_reply_bytes(content: RecordDict) -> float:
+    """Return the maximum size in bytes of the reply to a request."""
+    return float(parse_request(content)["limit"])
+
+
+@dataclass(frozen=True)
+class Failure:
+    """The description of a failed request, as sent in a refusal and logged in ``events.jsonl``.
+
+    Attributes:
+        reason: The human-readable explanation.
+        error: The name of the exception class, such as ``"BudgetError"``.
+        key: The error's key. Its ``value`` field is never sent.
+        code: The error's code.
+    """
+
+    reason: str
+    error: str | None = None
+    key: str | None = None
+    code: str | None = None
+
+    @classmethod
+    def from_error(cls, error: FedkdError) -> Failure:
+        """Describe an error whose message is safe to disclose."""
+        name, first = type(error).__name__, error.flatten()[0]
+        return cls(f"{name}: {error}", name, first.key, first.code)
+
+
+def refusal_content(failure: Failure) -> RecordDict:
+    """Build the reply with which a client refuses a request."""
+    fields = {name: text for name, text in asdict(failure).items() if text is not None}
+    return RecordDict({REFUSAL: ConfigRecord(fields)})
+
+
+def read_refusal(content: RecordDict) -> Failure | None:
+    """Return the refusal in a reply, or None if the client did not refuse."""
+    if REFUSAL not in content.config_records:
+        return None
+    fields = {name: str(value) for name, value in content.config_records[REFUSAL].items()}
+    reason = fields.get("reason", "no reason given")
+    return Failure(reason, fields.get("error"), fields.get("key"), fields.get("code"))
+
+
+def check_reply(content: RecordDict) -> None:
+    """Validate the structure of an untrusted reply (other than a refusal) before parsing it.
+
+    Names must be identifiers, numbers finite and strings printable. Each array must have the size
+    declared in its header, so that a peer cannot force a large allocation.
+
+    Raises:
+        ReleaseError: On the first violation.
+    """
+    layouts: tuple[dict[str, type], ...] = (
+        {METRICS: MetricRecord},
+        {DESCRIPTION: ConfigRecord},
+        {ARRAYS: ArrayRecord, METADATA: ConfigRecord},
+    )
+    if {name: type(record) for name, record in content.items()} not in layouts:
+        message = "A reply must hold metrics, a description or arrays, got Flower records $value."
+        raise ReleaseError(message, key="records", value=sorted(content)[:5])
+    for record in content.values():
+        for name, value in record.items():
+            if not _FIELD.fullmatch(name):
+                raise ReleaseError(
+                    "$value is not a valid field name.", key="name", value=name[:100]
+                )
+            if isinstance(value, Array):
+                _check_array(name, value)
+            elif isinstance(value, bool) or not isinstance(value, int | float | str):
+                kind = type(value).__name__
+                raise ReleaseError(
+                    "$key must be a number or string, got $value.", key=name, value=kind
+                )
+            elif isinstance(value, str) and not value.isprintable():
+                raise ReleaseError("$key is not printable: $value.", key=name, value=value[:100])
+            elif isinstance(value, float) and not math.isfinite(value):
+                raise ReleaseError("$key must be finite, got $value.", key=name, value=value)
+
+
+def _check_array(name: str, array: Array) -> None:
+    """Check that an array's data, .npy header and Flower metadata are consistent."""
+    header = _NPY_HEADER.match(array.data)
+    if header is None or header.end() != 10 + int.from_bytes(header["length"], "little"):
+        raise ReleaseError("$key is not a numeric array in .npy format.", key=name)
+    dtype = np.dtype(header["dtype"].decode())
+    shape = tuple(map(int, re.findall(rb"\d+", header["shape"])))
+    declared = (dtype.name, shape, math.prod(shape) * dtype.itemsize)
+    actual = (array.dtype, array.shape, len(array.data) - header.end())
+    if actual != declared:
+        message = (
+            f"$key has dtype, shape and byte count $value, but its header declares {declared}."
+        )
+        raise ReleaseError(message, key=name, value=actual)
+
+
+def release_metadata(release: Release, request_id: str) -> dict[str, Scalar]:
+    """Return the metadata sent with a release, including the ID of the matching request."""
+    return {
+        "kind": release.kind,
+        "transfer_id": release.transfer_id,
+        "label_id": release.label_id,
+        "start": release.row_range[0],
+        "stop": release.row_range[1],
+        "mechanism": release.mechanism,
+        "privacy_cost": _serialize_cost(release.privacy_cost),
+        "schema": release.schema,
+        "request_id": request_id,
+    }
+
+
+def release_content(release: Release, request_id: str) -> RecordDict:
+    """Pack a client's outgoing arrays and their metadata into Flower records."""
+    metadata = release_metadata(release, request_id)
+    arrays = {name: Array(array) for name, array in release.arrays.items()}
+    return RecordDict({ARRAYS: ArrayRecord(arrays), METADATA: ConfigRecord(dict(metadata))})
+
+
+def parse_release(content: RecordDict, request_id: str) -> Release:
+    """Parse a release; raise ``ReleaseError`` if it is malformed or replies to another request."""
+    names = sorted(content.keys())
+    if names != sorted((ARRAYS, METADATA)):
+        raise ReleaseError("Expected arrays and metadata, got $value.", key="records", value=names)
+    try:
+        metadata = content.config_records[METADATA]
+        reply_id = str(metadata["request_id"])
+        kind: ReleaseKind = str(metadata["kind"])  # type: ignore[assignment]  # see check_header
+        release = Release(
+            kind=kind,
+            arrays={name: array.numpy() for name, array in content.array_records[ARRAYS].items()},
+            transfer_id=str(metadata["transfer_id"]),
+            label_id=str(metadata["label_id"]),
+            row_range=(int(str(metadata["start"])), int(str(metadata["stop"]))),
+            mechanism=str(metadata["mechanism"]),
+            schema=int(str(metadata["schema"])),
+            privacy_cost=_parse_cost(str(metadata["privacy_cost"])),
+        )
+    except (KeyError, ValueError, TypeError) as error:
+        raise malformed("release", error) from error
+    check_field("request_id", reply_id, request_id)
+    return release
+
+
+def _serialize_cost(cost: PrivacyCost) -> str:
+    """Serialize a privacy cost as JSON, omitting fields that have their default value."""
+    defaults = PrivacyCost().to_dict()
+    changed = {key: value for key, value in cost.to_dict().items() if value != defaults[key]}
+    return json.dumps(changed, sort_keys=True)
+
+
+def _parse_cost(text: str) -> PrivacyCost:
+    try:
+        values = json.loads(text)
+        json.dumps(values, allow_nan=False)
+        _COST_ADAPTER.validate_python(values)
+        return PrivacyCost(**values)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise malformed("privacy_cost", error) from error
+
+
+def description_content(fields: Fields) -> RecordDict:
+    """Build a reply of scalar fields, such as a client's name and dataset size."""
+    return RecordDict({DESCRIPTION: ConfigRecord(dict(fields))})
+
+
+def parse_description(content: RecordDict) -> dict[str, Scalar]:
+    """Return a reply's scalar fields, such as the client's name; empty for other reply types."""
+    return _scalars(content.config_records.get(DESCRIPTION, ConfigRecord()))
+
+
+def metrics_content(metrics: Metrics) -> RecordDict:
+    """Build a reply that contains client-level metrics."""
+    return RecordDict({METRICS: MetricRecord(dict(metrics))})
+
+
+def parse_metrics(content: RecordDict) -> Metrics:
+    """Parse a metrics reply; raise ``ReleaseError`` for any other reply."""
+    if list(content.keys()) != [METRICS]:
+        message = "The reply must contain only metrics, got records $value."
+        raise ReleaseError(message, key="reply", value=sorted(content))
+    try:
+        return {key: float(str(value)) for key, value in content.metric_records[METRICS].items()}
+    except (KeyError, ValueError) as error:  # wrong record type, or list-valued metrics
+        raise malformed("metrics", error) from error
+
+
+def get_metric_names(content: RecordDict) -> list[str]:
+    """Return the sorted field names in a client reply's Flower metric and config records."""
+    names = [name for record in content.metric_records.values() for name in record]
+    return sorted(names + [name for record in content.config_records.values() for name in record])
+
+
+def _scalars(record: ConfigRecord) -> dict[str, Scalar]:
+    return {key: value for key, value in record.items() if isinstance(value, int | float | str)}

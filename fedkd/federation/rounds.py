@@ -1,0 +1,85 @@
+"""The ``[rounds]`` table: multi-round co-distillation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from fedkd._utils.seeds import make_rng
+from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
+from fedkd.errors import ScenarioError
+
+
+class RoundsConfig(BaseConfig):
+    """Co-distillation: each round, teachers train on their aggregated output and predict again.
+
+    The aggregate sent to clients consists of soft labels for transfer samples or, for topic models,
+    the first student's topics. Clients send the same kind of data as in one-shot distillation.
+    Topic models only use ``count`` and ``client_fraction``.
+    """
+
+    count: PositiveInt = Field(3, description="Communication rounds; 1 is one-shot.")
+    samples_per_round: PositiveInt | None = Field(
+        None,
+        description="Number of new transfer samples queried in each round, as in DS-FL. By "
+        "default, every round uses the whole transfer set.",
+    )
+    client_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
+        None, description="Fraction of clients sampled per round. By default, all participate."
+    )
+    consensus: Literal["shared", "personalized"] = Field(
+        "shared",
+        description="Soft labels that clients train on: the first method's aggregate of all "
+        "predictions (shared), or a learned per-client mixture as in KT-pFL (personalized).",
+    )
+    private_training: Literal["every-round", "first-round"] = Field(
+        "every-round",
+        description="Rounds in which teachers train on private data. With first-round and DP "
+        "training, later rounds consume no additional privacy budget.",
+    )
+    digest_epochs: PositiveInt = Field(
+        5,
+        description="Maximum teacher epochs on aggregated predictions per round (FedMD's digest).",
+    )
+    revisit_epochs: PositiveInt = Field(
+        5,
+        description="Maximum epochs of training on private data per round (FedMD's revisit phase).",
+    )
+    uniformity_weight: PositiveFloat = Field(
+        0.7,
+        description="Regularization ρ that pulls personalized aggregation weights toward uniform.",
+    )
+
+    @property
+    def num_trainings(self) -> int:
+        """Number of rounds in which a client trains on its private data."""
+        return self.count if self.private_training == "every-round" else 1
+
+    def num_queries(self, num_transfer: int) -> int:
+        """Return the number of transfer samples queried per round; all if there is one round."""
+        return num_transfer if self.count == 1 else self.samples_per_round or num_transfer
+
+    def get_row_range(self, round_index: int, num_transfer: int) -> tuple[int, int]:
+        """Return the (start, stop) range of the shuffled transfer set for a zero-based round."""
+        if self.samples_per_round is None:
+            return 0, num_transfer
+        return round_index * self.samples_per_round, (round_index + 1) * self.samples_per_round
+
+    def num_sampled(self, num_clients: int) -> int:
+        """Return the number of clients sampled per round."""
+        return max(1, round((self.client_fraction or 1.0) * num_clients))
+
+    def check_quorum(self, num_clients: int, quorum: int | None) -> None:
+        """Raise :class:`ScenarioError` if a round requires more replies than it samples clients."""
+        num_sampled = self.num_sampled(num_clients)
+        if quorum is not None and quorum > num_sampled:
+            message = f"$key is $value, but only {num_sampled} clients are sampled per round."
+            hint = "Lower it, or increase `rounds.client_fraction`."
+            raise ScenarioError(message, key="clients.quorum", value=quorum, hint=hint)
+
+    def sample_clients(self, names: Sequence[str], seed: int, round_index: int) -> frozenset[str]:
+        """Sample the clients of a round, deterministically from the seed and round index."""
+        order = make_rng(seed, "", round_index, "participants").permutation(len(names))
+        return frozenset(names[index] for index in order[: self.num_sampled(len(names))])

@@ -1,0 +1,316 @@
+"""Layout, locking and discovery of run directories (one per scenario configuration and seed)."""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from fedkd._utils.cache.stages import StageCache, shared_cache_dir
+from fedkd._utils.files import (
+    append_jsonl,
+    file_lock,
+    read_json,
+    read_jsonl,
+    slugify,
+    suggest_path,
+)
+from fedkd._utils.format_version import check_version, read_marker
+from fedkd._utils.progress import log_stage
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import load_dataset
+from fedkd.errors import DataError, EngineError, Notice
+
+logger = logging.getLogger(__name__)
+
+_DONE = "DONE"
+ROUNDS_DIR = "rounds"
+
+
+def run_name(folder: Path) -> str:
+    """Return the run identifier shared by server and clients, ``<configuration>/<seed>``."""
+    return "/".join(folder.resolve().parts[-2:])
+
+
+def lock_file(folder: Path) -> Path:
+    """Return the path of the lock file for a results directory."""
+    return folder.with_name(f".{folder.name}.lock")
+
+
+@contextmanager
+def lock_run_directory(folder: Path, *, timeout: float = 0.0) -> Iterator[None]:
+    """Hold an exclusive inter-process lock on a results directory.
+
+    Raises:
+        EngineError: If another process still holds the lock after ``timeout`` seconds.
+    """
+    deadline = time.monotonic() + timeout
+    with ExitStack() as lock:
+        while True:
+            try:
+                lock.enter_context(file_lock(lock_file(folder), wait=False))
+                break
+            except BlockingIOError as error:
+                if time.monotonic() >= deadline:
+                    raise EngineError(
+                        f"The run directory $value is in use by {error.strerror}.",
+                        value=str(folder),
+                        code="run_locked",
+                        hint="Try again after that process has finished.",
+                    ) from error
+                time.sleep(0.1)
+        yield
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """Metadata of a prepared run, stored in ``federation.json``.
+
+    Attributes:
+        class_names: Class names, in order.
+        values: Ordinal position of each class, if the dataset declares it.
+        coordinates: Coordinates of each class, if the dataset declares them.
+        clients: Teacher type and, in a simulation, dataset statistics of each client.
+        num_transfer: Size of the transfer set.
+        warnings: Data quality warnings.
+        inputs: Hash of each input file. None in a deployment.
+        num_augmented: Number of augmented samples at the end of the transfer set.
+    """
+
+    class_names: Sequence[str]
+    values: Sequence[float] | None
+    coordinates: Mapping[str, Sequence[float]] | None
+    clients: Mapping[str, Mapping[str, Any]]
+    num_transfer: int
+    warnings: Sequence[str]
+    inputs: Mapping[str, str] | None
+    num_augmented: int = 0
+
+
+@dataclass(frozen=True)
+class RunDirectory:
+    """Paths and logs of a run directory.
+
+    Attributes:
+        root: Path of the directory.
+        round: Zero-based round for per-round paths. None selects the only or last round.
+    """
+
+    root: Path
+    round: int | None = None
+
+    @property
+    def round_dir(self) -> Path:
+        """Directory of the selected round."""
+        return self.root if self.round is None else self.root / ROUNDS_DIR / str(self.round)
+
+    @property
+    def cache(self) -> StageCache:
+        """The cache shared by all runs in the output directory, or else one for this run alone."""
+        layout = re.fullmatch(r"(.*/)[^/]+/[0-9a-f]{12,16}/\d+", str(self.root.absolute()))
+        shared = shared_cache_dir(layout[1]) if layout else None
+        return StageCache(shared or self.root / "cache", shares_stages=shared is not None)
+
+    @property
+    def scenario(self) -> Path:
+        """The scenario file with all overrides applied."""
+        return self.root / "scenario.toml"
+
+    @property
+    def manifest(self) -> Path:
+        """The :class:`Manifest` file. It is written last and marks the run as prepared."""
+        return self.root / "federation.json"
+
+    @property
+    def public(self) -> Path:
+        """Directory of the transfer and test texts, which all clients may read."""
+        return self.root / "public"
+
+    @property
+    def test_labels(self) -> Path:
+        """File of test set labels, which only the server reads."""
+        return self.root / "ground_truth.npz"
+
+    @property
+    def server(self) -> Path:
+        """Directory of the server's labeled data and the model trained on it."""
+        return self.root / "server"
+
+    @property
+    def clients(self) -> Path:
+        """Directory with one private subdirectory per simulated client."""
+        return self.root / "clients"
+
+    @property
+    def deployment(self) -> Path:
+        """File that lists the clients of a deployment. It does not exist in a simulation."""
+        return self.root / "deployment.json"
+
+    @property
+    def origin(self) -> Path:
+        """File with the source run and the excluded clients, written by ``fedkd redistill``."""
+        return self.root / "origin.json"
+
+    @property
+    def transfer_predictions(self) -> Path:
+        """Directory of validated teacher predictions on the transfer set."""
+        return self.round_dir / "teacher_predictions"
+
+    @property
+    def test_predictions(self) -> Path:
+        """Directory of validated teacher predictions on the test set."""
+        return self.round_dir / "test_predictions"
+
+    @property
+    def checkpoint(self) -> Path:
+        """Path of the round's checkpoint, which lists responding clients and prediction hashes."""
+        return self.round_dir / "round.json"
+
+    @property
+    def students(self) -> Path:
+        """Directory with one saved student per method."""
+        return self.round_dir / "students"
+
+    @property
+    def baselines(self) -> Path:
+        """Directory of the baseline models' predictions."""
+        return self.root / "baselines"
+
+    @property
+    def predictions_file(self) -> Path:
+        """File with the test set predictions of all students and baselines."""
+        return self.root / "predictions.npz"
+
+    @property
+    def result(self) -> Path:
+        """File with the metrics of this seed."""
+        return self.root / "result.json"
+
+    @property
+    def done(self) -> bool:
+        """Whether the run is complete."""
+        return (self.root / _DONE).is_file()
+
+    def read_manifest(self) -> Manifest:
+        """Read the manifest of a prepared run."""
+        return Manifest(**read_json(self.manifest))
+
+    def public_inputs(self, name: str) -> Inputs:
+        """Read the samples of the "transfer" or "test" set."""
+        return load_dataset(self.public / f"{name}.jsonl")["inputs"]
+
+    def check_format(self) -> None:
+        """Raise :class:`DataError` if an incompatible version of fedkd wrote this run."""
+        if self.scenario.is_file():
+            hint = "Move it elsewhere and rerun the scenario, or use the version that wrote it."
+            check_version(read_marker(self.root), self.root, DataError, hint)
+
+    def client(self, index: int) -> Path:
+        """Return the directory of a simulated client."""
+        return self.clients / f"{index:04d}"
+
+    def client_key(self, name: str) -> Path:
+        """Return the path of a deployed client's public key."""
+        return self.root / "nodes" / f"{name}.pub"
+
+    def topics_checkpoint(self, round_index: int) -> Path:
+        """Return the file with the shared vocabulary and client metrics of a topic model round."""
+        return self.root / f"round-{round_index}.json"
+
+    def at_round(self, number: int) -> RunDirectory:
+        """Return a copy whose per-round paths refer to round ``number``."""
+        return replace(self, round=number)
+
+    def link_round(self) -> None:
+        """Symlink this round's files into the run root, as in a single-round run."""
+        if self.round is None:
+            return
+        paths = (self.transfer_predictions, self.test_predictions, self.checkpoint, self.students)
+        for path in filter(Path.exists, paths):  # topic models share one store across rounds
+            link = self.root / path.name
+            link.unlink(missing_ok=True)
+            link.symlink_to(path.relative_to(self.root), target_is_directory=path.is_dir())
+
+    def student(self, key: str) -> Path:
+        """Return the directory of a method's student."""
+        return self.students / slugify(key)
+
+    def log(self, name: str, record: Mapping[str, Any]) -> None:
+        """Append one record to ``<name>.jsonl``."""
+        append_jsonl(self.root / f"{name}.jsonl", record)
+
+    @contextmanager
+    def stage(self, name: str) -> Iterator[None]:
+        """Time the enclosed block and log it as a stage of the run."""
+        logger.debug("Starting stage %r in %s", name, self.root)
+        start = time.perf_counter()
+        yield
+        self.end_stage(name, time.perf_counter() - start)
+
+    def end_stage(self, name: str, seconds: float) -> None:
+        """Write a stage's duration to the event log and the progress output."""
+        self.log("events", {"event": "stage", "stage": name, "seconds": seconds})
+        log_stage(name, seconds)
+
+    def warn(self, text: str) -> None:
+        """Write a warning to the event log, to be shown with the results."""
+        fields = {"code": text.code, **text.details} if isinstance(text, Notice) else {}
+        self.log("events", {**fields, "event": "warning", "warning": text})
+
+    def warnings(self) -> list[str]:
+        """Return the logged warnings in order, without duplicates."""
+        events = (record for record in self.records("events") if record["event"] == "warning")
+        return list(dict.fromkeys(Notice(e["warning"], e.get("code", "")) for e in events))
+
+    def records(self, name: str) -> Iterator[dict[str, Any]]:
+        """Yield the records of ``<name>.jsonl``, or nothing if the file does not exist."""
+        yield from read_jsonl(self.root / f"{name}.jsonl")
+
+
+def started_seeds(folder: Path) -> list[RunDirectory]:
+    """Return the run directories at or below ``folder``, finished or not, in any format."""
+    if (folder / "scenario.toml").is_file() and folder.resolve().name.isdecimal():
+        return [RunDirectory(folder)]
+    patterns = ("*/" * depth + "[0-9]*/scenario.toml" for depth in range(5))
+    roots = (file.parent for pattern in patterns for file in folder.glob(pattern))
+    return [RunDirectory(root) for root in sorted(roots) if root.name.isdecimal()]
+
+
+def completed_seeds(run: Path) -> tuple[RunDirectory, ...]:
+    """Return the run directories of completed seeds, sorted by seed.
+
+    Args:
+        run: Directory of a seed, a configuration or a scenario (uses its newest configuration).
+
+    Raises:
+        DataError: If no seed has completed or the run has an incompatible format.
+    """
+    seeds = _newest_finished_seeds(run)
+    for seed in seeds or started_seeds(run):
+        seed.check_format()
+    if not seeds:
+        raise DataError(
+            "No completed run was found in $value.",
+            value=str(run),
+            code="no_completed_run",
+            suggestion=None if run.exists() else suggest_path(run),
+            hint="Pass a directory written by `fedkd run`, such as runs/NAME.",
+        )
+    return seeds
+
+
+def _newest_finished_seeds(run: Path) -> tuple[RunDirectory, ...]:
+    if (run / _DONE).is_file():
+        return (RunDirectory(run),)
+    for pattern in (f"*/{_DONE}", f"*/*/{_DONE}"):
+        files = [file for file in run.glob(pattern) if file.parent.name.isdecimal()]
+        if files:
+            newest = max(files, key=lambda file: file.stat().st_mtime).parent.parent
+            seeds = sorted(int(file.parent.name) for file in files if file.parent.parent == newest)
+            return tuple(RunDirectory(newest / str(seed)) for seed in seeds)
+    return ()

@@ -1,0 +1,196 @@
+"""Build a shared vocabulary from the clients' word counts, optionally with differential privacy."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence, Set
+
+import numpy as np
+
+from fedkd._utils.arrays import GenericArray, UInt8Array
+from fedkd.data.samples import format_truncated
+from fedkd.errors import Notice, QuorumError
+from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.laplace_threshold import WordNoise
+from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
+from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.data.vocabulary import Vocabulary
+
+SEPARATOR = b"\n"
+TOP_WORDS = 10  # Number of words that a client sends to describe each topic.
+
+
+def document_frequencies(
+    texts: Sequence[str], max_words_per_doc: int | None = None
+) -> Counter[str]:
+    """Count the documents containing each word, optionally capping distinct words per document."""
+    counts: Counter[str] = Counter()
+    for text in texts:
+        counts.update(list(dict.fromkeys(text.split()))[:max_words_per_doc])
+    return counts
+
+
+def release_word_counts(
+    texts: Sequence[str],
+    *,
+    min_df: int,
+    noise: tuple[WordNoise, NoiseStream] | None = None,
+) -> dict[str, int]:
+    """Return the words and document frequencies that a client may send to the server.
+
+    With ``noise``, the words and counts together satisfy document-level (ε, δ)-differential
+    privacy. See :mod:`fedkd.federation.privacy.laplace_threshold` for the proof.
+
+    Args:
+        texts: Private documents as space-separated tokens.
+        min_df: Minimum document frequency of a released word, applied after adding noise.
+        noise: Privacy parameters and source of randomness, or None for exact counts.
+    """
+    counts = document_frequencies(texts, None if noise is None else noise[0].max_words_per_doc)
+    names, cutoff = sorted(counts), float(max(min_df, 1))
+    values = np.array([counts[name] for name in names], np.float64)
+    if noise is not None:
+        settings, stream = noise
+        values = settings.add_noise(values, stream)
+        cutoff = max(cutoff, settings.threshold)
+    return {name: round(v) for name, v in zip(names, values.tolist(), strict=True) if v >= cutoff}
+
+
+def build_vocabulary(
+    counts: Sequence[Mapping[str, int]],
+    public: Sequence[str],
+    config: VocabularyConfig,
+    num_documents: int,
+) -> Vocabulary:
+    """Select a sorted vocabulary from client and public document frequencies.
+
+    Args:
+        counts: Document frequencies released by each client.
+        public: Public documents.
+        config: Selection strategy and frequency limits.
+        num_documents: Total number of private and public documents.
+    """
+    public_counts = document_frequencies(public)
+    total: Counter[str] = Counter(public_counts)
+    if config.strategy == "public":
+        counts, num_documents = (), len(public)
+    for released in counts:
+        total.update(released)
+    words = set(total)
+    if config.strategy != "union":
+        words = {w for w, n in total.items() if config.min_df <= n <= config.max_df * num_documents}
+    words = _most_frequent(words, total, counts, public_counts.keys(), config.max_size)
+    return Vocabulary(tuple(sorted(words)))
+
+
+def _most_frequent(
+    words: Set[str],
+    total: Mapping[str, int],
+    counts: Sequence[Mapping[str, int]],
+    public: Set[str],
+    size: int | None,
+) -> set[str]:
+    """Return the ``size`` most frequent words, limiting the influence of any single client.
+
+    A malicious client could invent frequent words. Each client therefore gets an equal quota for
+    words that no other source reports, and words beyond that quota are ranked last.
+    """
+    ranked = sorted(words, key=lambda word: (-total[word], word))
+    if size is None or len(ranked) <= size:
+        return set(ranked)
+    support = Counter(word for released in counts for word in released)
+    sole_source = {
+        word: client
+        for client, released in enumerate(counts)
+        for word in released
+        if support[word] == 1 and word not in public
+    }
+    quota = Counter(dict.fromkeys(range(len(counts)), max(size // max(len(counts), 1), 1)))
+    preferred, overflow = list[str](), list[str]()
+    for word in ranked:
+        client = sole_source.get(word)
+        if client is not None:
+            quota[client] -= 1
+        (preferred if client is None or quota[client] >= 0 else overflow).append(word)
+    return set((preferred + overflow)[:size])
+
+
+def build_shared_vocabulary(
+    counts: Mapping[str, Mapping[str, int]],
+    sizes: Mapping[str, int],
+    public: Sequence[str],
+    topics: TopicsConfig,
+) -> tuple[Vocabulary, tuple[Notice, ...]]:
+    """Build and validate the vocabulary shared by all clients, and return it with any warnings.
+
+    If it exceeds ``MAX_VOCAB_SIZE``, words reported by only one client are dropped, so that a
+    malicious client cannot abort the run by inventing words.
+
+    Args:
+        counts: Document frequencies released by each client.
+        sizes: Number of private documents of each client.
+        public: Public documents.
+        topics: The scenario's ``[topics]`` table.
+
+    Raises:
+        QuorumError: If the vocabulary is too small for the student or too large to encode.
+    """
+    # Cap the counts, or one client could remove any word by inflating it beyond max_df.
+    capped = [
+        {word: min(count, sizes[client]) for word, count in words.items()}
+        for client, words in counts.items()
+    ]
+    config = topics.vocabulary
+    num_documents = len(public) + sum(sizes[client] for client in counts)
+    vocabulary = build_vocabulary(capped, public, config, num_documents)
+    full_size, warnings = len(vocabulary.words), []
+    if full_size > MAX_VOCAB_SIZE:
+        support = Counter(word for words in capped for word in words)
+        common = document_frequencies(public).keys() | {w for w, n in support.items() if n > 1}
+        vocabulary = Vocabulary(tuple(word for word in vocabulary.words if word in common))
+        dropped = full_size - len(vocabulary.words)
+        warnings.append(
+            Notice(
+                f"Dropped {dropped:,} words reported by only one client to fit the vocabulary "
+                "limit. Set `topics.vocabulary.max_size` to keep the most frequent words instead.",
+                code="single_client_words",
+                count=dropped,
+            )
+        )
+    size, minimum = len(vocabulary.words), max(TOP_WORDS, topics.student.num_topics or 20)
+    if size < minimum:
+        raise QuorumError(
+            f"The shared vocabulary has only {size} words, but the student needs {minimum}.",
+            code="vocabulary_too_small",
+            hint=_hint(config),
+        )
+    if size > MAX_VOCAB_SIZE:
+        raise QuorumError(
+            f"The shared vocabulary has {size:,} words, but the limit is {MAX_VOCAB_SIZE:,}.",
+            code="vocabulary_too_large",
+            hint="Set `topics.vocabulary.max_size`, for example to 20000.",
+        )
+    unused = [client for client in counts if counts[client].keys().isdisjoint(vocabulary.words)]
+    if unused and config.strategy != "public":
+        message = f"The vocabulary has no words from {format_truncated(unused)}. {_hint(config)}"
+        warnings.append(Notice(message, code="no_words_contributed", clients=unused))
+    return vocabulary, tuple(warnings)
+
+
+def _hint(config: VocabularyConfig) -> str:
+    if config.strategy == "public":
+        return "Lower `topics.vocabulary.min_df` or increase `topics.public_fraction`."
+    verb, key = ("Lower", "min_client_df") if config.epsilon is None else ("Increase", "epsilon")
+    alternative = "" if config.strategy == "union" else " or lower `topics.vocabulary.min_df`"
+    return f"{verb} `topics.vocabulary.{key}`{alternative}."
+
+
+def pack_words(words: Sequence[str]) -> UInt8Array:
+    """Encode words as newline-separated UTF-8 bytes."""
+    return np.frombuffer(SEPARATOR.join(w.encode() for w in words), np.uint8)
+
+
+def unpack_words(packed: GenericArray) -> list[str]:
+    """Decode the output of :func:`pack_words`. Raises ``UnicodeDecodeError`` for invalid UTF-8."""
+    data = np.asarray(packed, np.uint8).tobytes()
+    return [word.decode() for word in data.split(SEPARATOR)] if data else []

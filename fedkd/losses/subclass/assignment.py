@@ -1,0 +1,211 @@
+"""Assignment of samples to pseudo-subclasses (LELP, Loo et al., arXiv 2409.20449, section 3).
+
+1. Project a teacher's transfer set embeddings onto the null space of its classification head.
+2. Run PCA per class and rotate the axes to even out their variances.
+3. Apply a softmax to the PCA scores to get p(subclass | class).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from typing import Any, Literal
+
+import numpy as np
+from sklearn.cluster import KMeans
+
+from fedkd._utils.arrays import Float64Array, FloatArray, softmax
+from fedkd._utils.seeds import derive_seed, make_rng
+from fedkd.errors import ReleaseError, ScenarioError
+from fedkd.losses.subclass.basis import (
+    MAX_EXACT_PCA_DIM,
+    Basis,
+    Rotation,
+    head_directions,
+    pca_basis,
+    project_out,
+    random_basis,
+    randomized_pca_basis,
+    rotate,
+)
+from fedkd.losses.subclass.statistics import class_moments
+
+Splitter = Literal["pca", "random-projection", "k-means", "random", "uniform", "learned"]
+KMEANS_N_INIT = 4
+
+
+@dataclass(frozen=True)
+class SubclassConfig:
+    """Settings for splitting classes into LELP pseudo-subclasses, shared by all clients.
+
+    Attributes:
+        subclasses: Number of subclasses per class.
+        beta: Softmax temperature, relative to the root mean square of the scores.
+        splitter: ``pca`` as in the paper, ``learned`` for trained subclass outputs, or an ablation.
+        null_projection: Whether to project out the directions used by the classification head.
+        rotation: Rotation applied to the principal axes.
+        seed: Base seed of the rotations. It is set locally and not sent in requests.
+    """
+
+    subclasses: int = 5
+    beta: float = 0.25
+    splitter: Splitter = "pca"
+    null_projection: bool = True
+    rotation: Rotation = "random"
+    seed: int = 0
+
+    def min_embedding_dim(self, num_classes: int) -> int:
+        """Return the smallest embedding dimension with one PCA axis per LELP pseudo-subclass."""
+        if self.splitter != "pca":
+            return 1
+        return self.subclasses + (num_classes if self.null_projection else 0)
+
+    def to_fields(self) -> dict[str, int | float | str]:
+        """Serialize the LELP settings as scalar fields of a request to a client."""
+        settings = {name: value for name, value in asdict(self).items() if name != "seed"}
+        return settings | {"null_projection": int(self.null_projection)}
+
+    @classmethod
+    def from_fields(cls, fields: dict[str, Any]) -> SubclassConfig:
+        """Parse a request's LELP settings, raising ``ReleaseError`` if out of range."""
+        split = cls(
+            int(fields["subclasses"]),
+            float(fields["beta"]),
+            fields["splitter"],
+            bool(int(fields["null_projection"])),
+            fields["rotation"],
+        )
+        for key, value in (("subclasses", split.subclasses), ("beta", split.beta)):
+            if not value > 0:
+                raise ReleaseError("$key must be positive, but it is $value.", key=key, value=value)
+        return split
+
+
+def subclass_conditionals(
+    embeddings: FloatArray,
+    head: FloatArray,
+    membership: Float64Array,
+    split: SubclassConfig,
+    teacher: str,
+) -> Float64Array:
+    """Compute LELP's p(pseudo-subclass | class) for each sample from one teacher's embeddings.
+
+    Args:
+        embeddings: Transfer set embeddings, shape (num_samples, dim).
+        head: Weights of the teacher's last layer, shape (num_classes, dim).
+        membership: Soft class assignments (the consensus), shape (num_samples, num_classes).
+        split: Subclass settings.
+        teacher: Teacher name, used to seed the rotation.
+
+    Returns:
+        Probabilities, shape (num_samples, num_classes, num_subclasses). Small classes get fewer
+        subclasses (see :func:`supported_subclasses`), and the unused ones have probability 0.
+
+    Raises:
+        ReleaseError: If the embeddings are not finite.
+        ScenarioError: If the embedding dimension is too small.
+    """
+    count = split.subclasses
+    if split.splitter == "uniform":
+        return np.full((*membership.shape, count), 1 / count)
+    if split.splitter == "random":
+        generator = make_rng(split.seed, teacher, 0, "random subclasses")
+        return np.eye(count)[generator.integers(count, size=membership.shape)]
+    return softmax(subclass_scores(embeddings, head, membership, split, teacher), split.beta)
+
+
+def subclass_scores(
+    embeddings: FloatArray,
+    head: FloatArray,
+    membership: Float64Array,
+    split: SubclassConfig,
+    teacher: str,
+) -> Float64Array:
+    """Compute unscaled LELP pseudo-subclass logits from teacher embeddings, −∞ for unused ones."""
+    features = project_embeddings(embeddings, head, split)
+    if split.splitter != "k-means":
+        bases = fit_bases(features, membership, split, teacher)
+        scores = [basis.scores(features) for basis in bases]
+    else:
+        scores = [kmeans_scores(features, *args) for args in _per_class(membership, split, teacher)]
+    return stack_scores(scores, split.subclasses)
+
+
+def fit_bases(
+    features: Float64Array, membership: Float64Array, split: SubclassConfig, teacher: str
+) -> list[Basis]:
+    """Fit axes that split classes into LELP pseudo-subclasses, after null-space projection."""
+    moments = class_moments(features, membership) if features.shape[1] <= MAX_EXACT_PCA_DIM else ()
+    bases, seed = [], derive_seed(split.seed, "", 0, "low rank")
+    for label, (weights, count, generator) in enumerate(_per_class(membership, split, teacher)):
+        if not moments:
+            basis = randomized_pca_basis(features, weights, count, seed)
+        elif split.splitter == "random-projection":
+            bases.append(random_basis(moments[label], count, generator))
+            continue
+        else:
+            basis = pca_basis(moments[label], count)
+        bases.append(rotate(basis, generator) if split.rotation == "random" else basis)
+    return bases
+
+
+def stack_scores(scores: list[Float64Array], num_subclasses: int) -> Float64Array:
+    """Stack LELP pseudo-subclass logits to (samples, classes, subclasses), padding with −∞."""
+    stacked = np.full((len(scores[0]), len(scores), num_subclasses), -np.inf)
+    for label, values in enumerate(scores):
+        stacked[:, label, : values.shape[1]] = values
+    return stacked
+
+
+def _per_class(
+    membership: Float64Array, split: SubclassConfig, teacher: str
+) -> Iterator[tuple[Float64Array, int, np.random.Generator]]:
+    """Yield each class's sample weights, number of LELP pseudo-subclasses and random generator."""
+    for label, size in enumerate(membership.sum(axis=0)):
+        generator = make_rng(split.seed, teacher, 0, f"subclasses of label {label}")
+        yield membership[:, label], supported_subclasses(split.subclasses, float(size)), generator
+
+
+def project_embeddings(
+    embeddings: FloatArray, head: FloatArray, split: SubclassConfig
+) -> Float64Array:
+    """Validate LELP embeddings; optionally project them onto the classifier head's null space."""
+    values = np.asarray(embeddings, np.float64)
+    bad = int((~np.isfinite(values)).sum())
+    if bad:
+        raise ReleaseError(
+            "The teacher's $key contain $value NaN or infinite values.", key="embeddings", value=bad
+        )
+    dim, min_dim = values.shape[1], split.min_embedding_dim(len(head))
+    if dim < min_dim:
+        raise ScenarioError(
+            f"LELP needs at least {min_dim} embedding dimensions, but the teacher has $value.",
+            value=dim,
+            code="embedding_too_small",
+            hint="Use a wider teacher, lower `num_subclasses` or set `null_projection = false`.",
+        )
+    return project_out(values, head_directions(head)) if split.null_projection else values
+
+
+def supported_subclasses(num_subclasses: int, num_samples: float) -> int:
+    """Cap a class's number of LELP pseudo-subclasses, as S > 1 of them need 2S + 2 samples."""
+    return max(1, min(num_subclasses, int((num_samples - 2) // 2)))
+
+
+def kmeans_scores(
+    embeddings: Float64Array,
+    weights: Float64Array,
+    num_clusters: int,
+    generator: np.random.Generator,
+) -> Float64Array:
+    """Compute LELP pseudo-subclass logits by weighted k-means, (num_samples, num_clusters).
+
+    The logits are −d²/2 for the distance d to each center, divided by the mean squared distance to
+    the nearest center. Their softmax gives the responsibilities of an isotropic Gaussian mixture.
+    """
+    seed = int(generator.integers(2**31))
+    clusters = KMeans(num_clusters, n_init=KMEANS_N_INIT, random_state=seed)
+    clusters.fit(embeddings, sample_weight=weights)
+    distance = clusters.transform(embeddings) ** 2
+    scale = float(np.average(distance.min(axis=1), weights=weights)) or 1.0
+    return np.asarray(-distance / (2 * scale))

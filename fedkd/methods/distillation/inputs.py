@@ -1,0 +1,62 @@
+"""Conversion of in-memory datasets to model inputs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from fedkd._utils.array_checks import as_array
+from fedkd.data.types import to_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec, as_rows, select_samples
+from fedkd.data.types.text import Texts, is_pair
+from fedkd.errors import ArgumentError
+
+
+def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
+    """Return the samples as a user's own models take them: a numeric array, or else a list."""
+    if isinstance(data, Inputs):
+        return data.to_python()
+    data = as_rows(select_samples(data, columns, key))
+    if not isinstance(data, Tensor) and not (
+        type(data) is np.ndarray and data.dtype.kind in "biuf"
+    ):
+        data = list(data)
+        if not data or any(isinstance(item, str) for item in data):
+            return list(Texts.from_python(data, key))
+        if (
+            is_pair(data[0])
+            or hasattr(data[0], "getbands")
+            or any(np.asarray(row).dtype.kind in "OU" for row in data)
+        ):
+            return data  # text pairs, PIL images or rows with categories
+    array = as_array(key, data)
+    if np.isinf(array).any() or (array.size and np.isnan(array).all()):  # NaN marks a missing value
+        raise ArgumentError("$key contains infinity or only NaN.", key=key, code="not_finite")
+    return array[:, None] if array.ndim == 1 else array
+
+
+def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSpec]:
+    """Return the samples for a built-in model, and the specification for reading similar ones."""
+    if isinstance(data, Inputs):
+        return data, InputSpec.of(data, columns)
+    inputs = to_inputs(samples := read_inputs(data, columns, key), key)
+    if "columns" not in inputs.schema or columns == ["text"]:
+        return inputs, InputSpec.of(inputs, columns)
+    inputs = InputSpec(inputs.name, columns).read(samples, key)
+    return inputs, InputSpec(inputs.name, columns, inputs.schema)
+
+
+def default_columns(data: Any, column: str | Sequence[str]) -> list[str]:
+    """Resolve ``input_column``. A DataFrame of features, without "text", uses all its columns."""
+    is_default = _as_columns(column) == ["text"] and hasattr(data, "select_dtypes")
+    is_table = is_default and "text" not in data and data.select_dtypes("number").shape[1] > 1
+    return _as_columns(data.columns if is_table else column)
+
+
+def _as_columns(column: str | Sequence[str]) -> list[str]:
+    """Normalize an ``input_column`` argument."""
+    return [column] if isinstance(column, str) else list(map(str, column))

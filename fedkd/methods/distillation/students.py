@@ -1,0 +1,185 @@
+"""Students for in-memory data: built-in classifiers and user-defined PyTorch modules."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors.torch import save_model
+from torch import Tensor, nn
+
+from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.files import write_json
+from fedkd._utils.registry import parse_config
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
+from fedkd.methods.distillation.inputs import read_inputs, read_typed
+from fedkd.models import MODELS, Classifier, TrainableModel
+from fedkd.models.base import Epochs, LearningRate, Patience
+from fedkd.models.determinism import single_thread
+from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
+from fedkd.models.student import Prediction
+from fedkd.models.training.trainer import EVAL_BATCH_SIZE, predict_proba
+
+MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
+
+
+@dataclass(frozen=True)
+class RawInputs:
+    """Texts, or a numeric array of shape (num_samples, ...), that need no featurizer."""
+
+    values: list[str] | AnyArray
+    lengths: None = None
+
+    def __len__(self) -> int:
+        return len(self.values)
+
+    def batch(self, indices: Int64Array) -> Any:
+        """Return a copy of the samples at ``indices``."""
+        values = self.values
+        return [values[i] for i in indices] if isinstance(values, list) else values[indices]
+
+
+@dataclass(frozen=True)
+class TrainedClassifier:
+    """A distilled classifier, ready for inference."""
+
+    model: Classifier
+    class_names: tuple[str, ...]
+    spec: InputSpec = field(default_factory=InputSpec)
+
+    def predict(self, inputs: Any) -> Prediction:
+        """Return the class probabilities of each sample."""
+        if isinstance(getattr(self.model, "inner", self.model), ModuleClassifier):
+            inputs = read_inputs(inputs, self.spec.columns, "inputs")
+        else:
+            inputs = self.spec.read(inputs, "inputs")
+        with single_thread():
+            return Prediction(self.class_names, predict_proba(self.model, inputs))
+
+
+def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
+    """Return a module's logits for a list of texts or an array, which is moved to its device."""
+    if not isinstance(batch, list):
+        if not np.isfinite(batch := np.asarray(batch)).all():
+            message = "The inputs of $key contain NaN or infinity."
+            raise ArgumentError(message, key=key, code="not_finite")
+        batch, like = torch.from_numpy(batch.copy()), next(module.parameters(), torch.empty(0))
+        batch = batch.to(like) if batch.is_floating_point() else batch.to(like.device)
+    try:
+        output = module(batch)
+    except (TypeError, AttributeError, RuntimeError) as error:
+        if isinstance(error, torch.OutOfMemoryError):
+            raise
+        hint = "For texts, tokenize in `forward`, or pass a Transformers model by its name."
+        hint = hint if isinstance(batch, list) else f"The batch is {batch.dtype}, {batch.shape}."
+        raise ArgumentTypeError("$key failed: $value.", key=key, value=error, hint=hint) from error
+    logits = getattr(output, "logits", output)
+    if not isinstance(logits, Tensor) or logits.shape[:-1] != (len(batch),):
+        message = "$key must return logits of shape (batch_size, num_classes), got $value."
+        raise ArgumentError(message, key=key, value=getattr(logits, "shape", type(logits).__name__))
+    return logits
+
+
+def eval_logits(module: nn.Module, inputs: Any, key: str) -> Tensor:
+    """Return a module's logits in evaluation mode, and refuse outputs that are probabilities."""
+    batches = (inputs[i : i + EVAL_BATCH_SIZE] for i in range(0, len(inputs), EVAL_BATCH_SIZE))
+    modes = {child: child.training for child in module.modules()}
+    try:
+        with torch.no_grad():
+            logits = torch.cat([forward(module.eval(), b, key).cpu().double() for b in batches])
+    finally:
+        for child, mode in modes.items():
+            child.training = mode
+    if logits.min() >= 0 and (logits.sum(dim=1) - 1).abs().max() < 5e-3:
+        message = "$key must return logits, but it returns probabilities. Remove its softmax."
+        raise ArgumentError(message, key=key, code="not_logits")
+    return logits
+
+
+@dataclass(frozen=True)
+class ModuleClassifier:
+    """Adapter from a user's PyTorch module to the ``Classifier`` protocol."""
+
+    num_classes: int
+    module: nn.Module
+
+    def featurize(self, texts: Any) -> RawInputs:
+        """Wrap the inputs without preprocessing, for a user-defined ``nn.Module`` student."""
+        return RawInputs(texts)
+
+    def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        if self.module.training:  # batch normalization cannot train on a batch of one sample
+            for child in self.module.modules():
+                if isinstance(child, nn.modules.batchnorm._BatchNorm):
+                    child.train(len(indices) > 1)
+        return forward(self.module, inputs.batch(indices), "student")
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the weights for ``safetensors.torch.load_model``, and the class names."""
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / METADATA_FILE).unlink(missing_ok=True)
+        save_model(self.module, str(folder / WEIGHTS_FILE))
+        write_json(folder / "classes.json", {"class_names": list(class_names)})
+
+
+class ModuleConfig(TrainableModel):
+    """A user's PyTorch module and its training hyperparameters."""
+
+    cosine_decay = True
+
+    model: Any
+    epochs: Epochs = 100
+    learning_rate: LearningRate = 0.003
+    patience: Patience = 10
+
+    def build(self, num_classes: int, *, fit_inputs: Any, **_: Any) -> Classifier:
+        """Wrap the module after checking its outputs on a few samples."""
+        if (width := eval_logits(self.model, fit_inputs[:8], "student").shape[1]) != num_classes:
+            message = f"$key must have {num_classes} outputs, but it has $value."
+            raise ArgumentError(message, key="student", value=width)
+        return ModuleClassifier(num_classes, self.model)
+
+    @classmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
+        """Raise ``NotImplementedError``: a user-defined ``nn.Module`` cannot be rebuilt here."""
+        raise NotImplementedError
+
+
+def parse_student(
+    student: Any, data: Any, columns: list[str], **overrides: Any
+) -> tuple[TrainableModel, Any, InputSpec]:
+    """Return the ``student`` with all set ``overrides``, its inputs and their specification."""
+    given = student if isinstance(student, Mapping) else {"model": student}
+    table = {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
+    if "num_subclasses" in table:
+        raise ArgumentError("$key only applies to teachers.", key="student.num_subclasses")
+    model = table.get("model")
+    if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
+        inputs = read_inputs(data, columns, "transfer")
+        module = _extend(parse_config(ModuleConfig, table, "student"), "patience", len(inputs))
+        return module, inputs, InputSpec(columns=columns)
+    inputs, spec = read_typed(data, columns, "transfer")
+    model = table.setdefault("model", inputs.default_model)
+    config = MODELS.parse(table, "student") if isinstance(model, str) else None
+    if not isinstance(config, TrainableModel):
+        message = "$key must be a trainable `nn.Module` or model type such as 'bow', got $value."
+        raise ArgumentTypeError(message, key="student", value=str(model))
+    try:
+        config.check_inputs(inputs, "student")
+    except ModelError as error:
+        raise ArgumentError.from_errors([error]) from None
+    config.check_files()
+    return _extend(config, "epochs", len(inputs)) if model == "bow" else config, inputs, spec
+
+
+def _extend(config: TrainableModel, key: str, num_samples: int) -> TrainableModel:
+    """Increase the epoch count ``key`` to about ``MIN_STEPS`` steps, unless the user set it."""
+    epochs = max(getattr(config, key), MIN_STEPS // math.ceil(num_samples / config.batch_size or 1))
+    return config if key in config.model_fields_set else config.model_copy(update={key: epochs})

@@ -1,0 +1,168 @@
+"""Prediction with in-memory teachers of any type, and alignment of their classes by name."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from functools import partial
+from os import PathLike, fspath
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import torch
+from torch import Tensor, nn
+
+from fedkd._utils.array_checks import as_array, check_distributions
+from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.text import is_pair
+from fedkd.errors import ArgumentError, ArgumentTypeError, rescope_error_key
+from fedkd.methods.distillation.students import TrainedClassifier, eval_logits
+from fedkd.models.serialization import METADATA_FILE
+from fedkd.models.student import Prediction
+from fedkd.models.teachers.base import parse_predictions
+from fedkd.models.teachers.frozen import FrozenTeacher
+
+Names = tuple[str, ...]
+NamedProbs = tuple[Names | None, AnyArray]
+
+
+def by_teacher(values: Any, key: str, teachers: Mapping[Any, Any] | None = None) -> dict[Any, Any]:
+    """Convert a dict, list, stacked array or single item to a dict with one item per teacher."""
+    if isinstance(values, Mapping | pd.Series):
+        items = dict(values)
+    else:
+        if isinstance(values, Tensor | np.ndarray) and values.ndim in (1, 3):
+            values = list(values if values.ndim == 1 else values.swapaxes(0, 1))
+        items = dict(enumerate(values if isinstance(values, list | tuple) else [values]))
+        if teachers and len(items) == len(teachers):
+            items = dict(zip(teachers, items.values(), strict=True))
+    if not items or (teachers and items.keys() != teachers.keys()):
+        message = "$key must have one entry per teacher, but its entries are $value."
+        raise ArgumentError(message, key=key, value=list(items))
+    return {name: items[name] for name in teachers or items}
+
+
+def as_names(classes: Iterable[Any], key: str) -> Names:
+    """Convert distinct class labels to strings, treating 1.0 as 1."""
+    labels = classes.tolist() if hasattr(classes, "tolist") else classes
+    names = tuple(str(c).removesuffix(".0") if isinstance(c, float) else str(c) for c in labels)
+    if isinstance(classes, str | set | Mapping) or not names or len(set(names)) < len(names):
+        raise ArgumentError("$key must list distinct classes, got $value.", key=key, value=classes)
+    return names
+
+
+def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> NamedProbs:
+    """Return a teacher's class names, if any, and probabilities, shape (num_samples, num_outputs).
+
+    ``inputs`` are the texts or array that were read from the user's ``transfer`` argument.
+    """
+    teacher = _unwrap(teacher)
+    names: Any = None
+    if isinstance(teacher, str | PathLike):
+        if not isinstance(inputs, list) and not Path(teacher, METADATA_FILE).is_file():
+            hint = "For numeric inputs, pass the loaded model."
+            raise ArgumentTypeError("A model name in $key needs text inputs.", key=key, hint=hint)
+        with rescope_error_key("teacher.name", key), rescope_error_key("model.name", key):
+            spec = InputSpec.load(Path(teacher))
+            by_name = isinstance(transfer, pd.DataFrame) and len(spec.columns) > 1
+            samples = spec.read(transfer, "transfer") if by_name else inputs
+            names, probs = FrozenTeacher(name=fspath(teacher)).predict_raw(samples)
+    elif isinstance(teacher, nn.Module):
+        probs = eval_logits(teacher, inputs, key).softmax(dim=1).numpy()
+        if labels := getattr(getattr(teacher, "config", None), "id2label", None):
+            names = [labels[index] for index in range(len(labels))]
+    elif hasattr(teacher, "predict_proba"):
+        by_name = isinstance(transfer, pd.DataFrame) and hasattr(teacher, "feature_names_in_")
+        features = transfer.filter(items=teacher.feature_names_in_) if by_name else inputs
+        names, probs = _parse(teacher.predict_proba(features), key)
+        names = names or getattr(teacher, "classes_", None)
+    elif isinstance(teacher, TrainedClassifier):
+        by_name = isinstance(transfer, pd.DataFrame) and len(teacher.spec.columns) > 1
+        names, probs = _parse(teacher.predict(transfer if by_name else inputs), key)
+    elif callable(teacher):
+        copy = transfer.clone() if isinstance(transfer, Tensor) else inputs.copy()
+        with torch.no_grad():
+            names, probs = _parse(teacher(copy), key)
+    else:
+        if isinstance(teacher, pd.DataFrame) and isinstance(transfer, pd.DataFrame | pd.Series):
+            index = transfer.index if _is_positional(teacher.index) else teacher.index
+            if not index.equals(transfer.index):
+                raise ArgumentError("$key must have the same row index as `transfer`.", key=key)
+        names, probs = _parse(teacher, key)
+    if probs.shape[:-1] != (len(inputs),) or (names is None and probs.shape[1] < 2):
+        message = f"$key must give probabilities of shape ({len(inputs)}, num_classes), got $value."
+        raise ArgumentError(message, key=key, value=probs.shape)
+    check_distributions(key, probs)
+    return None if names is None else as_names(names, key), probs
+
+
+def _unwrap(teacher: Any) -> Any:
+    """Adapt a bound ``predict_proba`` or a Transformers pipeline to expose its class names."""
+    if getattr(teacher, "__name__", None) == "predict_proba":
+        return getattr(teacher, "__self__", teacher)
+    if getattr(teacher, "task", None) in ("text-classification", "sentiment-analysis"):
+        return partial(_predict_pipeline, teacher)
+    return teacher
+
+
+def _predict_pipeline(pipeline: Any, texts: list[str]) -> Any:
+    inputs = [{"text": x[0], "text_pair": x[1]} if is_pair(x) else x for x in texts]
+    outputs = pipeline(inputs, top_k=None, truncation=True)  # sorted by score, not by class
+    scores = pd.DataFrame([{item["label"]: item["score"] for item in row} for row in outputs])
+    return scores[[name for _, name in sorted(pipeline.model.config.id2label.items())]]
+
+
+def _parse(output: Any, key: str) -> NamedProbs:
+    if isinstance(output, Prediction):
+        return output.classes, output.probabilities
+    if isinstance(output, pd.DataFrame) and not _is_positional(output.columns):
+        return as_names(output.columns, key), as_array(key, output)
+    try:
+        if isinstance(output, list) and output and isinstance(output[0], Mapping):
+            return parse_predictions(output)
+        return None, as_array(key, output)
+    except (TypeError, ValueError) as error:
+        message = "$key must be class probabilities or a model that predicts them, got $value."
+        raise ArgumentTypeError(message, key=key, value=type(output).__name__) from error
+
+
+def _is_positional(index: Any) -> bool:
+    return isinstance(index, pd.RangeIndex) and (index.start, index.step) == (0, 1)
+
+
+def infer_classes(outputs: Mapping[str, NamedProbs], *, order_matters: bool) -> Names:
+    """Infer the ordered class names from the teachers' outputs, unless they are ambiguous."""
+    named = [names for names, _ in outputs.values() if names is not None]
+    widths = [probs.shape[1] for names, probs in outputs.values() if names is None]
+    union = set().union(*named)
+    if widths:
+        if union <= set(indices := tuple(map(str, range(widths[0])))):
+            return indices
+    elif all(name.removeprefix("-").isdecimal() for name in union):
+        return tuple(sorted(union, key=int))
+    elif len(longest := max(named, key=len)) == len(union) and not order_matters:
+        return longest
+    message = "$key is required to define the classes and their order. The teachers have $value."
+    raise ArgumentError(message, key="class_names", value=sorted(union))
+
+
+def align_classes(output: NamedProbs, classes: Names, key: str) -> Float32Array:
+    """Reorder a teacher's columns to match ``classes``, with zeros for the classes it lacks."""
+    names, probs = output[0] or classes, output[1]
+    if probs.shape[1] != len(names):
+        message = f"$key must have one column for each of {len(names)} classes, but it has $value."
+        raise ArgumentError(message, key=key, value=probs.shape[1])
+    columns = {name: index for index, name in enumerate(classes)}
+    if columns.keys().isdisjoint(names):  # the teacher may have been trained on class indices
+        columns = {f"LABEL_{index}": index for index in range(len(classes))}
+        if not any(re.fullmatch(r"[-.\d]+", name) for name in classes):
+            columns |= {str(index): index for index in range(len(classes))}
+    if unknown := [name for name in names if name not in columns]:
+        message = "$key has the classes $value, which are not in `class_names`."
+        raise ArgumentError(message, key=key, value=unknown, code="unmapped_classes")
+    aligned = np.zeros((len(probs), len(classes)), np.float32)
+    aligned[:, [columns[name] for name in names]] = probs
+    return aligned

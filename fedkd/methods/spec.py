@@ -1,0 +1,48 @@
+"""The ``[[method]]`` tables, and the result names that methods may use."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Literal
+
+from pydantic import Field
+
+from fedkd._utils.files import (
+    slugify,
+)
+from fedkd.config import (
+    ExtensibleConfig,
+)
+from fedkd.errors import ScenarioError
+
+
+class MethodSpec(ExtensibleConfig):
+    """A distillation method. Each [[method]] table trains a separate student."""
+
+    name: str = Field(description="Distillation method, which determines the other valid keys.")
+
+
+_BASELINE_NAMES = re.compile(
+    "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble|server-model"
+    "|local-only|fedavg|fedprox"
+)
+
+
+def check_student_names(keys: Sequence[str]) -> None:
+    """Reject student names that collide with a baseline or, as directory names, with each other."""
+    folders: set[str] = set()
+    for index, key in enumerate(keys):
+        folder = slugify(key).lower()  # some file systems are case-insensitive
+        if folder in folders or _BASELINE_NAMES.fullmatch(key):
+            owner = "an earlier method" if folder in folders else "a baseline"
+            raise ScenarioError(
+                f"The result name $value of $key is already used by {owner}.",
+                key=f"method.{index}",
+                value=key,
+                hint=f"Set a unique name, such as `display_name = 'my-{key}'`.",
+            )
+        folders.add(folder)
+
+
+BaselineName = Literal["fedavg", "fedprox", "local-only", "centralized"]

@@ -1,0 +1,72 @@
+"""Requests for teachers' LELP pseudo-subclasses or embeddings, sent after prediction averaging."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+
+from fedkd._utils.arrays import Float16Array
+from fedkd.errors import ReleaseError
+from fedkd.losses.subclass.assignment import SubclassConfig
+
+FollowUpKind = Literal["subclasses", "embeddings"]
+FOLLOW_UP_KINDS: tuple[FollowUpKind, ...] = ("subclasses", "embeddings")
+ALLOWED_QUERIES_FILE = "allowed-queries.json"  # a deployed client's allowlist, from its scenario
+
+
+@dataclass(frozen=True)
+class FollowUpQuery:
+    """A request for teacher embeddings or LELP pseudo-subclass probabilities on the transfer set.
+
+    Attributes:
+        kind: Whether to release subclass probabilities or embeddings.
+        split: Subclass settings.
+        membership: Soft class assignments, shape (num_samples, num_classes). They are the
+            consensus, so that all teachers split the same groups of samples.
+    """
+
+    kind: FollowUpKind
+    split: SubclassConfig
+    membership: Float16Array
+
+    @property
+    def name(self) -> str:
+        """ID of this request for embeddings or LELP pseudo-subclasses: its kind and a hash."""
+        return query_name(self.kind, self.split, self.membership)
+
+
+def describe_query(kind: str, split: SubclassConfig, num_samples: int) -> str:
+    """Describe released LELP pseudo-subclasses or embeddings for a client's privacy ledger."""
+    if kind == "subclasses" and split.splitter == "learned":
+        return f"{split.subclasses} subclasses learned during teacher training"
+    subject = f"{kind}, null projection {'on' if split.null_projection else 'off'}"
+    if kind == "embeddings":
+        return subject
+    return f"{split.subclasses} {subject}, fitted on {num_samples} public samples"
+
+
+def query_name(kind: str, split: SubclassConfig, membership: Float16Array) -> str:
+    """Return the storage key of a request for teacher embeddings or LELP pseudo-subclasses."""
+    hasher = hashlib.sha256(json.dumps(split.to_fields(), sort_keys=True).encode())
+    hasher.update(np.ascontiguousarray(membership, np.float16).tobytes())
+    return f"{kind}-{hasher.hexdigest()[:12]}"
+
+
+def encode_membership(membership: Float16Array) -> str:
+    """Encode the soft class labels for LELP clustering as a base64 string of float16 values."""
+    return base64.b64encode(np.ascontiguousarray(membership, np.float16).tobytes()).decode("ascii")
+
+
+def decode_membership(text: str, num_classes: int) -> Float16Array:
+    """Decode the soft class labels used for LELP clustering, or raise :class:`ReleaseError`."""
+    try:
+        values = np.frombuffer(base64.b64decode(text, validate=True), np.float16)
+        return values.reshape(-1, num_classes)
+    except ValueError as error:
+        message = f"$key must be a base64-encoded float16 matrix with {num_classes} columns."
+        raise ReleaseError(message, key="membership", value=len(text)) from error

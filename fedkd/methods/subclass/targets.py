@@ -1,0 +1,104 @@
+"""Distillation targets over LELP pseudo-subclasses (within-class clusters) from teacher outputs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, softmax
+from fedkd.errors import Notice, ScenarioError
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.losses.subclass.assignment import SubclassConfig, subclass_conditionals
+from fedkd.methods.subclass.query import FollowUpQuery
+
+
+def tempered_subclasses(
+    consensus: Float64Array, conditional: Float64Array, beta: float, temperature: float
+) -> Float64Array:
+    """Return the targets softmax(z/τ) over all within-class clusters that the teachers learned.
+
+    The teacher logits z are recovered, up to a constant, as log p̄ + log softmax_s(β log r).
+
+    Args:
+        consensus: Class probabilities p̄, shape (num_samples, num_classes).
+        conditional: Probabilities r, shape (num_samples, num_heads, num_classes, num_subclasses).
+        beta: Temperature β at which the teachers computed r = softmax_s(z/β).
+        temperature: Distillation temperature τ.
+    """
+    with np.errstate(divide="ignore"):  # a subclass of probability 0 has the logit −∞
+        log_within = np.log(softmax(beta * np.log(conditional)))
+    scores = np.log(consensus)[:, None, :, None] + log_within
+    return softmax(scores.reshape(*scores.shape[:2], -1), temperature).reshape(scores.shape)
+
+
+def read_follow_ups(predictions: TeacherPredictions, query: FollowUpQuery) -> list[Float64Array]:
+    """Load each teacher's embeddings or LELP pseudo-subclass outputs, NaN for missing samples."""
+    return [
+        np.asarray(predictions.read_follow_up(client, query.name), np.float64)
+        for client in predictions.clients
+    ]
+
+
+def split_embeddings(
+    predictions: TeacherPredictions,
+    query: FollowUpQuery,
+    consensus: Float64Array,
+    split: SubclassConfig,
+) -> Float64Array:
+    """Compute LELP pseudo-subclass probabilities on the server from the clients' embeddings.
+
+    The shape is (num_samples, num_teachers, num_classes, num_subclasses), with NaN if missing.
+    """
+    split = replace(split, null_projection=False)
+    shape = (predictions.num_samples, len(predictions.clients), predictions.num_classes)
+    result = np.full((*shape, split.subclasses), np.nan)
+    replies = read_follow_ups(predictions, query)
+    for teacher, (client, embeddings) in enumerate(zip(predictions.clients, replies, strict=True)):
+        indices = np.flatnonzero(~np.isnan(embeddings).any(axis=1))
+        if len(indices):
+            no_head = np.zeros((predictions.num_classes, embeddings.shape[1]))
+            result[indices, teacher] = subclass_conditionals(
+                embeddings[indices], no_head, consensus[indices], split, client
+            )
+    return result
+
+
+def oracle_subclasses(
+    predictions: TeacherPredictions, consensus: Float64Array
+) -> tuple[Float64Array, tuple[str, ...]]:
+    """Return true fine-grained labels as one-hot LELP pseudo-subclass targets, and a warning."""
+    if predictions.fine_labels is None:
+        raise ScenarioError(
+            "$key is $value, which requires fine-grained labels for the transfer set.",
+            key="splitter",
+            value="oracle",
+            hint="Set `data.domain_column` to the column of these labels, or use another splitter.",
+        )
+    names, fine_labels = np.unique(predictions.fine_labels, return_inverse=True)
+    votes = np.stack([consensus[fine_labels == index].mean(axis=0) for index in range(len(names))])
+    parent = votes.argmax(axis=1)
+    position = np.array([int((parent[:i] == label).sum()) for i, label in enumerate(parent)])
+    count = int(np.bincount(parent).max())
+    result = np.full((predictions.num_samples, predictions.num_classes, count), 1 / count)
+    one_hot = np.eye(count)[position[fine_labels]]
+    result[np.arange(predictions.num_samples), parent[fine_labels]] = one_hot
+    text = f"The result is an upper bound: it uses {len(names)} ground-truth fine-grained labels."
+    return result[:, None], (Notice(text, code="oracle_subclasses"),)
+
+
+def missing_subclass_warnings(
+    predictions: TeacherPredictions, replies: Sequence[Float64Array]
+) -> tuple[str, ...]:
+    """Return a warning per teacher and class with too few samples for LELP's pseudo-subclasses."""
+    notes = []
+    for client, reply in zip(predictions.clients, replies, strict=True):
+        counts = (np.nan_to_num(reply).max(axis=0) > 0).sum(axis=1)
+        for label in np.flatnonzero((counts > 0) & (counts < reply.shape[2])):
+            text = (
+                f"{client}: class {label} only has enough samples for {counts[label]} of "
+                f"{reply.shape[2]} subclasses."
+            )
+            notes.append(Notice(text, code="too_few_subclasses"))
+    return tuple(notes)

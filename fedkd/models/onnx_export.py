@@ -1,0 +1,209 @@
+"""Export of a saved student to ONNX."""
+
+from __future__ import annotations
+
+import json
+import logging
+import shutil
+import warnings
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from fedkd._utils.arrays import FloatArray
+from fedkd._utils.imports import import_optional
+from fedkd._utils.runtime import RuntimeConfig, use_runtime
+from fedkd._utils.seeds import make_rng
+from fedkd.data.types.text import TextPairs
+from fedkd.errors import ModelError
+from fedkd.models import classifier
+from fedkd.models.base import (
+    CLASS_NAMES_KEY,
+    OUTPUT_NAME,
+    PAIRS_KEY,
+    ExportableClassifier,
+    ExportSpec,
+)
+from fedkd.models.determinism import single_thread
+from fedkd.models.hf.loading import quiet_transformers
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.training import trainer
+
+OPSET = 20
+NUM_PROBE_SAMPLES = 60
+SAMPLE_TEXTS = (
+    "The service was slow, but the food is very good and I would go there again.",
+    "DÉJÀ VU: the naïve café of Ξένος is closed; привет, 漢字! It's re-read_this no. 42½.",
+    "a",
+    "",
+)
+TOLERANCE = 1e-4  # maximum absolute error of an exported probability
+
+
+@dataclass(frozen=True)
+class ExportResult:
+    """Summary of a verified ONNX export.
+
+    Attributes:
+        num_samples: Number of samples on which the export was compared with the student.
+        max_abs_error: Largest absolute difference between their probabilities.
+        class_names: Class names in output order.
+        input_description: Human-readable description of the inputs.
+        snippet: Example code that builds the inputs.
+    """
+
+    file: Path
+    num_samples: int
+    max_abs_error: float
+    class_names: tuple[str, ...]
+    input_description: str
+    snippet: str
+
+    def __str__(self) -> str:
+        deviation = f"max absolute error {self.max_abs_error:.1g} on {self.num_samples} samples"
+        return f"onnx     {self.file}  ({deviation})"
+
+
+@use_runtime(RuntimeConfig(device="cpu"))
+def export_onnx(student: Path, file: Path) -> ExportResult:
+    """Export a saved classifier as an ONNX model that outputs class probabilities.
+
+    The file is only written after its predictions have been verified against the student's.
+
+    Args:
+        student: Directory of the saved student.
+        file: Output path. The model's tokenizer, if any, is saved in the same directory.
+
+    Raises:
+        ModelError: If the model cannot be exported, a package is missing, the predictions differ,
+            or another model's tokenizer would be overwritten.
+    """
+    check_export_target(file)
+    model, names = classifier.load_classifier(student), classifier.load_class_names(student)
+    inner, layout = model, DEFAULT_LAYOUT
+    if isinstance(model, MarginalizedClassifier):
+        inner, layout = model.inner, model.layout
+    if not isinstance(inner, ExportableClassifier):
+        raise ModelError(
+            "The model type of the student $value does not support ONNX export.",
+            key="student",
+            value=str(student),
+            hint="Use a 'bow', 'mlp', 'cnn', 'encoder' or 'transformer' student.",
+        )
+    spec = inner.export_spec()
+    texts = spec.probe_texts or probe_texts()
+    if getattr(inner, "pairs", False):
+        texts = TextPairs(pairwise(filter(None, texts)))
+        spec = replace(spec, metadata={**spec.metadata, PAIRS_KEY: "yes"})
+    with TemporaryDirectory(prefix="fedkd-export-") as folder:
+        staged = Path(folder) / file.name
+        if spec.tokenizer is not None:
+            spec.tokenizer.save_pretrained(folder)
+            _check_no_overwrite(staged.parent, file)
+        staged.write_bytes(
+            build_graph(spec, layout, {CLASS_NAMES_KEY: json.dumps(names), **spec.metadata})
+        )
+        with single_thread():
+            original = trainer.predict_proba(model, texts)
+        _, exported = FrozenTeacher(name=str(staged)).predict_raw(texts)
+        difference = check_outputs(exported, original, TOLERANCE)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        for source in Path(folder).iterdir():
+            shutil.copyfile(source, file.with_name(source.name))
+    return ExportResult(file, len(texts), difference, names, spec.input_description, spec.snippet)
+
+
+def check_export_target(file: Path) -> None:
+    """Raise :class:`ModelError` if the extension is wrong or an ONNX package is missing."""
+    if file.suffix != ".onnx":
+        name = file.with_suffix(".onnx").name
+        message = "The output file $value must have the extension .onnx."
+        raise ModelError(message, key="file", value=str(file), suggestion=name)
+    for package in ("onnxruntime", "onnx", "onnxscript"):
+        import_optional(package, "export")
+
+
+class ProbabilityWrapper(nn.Module):
+    """Wrapper that converts logits of classes or within-class clusters to class probabilities."""
+
+    def __init__(self, network: nn.Module, layout: OutputLayout) -> None:
+        super().__init__()
+        self.network, self.layout = network, layout
+
+    def forward(self, *inputs: Tensor) -> Tensor:
+        """Return probabilities, shape (batch_size, num_classes)."""
+        outputs = self.network(*inputs)
+        logits = outputs if self.layout == DEFAULT_LAYOUT else self.layout.class_logits(outputs)
+        return torch.softmax(logits, dim=1)
+
+
+def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]) -> bytes:
+    """Serialize the network, its optional preprocessor and the metadata as one ONNX model."""
+    axes = ("rows", "tokens")[: spec.num_dynamic_axes]
+    logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # warns if torchvision is missing
+    dims = {index: torch.export.Dim(axis) for index, axis in enumerate(axes)}
+    try:
+        with warnings.catch_warnings(), quiet_transformers():
+            warnings.simplefilter("ignore")
+            program: Any = torch.onnx.export(
+                ProbabilityWrapper(spec.module.cpu().eval(), layout),
+                tuple(spec.example_inputs.values()),
+                input_names=list(spec.example_inputs),
+                output_names=[OUTPUT_NAME],
+                dynamic_shapes=(tuple(dims for _ in spec.example_inputs),),
+                opset_version=OPSET,
+                dynamo=True,
+                verbose=False,
+            )
+            graph = program.model_proto
+    except Exception as error:  # unsupported operations raise many exception types
+        reason = " ".join(str(error).split())[:160]
+        message = f"PyTorch cannot export the student ({reason}). Try another architecture."
+        raise ModelError(message, key="student", value=type(spec.module).__name__) from error
+    onnx = import_optional("onnx", "export")
+    if spec.preprocessor is not None:
+        names = [(name, name) for name in spec.example_inputs]
+        graph = onnx.compose.merge_models(spec.preprocessor(), graph, names)
+    onnx.helper.set_model_props(graph, metadata)
+    return bytes(graph.SerializeToString())
+
+
+def probe_texts() -> list[str]:
+    """Return texts for verifying an export: prose, Unicode edge cases and random words."""
+    letters = np.array(list("aeiourstlnmdkp"))
+    rng = make_rng(0, "", 0, "probe")
+    sizes = rng.integers(1, 9, (NUM_PROBE_SAMPLES, 40))
+    synthetic = [" ".join("".join(rng.choice(letters, size)) for size in row) for row in sizes]
+    return [*SAMPLE_TEXTS, *synthetic]
+
+
+def check_outputs(exported: FloatArray, original: FloatArray, tolerance: float) -> float:
+    """Return the export's maximum absolute error, or raise if it exceeds the tolerance."""
+    difference = float(np.abs(exported - original).max())
+    if not difference <= tolerance:
+        raise ModelError(
+            f"The ONNX probabilities differ from the student's by $value (limit {tolerance:g}).",
+            value=difference,
+            code="export_mismatch",
+            hint="Install the versions of torch, onnxscript and onnxruntime that fedkd requires.",
+        )
+    return difference
+
+
+def _check_no_overwrite(staging_dir: Path, file: Path) -> None:
+    for source in staging_dir.iterdir():
+        target = file.with_name(source.name)
+        if target.is_file() and target.read_bytes() != source.read_bytes():
+            raise ModelError(
+                f"Exporting to $value would overwrite another model's {target.name}.",
+                key="file",
+                value=str(file),
+                hint="Export to a separate directory.",
+            )

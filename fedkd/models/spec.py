@@ -1,0 +1,53 @@
+"""The ``[teacher]`` and ``[student]`` tables, which name a model type and its settings."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic import Field
+
+from fedkd.config import (
+    ExtensibleConfig,
+    OverrideConfig,
+    apply_overrides,
+)
+
+
+class BaseModelSpec(ExtensibleConfig):
+    """Raw model settings, which ``fedkd.models`` validates later."""
+
+    model: str | None = Field(None, description="Model type. Inherited if not set.")
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The model type and settings, as stored in ``client.json`` and ``client.toml``."""
+        kind = {} if self.model is None else {"model": self.model}
+        return {**(self.model_extra or {}), **kind}
+
+
+class ModelSpec(BaseModelSpec):
+    """The type and hyperparameters of a teacher or student model."""
+
+    model: str = Field("bow", description="Model type. The default follows `data.input_type`.")
+
+
+class TeacherOverride(OverrideConfig, BaseModelSpec):
+    """Teacher settings that apply only to specific clients."""
+
+
+class TeacherSpec(ModelSpec):
+    """The teacher model of every client, unless overridden."""
+
+    override: tuple[TeacherOverride, ...] = ()
+
+    def for_client(self, index: int, name: str) -> ModelSpec:
+        """Return the settings of one client's teacher."""
+        settings = self.settings
+        for override in self.override:
+            # A transformer's hidden size is unrelated to that of a small classification head.
+            models = {settings["model"], override.model}
+            switches = "transformer" in models and models & {"bow", "encoder"}
+            if switches and override.applies_to(index, name):
+                settings.pop("hidden_size", None)
+            settings = apply_overrides(settings, [override], index, name)
+        return ModelSpec(**settings)

@@ -1,0 +1,266 @@
+"""Base classes for pretrained teachers, which fedkd queries but never trains.
+
+To add a teacher type, subclass :class:`PretrainedTeacher`, or :class:`LabelMappedTeacher` if the
+model defines its class names. See :mod:`fedkd.models.base` for a plugin example.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar, Literal
+
+import numpy as np
+from pydantic import Field
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.remote_files import fetch_input
+from fedkd._utils.seeds import make_rng
+from fedkd.config import PositiveInt
+from fedkd.data.label_sets import LabelSet
+from fedkd.data.types import to_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.errors import FedkdError, ModelError, closest
+from fedkd.models.base import ModelConfig
+from fedkd.models.determinism import single_thread
+
+MIN_MASS = 1e-6  # a prediction with less mass on the scenario's classes counts as missing
+TOLERANCE = 1e-3  # allowed deviation of a sum of probabilities from 1
+
+
+@dataclass(frozen=True)
+class TeacherContext:
+    """Client-side information passed to a pretrained teacher.
+
+    Attributes:
+        class_names: Class names in the order used by the federation.
+        examples: Private few-shot examples as (text, class index) pairs.
+        cache_dir: Directory for caching expensive queries.
+    """
+
+    class_names: tuple[str, ...]
+    examples: tuple[tuple[str, int], ...] = ()
+    cache_dir: Path | None = None
+
+    def relabel(self, label_set: LabelSet | None) -> TeacherContext:
+        """Express the classes and examples in the client's own label set, if it has one."""
+        if label_set is None:
+            return self
+        stored = list(label_set.classes.values())
+        examples = tuple((text, stored.index(label_set.groups[y])) for text, y in self.examples)
+        return TeacherContext(tuple(label_set.classes), examples, self.cache_dir)
+
+
+class PretrainedTeacher(ModelConfig):
+    """Base class for inference-only teachers.
+
+    Attributes:
+        sends_texts: Whether queries leave the client's machine, which limits them to public texts.
+        accepts_any_text: Whether it can predict on arbitrary texts, unlike a predictions file.
+        is_self_contained: Whether its settings and ``files`` determine its predictions. If not,
+            other runs only reuse them under the same ``run.code_version``.
+    """
+
+    sends_texts: ClassVar[bool] = False
+    accepts_any_text: ClassVar[bool] = True
+    is_self_contained: ClassVar[bool] = False
+
+    num_train_samples: PositiveInt | None = Field(
+        None,
+        description="Size of the pretrained teacher's training set, used to weight teachers by "
+        "size. The default is the median of the other teachers.",
+    )
+
+    @property
+    def num_shots(self) -> int:
+        """Number of few-shot examples per class. The teacher sees no other private samples."""
+        return 0
+
+    @abstractmethod
+    def predict_proba(self, texts: Sequence[str], context: TeacherContext) -> Float64Array:
+        """Return class probabilities, shape (num_texts, num_classes).
+
+        A row may sum to less than 1 if the teacher has extra classes. Zeros mean no prediction.
+        """
+
+    def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
+        """Smoke-test the teacher on public texts and return any warnings.
+
+        Raises:
+            FedkdError: If the teacher cannot predict on these texts.
+        """
+        require_predictions(self, query_teacher(self, longest_samples(texts), context)[0])
+        return ()
+
+    def estimate_seconds(self, num_texts: int) -> float:
+        """Return a lower bound on the time to predict on ``num_texts`` texts, or 0 if unknown."""
+        return 0.0
+
+    def describe_usage(self, texts: Sequence[str], context: TeacherContext) -> str:
+        """Describe the API usage incurred for these texts, or return "" if there was none."""
+        return ""
+
+
+class LabelMappedTeacher(PretrainedTeacher):
+    """A pretrained teacher whose classes are matched to the scenario's classes by name."""
+
+    label_map: dict[str, str] = Field(
+        {}, description="Maps teacher class names to the scenario's, as in { POSITIVE = 'good' }."
+    )
+    class_names: tuple[str, ...] | None = Field(
+        None, description="The teacher's class names in output order, if the model provides none."
+    )
+    on_unmapped: Literal["error", "drop"] = Field(
+        "error",
+        description="Handling of teacher classes that are not in the scenario: 'error' fails, and "
+        "'drop' discards their probability mass and reports the amount.",
+    )
+
+    @abstractmethod
+    def predict_raw(self, texts: Sequence[str]) -> tuple[Sequence[str] | None, Float64Array]:
+        """Return the model's class names (None if unknown) and its unmapped probabilities."""
+
+    def predict_proba(self, texts: Sequence[str], context: TeacherContext) -> Float64Array:
+        """Return probabilities of the scenario's classes, shape (num_texts, num_classes)."""
+        names, probs = self.predict_raw(texts)
+        columns = self.map_outputs(names, probs.shape[1], context.class_names)
+        mass = np.zeros((len(probs), len(context.class_names)))
+        for source, target in columns.items():
+            mass[:, target] += probs[:, source]
+        return mass
+
+    def map_outputs(
+        self, names: Sequence[str] | None, num_outputs: int, class_names: Sequence[str]
+    ) -> dict[int, int]:
+        """Map the indices of the teacher's output ``names`` to indices into ``class_names``.
+
+        Raises:
+            ModelError: If the outputs are unnamed or a name cannot be matched.
+        """
+        names = self.class_names if self.class_names is not None else names
+        if names is None or len(names) != num_outputs:
+            raise ModelError(
+                f"$key must name the teacher's {num_outputs} outputs in order, but it is $value.",
+                key="teacher.class_names",
+                value=None if names is None else list(names),
+                hint="Look up the order in the model; it may differ from the scenario's.",
+            )
+        mapped = [self.label_map.get(name, name) for name in names]
+        unknown = [name for name in names if self.label_map.get(name, name) not in class_names]
+        if unknown and (self.on_unmapped == "error" or len(unknown) == len(names)):
+            # Only suggest a similar name, because users would copy an arbitrary guess.
+            match = closest(unknown[0], class_names)
+            entry = f"{unknown[0]!r} = {repr(match) if match else '…'}"
+            raise ModelError(
+                f"The teacher's classes $value are not in the scenario ({', '.join(class_names)}).",
+                key="teacher.label_map",
+                value=unknown,
+                code="unmapped_classes",
+                hint=f"Set `teacher.label_map = {{ {entry} }}` or `on_unmapped = 'drop'`.",
+            )
+        for name in self.label_map:
+            if name not in names:
+                raise ModelError(
+                    f"$key contains $value, but the teacher's classes are {', '.join(names)}.",
+                    key="teacher.label_map",
+                    value=name,
+                    suggestion=closest(name, names),
+                )
+        return {i: class_names.index(name) for i, name in enumerate(mapped) if name in class_names}
+
+
+def require_file(name: str, key: str) -> Path:
+    """Return the local path of the file in the setting ``key``, or raise :class:`ModelError`."""
+    if not (path := fetch_input(name)).is_file():
+        message = "The file $value in $key does not exist."
+        raise ModelError(message, key=key, value=name, code="missing_file")
+    return path
+
+
+def longest_samples(samples: Sequence[Any]) -> Inputs:
+    """Return the two longest samples, on which a model is most likely to fail."""
+    inputs = to_inputs(samples)
+    return inputs[np.argsort(list(map(len, inputs.content_keys())), kind="stable")[-2:]]
+
+
+def sample_few_shot(
+    shots_per_class: int, label: Int64Array, num_classes: int, seed: int
+) -> list[int]:
+    """Sample up to ``shots_per_class`` few-shot examples per class; return shuffled indices."""
+    rng = make_rng(seed, "", 0, "examples")
+    order = rng.permutation(len(label))
+    shots = [order[label[order] == c][:shots_per_class] for c in range(num_classes)]
+    return [int(i) for i in rng.permutation(np.concatenate([np.empty(0, np.int64), *shots]))]
+
+
+def query_teacher(
+    teacher: PretrainedTeacher, texts: Sequence[str], context: TeacherContext
+) -> tuple[Float64Array, Float64Array]:
+    """Query a pretrained teacher, then validate and renormalize its predictions.
+
+    Returns:
+        Probabilities of shape (num_texts, num_classes), with zero rows for missing predictions,
+        and the mass on the scenario's classes before renormalization, shape (num_texts,).
+
+    Raises:
+        ModelError: If the teacher's outputs are not valid probabilities.
+    """
+    if not texts:
+        return np.zeros((0, len(context.class_names))), np.zeros(0)
+    mass = np.asarray(teacher.predict_proba(texts, context), np.float64)
+    shape = (len(texts), len(context.class_names))
+    total = mass.sum(axis=1) if mass.shape == shape else np.zeros(0)
+    if mass.shape != shape or not (mass >= 0).all() or not (total <= 1 + TOLERANCE).all():
+        got = mass.shape if mass.shape != shape else (float(mass.min()), float(total.max()))
+        what = "their shape is" if mass.shape != shape else "their minimum and largest row sum are"
+        message = f"The teacher must return probabilities of shape {shape}, but {what} $value."
+        raise ModelError(message, value=got, code="invalid_predictions")
+    mask = total >= MIN_MASS
+    probs = np.where(mask[:, None], mass, 0.0) / np.where(mask, total, 1.0)[:, None]
+    return probs, np.where(mask, total, 0.0)
+
+
+def require_predictions(teacher: PretrainedTeacher, probs: AnyArray) -> None:
+    """Raise :class:`ModelError` if all of a teacher's predictions are missing."""
+    if not probs.any():
+        raise ModelError(
+            "The $value teacher has no prediction for any text in the transfer set.",
+            value=teacher.model,
+            code="no_predictions",
+            hint="Check that its predictions were made for exactly these texts.",
+        )
+
+
+def parse_predictions(predictions: Any) -> tuple[tuple[str, ...] | None, Float64Array]:
+    """Convert an array or a list of ``{class: probability}`` dicts to names and probabilities.
+
+    The names are None for an array. Classes missing from a dict get probability 0.
+    """
+    if len(predictions) and isinstance(predictions[0], Mapping):
+        names = tuple(dict.fromkeys(name for row in predictions for name in row))
+        rows = [[row.get(name, 0.0) for name in names] for row in predictions]
+        return tuple(str(name) for name in names), np.array(rows, np.float64)
+    return None, np.asarray(predictions, np.float64)
+
+
+@contextmanager
+def model_errors(model: ModelConfig) -> Iterator[None]:
+    """Run the block on one thread and convert unexpected exceptions to :class:`ModelError`."""
+    try:
+        with single_thread():
+            yield
+    except FedkdError:
+        raise
+    except Exception as error:  # inconsistent model files can raise any exception
+        key, name = "model.name", getattr(model, "name", None)
+        if name is None:
+            key, name = "model.model", model.model
+        cause = f"{type(error).__name__}: {' '.join(str(error).split())}"
+        if model.model == "callable":
+            message = f"$key did not return probabilities for the inputs ({cause})."
+            raise ModelError(message, key="teacher.function", code="invalid_predictions") from error
+        message = f"$key = $value failed on a sample ({cause}). Use another model or tokenizer."
+        raise ModelError(message, key=key, value=name) from error

@@ -1,0 +1,75 @@
+"""A teacher that wraps a user-defined Python function."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Sequence
+from importlib import import_module
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import Field
+from torch import Tensor
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.session import SESSION_MODULE, current_session
+from fedkd.data.types import to_inputs
+from fedkd.errors import ModelError
+from fedkd.models.teachers.base import LabelMappedTeacher, parse_predictions
+
+
+class CallableTeacher(LabelMappedTeacher):
+    """A Python function that maps a list of texts, or other inputs, to class probabilities.
+
+    It returns either a list of ``{class: probability}`` dicts, or an array of shape
+    (num_texts, num_classes) whose columns are named by ``class_names``.
+    """
+
+    input_types = None
+
+    model: Literal["callable"] = "callable"
+    function: Annotated[str, Field(pattern=r"^\w+(\.\w+)*:\w+$")] = Field(
+        description="Prediction function as 'package.module:function', importable on the client."
+    )
+
+    def files(self) -> Iterable[Path]:
+        """Return the source file of the teacher's prediction function, if it has one."""
+        if self.function.startswith(f"{SESSION_MODULE}:"):
+            return ()
+        function = inspect.unwrap(self._function())
+        module = import_module(self.function.partition(":")[0])
+        source = inspect.getsourcefile(function if inspect.isfunction(function) else module)
+        return () if source is None else (Path(source),)
+
+    def predict_raw(self, texts: Sequence[str]) -> tuple[tuple[str, ...] | None, Float64Array]:
+        """Call the function and return its class names, if any, and probabilities."""
+        function = self._function()
+        output = function(to_inputs(texts).to_python())
+        if hasattr(output, "columns"):  # a DataFrame with one column per class
+            output = output.to_dict("records")
+        names, probs = parse_predictions(output.tolist() if isinstance(output, Tensor) else output)
+        if probs.ndim != 2:
+            message = "$key must return an array of shape (num_texts, num_classes), got $value."
+            raise ModelError(
+                message, key="teacher.function", value=probs.shape, code="invalid_predictions"
+            )
+        classes = getattr(getattr(function, "__self__", None), "classes_", ())  # scikit-learn
+        return names or tuple(map(str, classes)) or None, probs
+
+    def _function(self) -> Callable[..., Any]:
+        module, _, name = self.function.partition(":")
+        if module == SESSION_MODULE:
+            if name not in current_session().functions:
+                message = "$key was passed to `fedkd.run` as an object and is no longer available."
+                raise ModelError(message, key="teacher.function", value=self.function)
+            return current_session().functions[name]
+        try:
+            function: Callable[..., Any] = getattr(import_module(module), name)
+        except Exception as error:  # importing runs arbitrary user code
+            raise ModelError(
+                f"Cannot import the function $value given by $key ({error!r}).",
+                key="teacher.function",
+                value=self.function,
+                hint="Install its package or add its directory to PYTHONPATH.",
+            ) from error
+        return function

@@ -1,0 +1,142 @@
+"""Teachers that load a trained Transformers, ONNX, scikit-learn or fedkd classifier."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
+from importlib import import_module
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+import torch
+from pydantic import Field
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import modification_stamp
+from fedkd._utils.remote_files import fetch_input
+from fedkd._utils.runtime import default_device
+from fedkd.data.types import to_inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import ModelError, rescope_error_key
+from fedkd.models import classifier
+from fedkd.models.base import MaxLength
+from fedkd.models.hf.hub import auxiliary_files, resolve_model_dir
+from fedkd.models.hf.loading import InferenceConfig, load_config, load_tokenizer, token_limit
+from fedkd.models.hf.tokenization import unpadded_batches
+from fedkd.models.hf.transformer import AUTO_CLASS
+from fedkd.models.runtime import num_threads, use_hardware
+from fedkd.models.serialization import METADATA_FILE
+from fedkd.models.teachers.base import LabelMappedTeacher, require_file
+from fedkd.models.teachers.onnx import OnnxClassifier
+from fedkd.models.training import trainer
+
+NamedProbs = tuple[tuple[str, ...] | None, Float64Array]
+PredictFunction = Callable[[Sequence[str]], NamedProbs]
+
+
+class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
+    """A trained classifier from a Transformers or fedkd directory, or an ONNX or skops file."""
+
+    input_types = None
+    relative_cost = 1
+    is_self_contained = True
+
+    model: Literal["frozen"] = "frozen"
+    name: str = Field(
+        description="Hugging Face Hub ID or directory of a Transformers classifier or PEFT "
+        "adapter, directory of a fedkd student, or path of an .onnx or .skops file."
+    )
+    max_length: MaxLength = None
+    trusted_types: tuple[str, ...] = Field(
+        (), description="Additional Python types to trust when loading a skops file."
+    )
+
+    def files(self) -> Iterable[Path]:
+        """Return the model's files, with any base model, tokenizer and external weights."""
+        path = _locate(self.name)
+        return (path, *auxiliary_files(path))
+
+    def predict_raw(self, texts: Sequence[str]) -> NamedProbs:
+        """Return the model's class names and its probabilities for each text."""
+        path, *_ = files = tuple(self.files())
+        version = *map(modification_stamp, files), default_device(), num_threads()
+        with rescope_error_key("model.eval_batch_size", "teacher.batch_size"):
+            return _open(path, version, self.model_dump_json())(texts)
+
+
+def _locate(name: str) -> Path:
+    path = fetch_input(name)
+    if path.suffix in (".onnx", ".skops"):
+        return require_file(name, "teacher.name")
+    if path.is_file():
+        raise ModelError(
+            "$key is $value, but only .onnx and .skops files are loaded: pickles can run any code.",
+            key="teacher.name",
+            value=name,
+            hint="Save the model with `skops.io.dump(model, 'model.skops')` or export it to ONNX.",
+            code="unsupported_format",
+        )
+    return path if (path / METADATA_FILE).is_file() else resolve_model_dir(name)
+
+
+@lru_cache(maxsize=2)
+def _open(path: Path, version: object, settings: str) -> PredictFunction:
+    """Load a classifier as a prediction function. ``version`` only invalidates the cache."""
+    teacher = FrozenTeacher.model_validate_json(settings)
+    if path.suffix == ".onnx":
+        return OnnxClassifier(path, teacher.max_length, teacher.batch_size).predict
+    if path.suffix == ".skops":
+        return _open_skops(path, teacher.trusted_types)
+    if (path / METADATA_FILE).is_file():
+        student, names = classifier.load_classifier(path), classifier.load_class_names(path)
+        read, size = InputSpec.load(path).read, teacher.batch_size
+        return lambda x: (names, trainer.predict_proba(student, read(x, "The dataset"), size))
+    return _open_transformer(path, teacher)
+
+
+def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
+    name = teacher.name
+    config, tokenizer = load_config(folder, name), load_tokenizer(folder, name)
+    kinds = config.architectures or ["no architecture"]
+    is_regression = config.num_labels < 2 or config.problem_type == "regression"
+    if not kinds[0].endswith("ForSequenceClassification") or is_regression:
+        raise ModelError(
+            f"$key must be a classifier with at least two classes, but $value ({kinds[0]}) is not.",
+            key="teacher.name",
+            value=name,
+            hint="Set `model` to 'encoder' or 'transformer' to train a classification head.",
+            code="not_a_classifier",
+        )
+    module = teacher.load_on_device(AUTO_CLASS, folder, name, config)
+    if getattr(text_config := module.config.get_text_config(), "pad_token_id", None) is None:
+        text_config.pad_token_id = -1  # Decoders refuse batches without one, even unpadded ones.
+    limit, size = token_limit(tokenizer, config, teacher.max_length), teacher.batch_size
+
+    def predict(texts: Sequence[str]) -> NamedProbs:
+        logits = np.empty((len(texts), config.num_labels))
+        with use_hardware(module, "teacher.batch_size"), torch.no_grad():
+            for rows, batch in unpadded_batches(tokenizer, texts, size, max_length=limit):
+                inputs = {key: torch.from_numpy(v).to(module.device) for key, v in batch.items()}
+                logits[rows] = module(**inputs).logits.float().cpu().numpy()
+        if config.problem_type == "multi_label_classification":
+            logits = -np.logaddexp(0, -logits)  # The softmax then normalizes the sigmoids.
+        names = tuple(str(config.id2label[i]) for i in range(config.num_labels))
+        return names, torch.from_numpy(logits).softmax(dim=1).numpy()
+
+    return predict
+
+
+def _open_skops(file: Path, trusted: tuple[str, ...]) -> PredictFunction:
+    """Load a scikit-learn pipeline from a skops file, refusing untrusted types."""
+    skops = import_module("skops.io")  # slow import
+    unknown = sorted(set(skops.get_untrusted_types(file=file)) - set(trusted))
+    if unknown:
+        message = "The skops file has untrusted types $value. If you trust it, add them to $key."
+        raise ModelError(message, key="teacher.trusted_types", value=unknown)
+    pipeline = skops.load(file, trusted=list(trusted))
+    if not hasattr(pipeline, "predict_proba"):
+        message = "The model $value has no `predict_proba`. Wrap it in `CalibratedClassifierCV`."
+        raise ModelError(message, key="teacher.name", value=str(file))
+    names = tuple(str(name) for name in pipeline.classes_)
+    return lambda x: (names, np.asarray(pipeline.predict_proba(to_inputs(x).to_python()), float))

@@ -1,0 +1,63 @@
+"""Open-set models, which estimate how typical a sample is of a client's private data.
+
+The model learns the client's classes and a background class of public samples (compare FedOV, Diao
+et al., ICLR 2023). Its odds against the background are proportional to p_client(x) / p_public(x).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
+from fedkd.data.types.base import Inputs
+from fedkd.models import parse_model
+from fedkd.models.base import Classifier, ModelConfig, TrainableModel
+from fedkd.models.spec import ModelSpec
+from fedkd.models.training import trainer
+
+MIN_BACKGROUND, BACKGROUND_RATIO = 500, 4  # background samples, in total and per private sample
+MIN_EPOCHS = 8
+
+
+def open_set_config(teacher: ModelConfig, public: Inputs) -> TrainableModel:
+    """Choose a teacher's open-set model, which must be too small to memorize the background."""
+    own = teacher.open_set_model() if isinstance(teacher, TrainableModel) else None
+    return own or parse_model(ModelSpec(model=public.default_model), "teacher")
+
+
+def fit_open_set(
+    model: TrainableModel,
+    private: Inputs,
+    label: AnyArray,
+    public: Inputs,
+    *,
+    seed: int,
+    cache_dir: Path | None = None,
+) -> Classifier:
+    """Train a classifier on the classes in ``label`` and, as its last output, the background."""
+    size = min(len(public), max(MIN_BACKGROUND, BACKGROUND_RATIO * len(private)))
+    rows = np.linspace(0, len(public), size, endpoint=False, dtype=int)
+    inputs = private.concat([public[rows]])
+    classes, targets = np.unique(label, return_inverse=True)
+    loss = trainer.hard_label_loss(np.append(targets, np.full(size, len(classes))))
+    classifier = model.build(
+        len(classes) + 1, seed=seed, public_inputs=public, fit_inputs=inputs, cache_dir=cache_dir
+    )
+    # The background overlaps the classes, so a validation loss is too noisy for early stopping.
+    steps = max(MIN_EPOCHS, model.epochs // 4) * math.ceil(len(inputs) / model.batch_size)
+    settings = model.model_copy(update={"max_steps": steps})
+    trainer.fit(classifier, inputs, loss, settings, seed=seed, progress="open-set model")
+    return classifier
+
+
+def predict_odds(classifier: Classifier, inputs: Sequence[Any]) -> Float64Array:
+    """Return an open-set model's odds against the background class, shape (num_samples,)."""
+    probs = trainer.predict_proba(classifier, inputs)
+    odds: Float64Array = probs[:, :-1].sum(axis=1) / np.maximum(probs[:, -1], 1 / MAX_ODDS)
+    return np.maximum(odds, MIN_ODDS)

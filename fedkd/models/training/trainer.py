@@ -1,0 +1,358 @@
+"""Training and prediction loops shared by teachers and students."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.progress import Progress, track
+from fedkd._utils.runtime import current_runtime
+from fedkd._utils.seeds import derive_seed, make_rng
+from fedkd.errors import ModelError, Notice
+from fedkd.models.base import Classifier, StepConfig, TrainableModel
+from fedkd.models.determinism import fork_rng
+from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
+from fedkd.models.hf.encoder import EncoderModel
+from fedkd.models.inputs import ModelInputs, VectorInputs, eval_batches, training_batches
+from fedkd.models.runtime import use_hardware
+from fedkd.models.training.checkpoints import Checkpoint, copy_weights
+from fedkd.models.training.optimizer import Optimizer
+
+LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
+"""Maps float32 logits and the samples' dataset indices (int64, CPU) to the mean batch loss."""
+
+MIN_VALIDATION_SAMPLES = 8
+EVAL_BATCH_SIZE = 256
+DEFAULT_STEP_CONFIG = StepConfig()
+
+
+@dataclass(frozen=True)
+class History:
+    """Summary of a training run.
+
+    Attributes:
+        val_loss: Validation loss before training and after each epoch.
+        best_epoch: Index into ``val_loss`` of the checkpoint that was kept.
+        head_fitted: Whether a linear probe improved the head before the first ``val_loss``.
+    """
+
+    val_loss: tuple[float, ...]
+    best_epoch: int
+    num_train: int
+    num_val: int
+    warnings: tuple[str, ...] = ()
+    head_fitted: bool = False
+
+
+def fit(
+    classifier: Classifier,
+    texts: ModelInputs | Sequence[str],
+    loss: LossFunction,
+    settings: TrainableModel,
+    *,
+    seed: int,
+    progress: str | None = None,
+    val_loss_fn: Callable[[], float] | None = None,
+    retry: bool = False,
+) -> History:
+    """Train a classifier in place with early stopping and restore its best checkpoint.
+
+    The validation split uses the training loss function, so a student needs no labels. The initial
+    weights also count as a checkpoint. Training is bitwise reproducible on one CPU thread and does
+    not change the global random state. Inside ``checkpointing``, interrupted training resumes.
+    The new head of a pretrained transformer is first fitted on frozen features.
+
+    Args:
+        classifier: The classifier to train.
+        texts: Training texts, raw or featurized.
+        loss: Maps logits and sample indices to the mean batch loss.
+        settings: Training hyperparameters. Setting ``max_steps`` disables early stopping.
+        seed: Seed for the validation split, shuffling and dropout.
+        progress: Title of the progress bar, or None to hide it.
+        val_loss_fn: Computes the loss on external validation data, replacing the validation split.
+        retry: If no epoch beats the initial weights, start over with lower learning rates.
+            Steps are normalized, so they can overshoot soft labels that are close to uniform.
+
+    Raises:
+        ModelError: If there are no samples, the initial loss is not finite or memory runs out.
+    """
+    inputs = as_inputs(classifier, texts)
+    indices, val_indices = train_val_split(len(inputs), settings.validation_fraction, seed)
+    if val_loss_fn is not None or settings.max_steps:
+        indices, val_indices = np.arange(len(inputs)), val_indices[:0]
+    if val_loss_fn is None or settings.max_steps:
+        scored = indices if settings.max_steps else val_indices
+        val_loss_fn = partial(mean_loss, classifier, inputs, loss, scored)
+    device, dropout_seed = _device(classifier.module), derive_seed(seed, "", 0, "dropout")
+    with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
+        probed = _fit_new_head(classifier, inputs, loss, settings, seed)
+        loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
+        losses, best = loop.run(val_loss_fn, seed, progress)
+        for scale in (0.1, 0.01) if retry and not (best or probed) else ():
+            slower = settings.model_copy(update={"learning_rate": settings.learning_rate * scale})
+            more, epoch = replace(loop, settings=slower).run(val_loss_fn, seed, progress)
+            losses, best = losses[:best] + more, best + epoch  # continues from the best weights
+    classifier.module.eval()
+    warnings: tuple[str, ...] = ()
+    if np.array_equal(indices, val_indices):
+        message = f"With only {len(indices)} samples, early stopping uses the training set."
+        warnings = (Notice(message, code="no_validation_set"),)
+    gain = losses[-2] - losses[-1] if best == len(losses) - 1 and not settings.max_steps else 0
+    if gain > max(0.02 * abs(losses[-2]), 0.01):
+        message = "Training ended while the validation loss was still falling. Raise `epochs`."
+        warnings += (Notice(message, code="still_improving"),)
+    return History(tuple(losses), best, len(indices), len(val_indices), warnings, probed)
+
+
+def _fit_new_head(
+    classifier: Any, inputs: ModelInputs, loss: LossFunction, settings: TrainableModel, seed: int
+) -> bool:
+    """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022)."""
+    inner = getattr(classifier, "inner", classifier)
+    if not (layer := output_layer(inner.module)) or not vars(layer).get("needs_probe"):
+        return False
+    features = layer_inputs(inner, inputs, layer)
+    probe: Any = LinearProbe(layer, torch.from_numpy(features))
+    probe.eval_batch_size = inner.eval_batch_size
+    wrapped = probe if inner is classifier else replace(classifier, inner=probe)
+    split = settings.validation_fraction  # with the seed, this holds out the same samples
+    config = EncoderModel(name="", learning_rate=0.003, validation_fraction=split)
+    history = fit(wrapped, VectorInputs(features), loss, config, seed=seed)
+    probe.copy_to(layer)
+    vars(layer)["needs_probe"] = wrapped is not probe  # a loss on hints alone ignores the head
+    return history.best_epoch > 0
+
+
+def layer_inputs(
+    classifier: Classifier, inputs: ModelInputs, layer: torch.nn.Linear
+) -> Float32Array:
+    """Return the features that a classifier passes to ``layer``, shape (num_samples, dim)."""
+    vectors = np.empty((len(inputs), layer.in_features), np.float32)
+    with evaluating(classifier) as size, autocast(classifier), capture_inputs(layer) as features:
+        batches = list(eval_batches(np.arange(len(inputs)), inputs.lengths, size))
+        for batch in track(batches, "Embedding samples"):
+            classifier.logits(inputs, batch)
+            vectors[batch] = pool_features(features.pop(), inputs, batch).float().cpu().numpy()
+    return vectors
+
+
+@dataclass
+class _TrainingLoop:
+    """The optimizer and schedule of one call to :func:`fit`, which trains on ``indices``."""
+
+    classifier: Classifier
+    inputs: ModelInputs
+    loss: LossFunction
+    settings: TrainableModel
+    indices: Int64Array
+
+    def __post_init__(self) -> None:
+        settings, module = self.settings, self.classifier.module
+        precision = _option(self.classifier, "precision")
+        for weight in module.parameters():
+            if precision and weight.requires_grad:  # small updates vanish in half precision
+                weight.data = weight.data.float()
+        rate, config, scales = settings.learning_rate, settings.step_config, {}
+        if config.head_learning_rate and (head := output_layer(_option(self.classifier, "module"))):
+            scales = dict.fromkeys(head.parameters(), config.head_learning_rate / rate)
+        self.optimizer = Optimizer(
+            module, rate, settings.weight_decay, scale_loss=precision == "float16", lr_scales=scales
+        )
+        self.epoch_steps = math.ceil(len(self.indices) / settings.batch_size)
+        self.min_epochs = math.ceil(config.min_steps / self.epoch_steps)
+        self.steps = settings.max_steps or max(settings.epochs, self.min_epochs) * self.epoch_steps
+
+    def run(
+        self, evaluate: Callable[[], float], seed: int, title: str | None
+    ) -> tuple[list[float], int]:
+        """Train, and return the validation losses and the index of the kept weights' loss."""
+        settings, module, losses = self.settings, self.classifier.module, [evaluate()]
+        min_epochs = self.min_epochs
+        if not math.isfinite(losses[0]):
+            message = "The loss is $value before training. Check the targets for NaN or infinity."
+            raise ModelError(message, value=losses[0], code="non_finite_loss")
+        rng, lengths = make_rng(seed, "", 0, "batches"), self.inputs.lengths
+        checkpoint = Checkpoint((title, settings, seed, len(self.inputs)), module, self.optimizer)
+        step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
+            (0, losses, 0, copy_weights(module), rng.bit_generator.state)
+        )
+        with Progress(title, self.steps) as bar, self._replicate() as take_step:
+            bar.advance(step)
+            while step < self.steps and len(losses) <= max(best + settings.patience, min_epochs):
+                module.train()
+                status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
+                batches = training_batches(self.indices, lengths, settings.batch_size, rng)
+                for batch in islice(batches, self.steps - step):
+                    take_step(step, batch)
+                    step += 1
+                    bar.advance(postfix="" if settings.max_steps else status)
+                if not settings.max_steps or step == self.steps:
+                    losses.append(evaluate())
+                    if losses[-1] < losses[best] or settings.max_steps:
+                        best, weights = len(losses) - 1, copy_weights(module)
+                    elif not math.isfinite(losses[-1]):
+                        break
+                checkpoint.save((step, losses, best, weights, rng.bit_generator.state))
+        module.load_state_dict(weights, strict=False)
+        return losses, best
+
+    def _replicate(self) -> AbstractContextManager[Callable[..., None]]:
+        if (count := self.settings.step_config.num_devices) == 1:
+            return nullcontext(self.step)
+        from fedkd.models.training.distributed import replicate  # noqa: PLC0415  # imports Accelerate
+
+        return replicate(self.step, self.classifier.module, count)
+
+    def step(self, index: int, batch: Int64Array, accelerator: Any = None) -> None:
+        """Take the optimizer step ``index`` at its scheduled learning rate."""
+        settings, config = self.settings, self.settings.step_config
+        if config.warmup_ratio is not None and not settings.max_steps:
+            self.optimizer.scale_lr(config.lr_scale(index, self.steps))
+        arguments = self.classifier, self.inputs, self.loss, batch, self.optimizer
+        training_step(*arguments, step_config=config, accelerator=accelerator)
+        if settings.cosine_decay or settings.max_steps:
+            self.optimizer.cosine_anneal(index + 1, self.steps)
+
+
+def predict_proba(
+    classifier: Classifier, texts: ModelInputs | Sequence[str], batch_size: int | None = None
+) -> Float64Array:
+    """Return float64 class probabilities, shape (num_texts, num_classes)."""
+    inputs = as_inputs(classifier, texts)
+    probs = np.empty((len(inputs), classifier.num_classes))
+    with evaluating(classifier) as size, autocast(classifier):
+        for indices in eval_batches(np.arange(len(inputs)), inputs.lengths, batch_size or size):
+            logits = classifier.logits(inputs, indices).cpu()  # MPS has no float64
+            probs[indices] = torch.softmax(logits.double(), dim=-1).numpy()
+    return probs
+
+
+@contextmanager
+def evaluating(classifier: Classifier) -> Iterator[int]:
+    """Switch to evaluation mode without gradients, and yield the evaluation batch size."""
+    size = _option(classifier, "eval_batch_size")
+    key = "model.eval_batch_size" if size else "model"
+    with use_hardware(classifier.module.eval(), key), torch.no_grad():
+        yield size or EVAL_BATCH_SIZE
+
+
+def hard_label_loss(label: Int64Array) -> LossFunction:
+    """Build a cross-entropy loss for a dataset's labels, which must all be non-negative."""
+    unknown = int((label < 0).sum())
+    if unknown:
+        message = "$value training samples have no label. Label or remove them."
+        raise ModelError(message, value=unknown, code="unlabeled_samples")
+    y_true = torch.from_numpy(label.astype(np.int64))
+    return lambda logits, indices: functional.cross_entropy(
+        logits, y_true[indices].to(logits.device)
+    )
+
+
+def reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
+    """Adapt a loss on the transfer set to its subset at ``indices``."""
+    index = torch.from_numpy(indices)
+    return lambda outputs, batch: loss(outputs, index[batch])
+
+
+def as_inputs(classifier: Classifier, texts: ModelInputs | Sequence[str]) -> ModelInputs:
+    """Featurize ``texts`` unless they are already featurized."""
+    return texts if isinstance(texts, ModelInputs) else classifier.featurize(texts)
+
+
+def train_val_split(
+    num_samples: int, validation_fraction: float, seed: int
+) -> tuple[Int64Array, Int64Array]:
+    """Return sorted training and validation indices.
+
+    The validation set has at least ``min(8, num_samples // 4)`` samples. With fewer than four
+    samples, both sets contain all of them.
+    """
+    if not num_samples:
+        hint = "Use more data or fewer clients."
+        raise ModelError("There are no samples to train on.", code="no_samples", hint=hint)
+    min_size = min(MIN_VALIDATION_SAMPLES, num_samples // 4)
+    size = min(max(round(num_samples * validation_fraction), min_size), num_samples - 1)
+    order = make_rng(seed, "", 0, "held-out rows").permutation(num_samples)
+    if num_samples < 4:
+        return np.arange(num_samples), np.arange(num_samples)
+    return np.sort(order[size:]), np.sort(order[:size])
+
+
+def validation_indices(num_samples: int, settings: TrainableModel, seed: int) -> Int64Array:
+    """Return the indices of the samples that :func:`fit` excludes from gradient updates."""
+    if settings.max_steps is not None or num_samples < 4:
+        return np.empty(0, np.int64)
+    return train_val_split(num_samples, settings.validation_fraction, seed)[1]
+
+
+def mean_loss(
+    classifier: Classifier, inputs: ModelInputs, loss: LossFunction, indices: Int64Array
+) -> float:
+    """Return the mean loss of the samples at ``indices``, in evaluation mode."""
+    total = 0.0
+    with evaluating(classifier) as size:
+        for batch in eval_batches(indices, inputs.lengths, size):
+            with autocast(classifier):
+                logits = classifier.logits(inputs, batch)
+            total += float(loss(logits.float(), torch.from_numpy(batch))) * len(batch)
+    return total / len(indices)
+
+
+def training_step(
+    classifier: Classifier,
+    inputs: ModelInputs,
+    loss: LossFunction,
+    indices: Int64Array,
+    optimizer: Optimizer,
+    *,
+    step_config: StepConfig = DEFAULT_STEP_CONFIG,
+    accelerator: Any = None,
+) -> None:
+    """Take one optimizer step on a batch.
+
+    With an ``accelerate.Accelerator``, its processes split the batch and sum their gradients.
+    """
+    optimizer.zero_grad()
+    own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
+    for micro in filter(len, np.array_split(own, step_config.num_microbatches)):
+        with autocast(classifier):
+            logits = classifier.logits(inputs, micro)
+        scaled_loss = loss(logits.float(), torch.from_numpy(micro)) * (len(micro) / len(indices))
+        torch.autograd.backward(optimizer.scaler.scale(scaled_loss))
+    if accelerator is not None:
+        optimizer.sum_gradients(accelerator)
+    if step_config.max_grad_norm is not None:
+        optimizer.clip_grad_norm(step_config.max_grad_norm)
+    optimizer.step()
+
+
+def autocast(classifier: Classifier) -> AbstractContextManager[object]:
+    """Autocast to the model's precision, by default bfloat16 on GPUs that support it natively."""
+    device, precision = _device(classifier.module).type, _option(classifier, "precision")
+    if precision is None and device == "cuda" and not current_runtime().deterministic:
+        precision = "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else None
+    if precision in (None, "float32"):
+        return nullcontext()
+    return torch.autocast(device, getattr(torch, precision))
+
+
+def _option(classifier: Classifier, name: str) -> Any:
+    """Return an optional attribute of a classifier, looking through its wrappers."""
+    while hasattr(classifier, "inner"):
+        classifier = classifier.inner
+    return getattr(classifier, name, None)
+
+
+def _device(module: torch.nn.Module) -> torch.device:
+    return next(module.parameters(), torch.empty(0)).device

@@ -1,0 +1,187 @@
+"""The ``[topics]`` table: federated distillation of topic models."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from fedkd.config import (
+    BaseConfig,
+    Fraction,
+    OverrideConfig,
+    PositiveFloat,
+    PositiveInt,
+    apply_overrides,
+)
+
+TopicBaseline = Literal["lda", "prodlda", "neural-lda", "etm", "centralized-teacher", "centralized"]
+# Strict types, because 1 means one document and 1.0 means all documents.
+_DocCount = Annotated[int, Field(ge=1, strict=True)]
+_VocabSize = Annotated[int, Field(ge=10)]  # each topic is displayed as its top 10 words
+_DocFraction = Annotated[float, Field(gt=0, le=1, strict=True)]
+TopicInputs = Literal["bow", "combined", "zero-shot"]
+HiddenSizes = Annotated[tuple[PositiveInt, ...], Field(min_length=1)] | Literal["vocabulary"]
+
+
+class TopicModelConfig(BaseConfig):
+    """Topic model hyperparameters. Defaults differ between teachers and the student."""
+
+    inputs: TopicInputs | None = Field(
+        None,
+        description="Input of the topic model: word counts (bow, as in ProdLDA), document "
+        "embeddings (zero-shot, as in ZeroShotTM; the student's default) or both (combined, as in "
+        "CombinedTM; the teachers' default).",
+    )
+    num_topics: Annotated[int, Field(ge=2)] | None = Field(
+        None, description="Number of topics. Defaults to 20."
+    )
+    hidden_sizes: HiddenSizes | None = Field(
+        None, description="Hidden layer sizes, or 'vocabulary' for one vocabulary-sized layer."
+    )
+    arch: Literal["collapsed", "published"] | None = Field(
+        None,
+        description="Merge CombinedTM's first two linear layers into one equally expressive layer "
+        "(collapsed), or keep the published architecture.",
+    )
+    encoder: str | None = Field(None, description="Text encoder, overriding `topics.encoder`.")
+    dropout: Annotated[float, Field(ge=0, lt=1)] | None = Field(
+        None, description="Dropout rate. Defaults to 0.2."
+    )
+    epochs: PositiveInt | None = Field(
+        None,
+        description="Number of training epochs. Defaults to 100 or, on small corpora, enough for "
+        "6,000 steps (500 for a teacher).",
+    )
+    batch_size: Annotated[int, Field(ge=2)] | None = Field(
+        None, description="Number of documents per training batch. Defaults to 64."
+    )
+    learning_rate: PositiveFloat | None = Field(
+        None, description="Learning rate of Adam. Defaults to 0.002."
+    )
+    patience: PositiveInt | None = Field(
+        None,
+        description="Early stopping patience in epochs. If set, 10% of the documents are held out "
+        "to compute the validation loss.",
+    )
+
+
+class TopicOverride(OverrideConfig, TopicModelConfig):
+    """Topic model settings that apply only to specific clients."""
+
+
+class TopicTeacherConfig(TopicModelConfig):
+    """The teacher topic model of every client, unless overridden."""
+
+    override: tuple[TopicOverride, ...] = ()
+
+    def for_client(self, index: int, name: str) -> TopicModelConfig:
+        """Return the settings of one client's topic model."""
+        common = self.model_dump(exclude={"override"})
+        return TopicModelConfig(**apply_overrides(common, self.override, index, name))
+
+
+class PreprocessingConfig(BaseConfig):
+    """Bag-of-words preprocessing with scikit-learn's ``CountVectorizer``.
+
+    Text is lowercased and keeps its accents. It is not lemmatized. OCTIS datasets and synthetic
+    corpora are already preprocessed.
+    """
+
+    min_df: _DocCount | _DocFraction = Field(
+        5,
+        description="Minimum document frequency of a word, as a count or a fraction such as 0.01.",
+    )
+    max_df: _DocCount | _DocFraction = Field(
+        0.5,
+        description="Maximum document frequency of a word, as a count or a fraction such as 0.5.",
+    )
+    max_features: _VocabSize = Field(2000, description="Number of most frequent words to keep.")
+    min_doc_length: PositiveInt = Field(1, description="Drop documents with fewer words than this.")
+    min_word_length: PositiveInt = Field(
+        3, description="Minimum number of letters per word. CJK characters count as two."
+    )
+    stop_words: bool | tuple[str, ...] = Field(
+        True, description="A list of words to remove, or true for scikit-learn's English list."
+    )
+
+
+class VocabularyConfig(BaseConfig):
+    """Construction of the vocabulary shared by the clients and the server."""
+
+    strategy: Literal["threshold", "union", "public"] = Field(
+        "threshold",
+        description="Build the shared vocabulary from words that reach `min_df` across clients "
+        "(threshold), all words released by any client (union), or public documents only (public).",
+    )
+    min_df: PositiveInt = Field(
+        5,
+        description="Minimum number of documents that contain a word, across all clients "
+        "(threshold strategy) or in the public corpus (public strategy).",
+    )
+    max_df: Annotated[float, Field(gt=0, le=1)] = Field(
+        1.0, description="Exclude words that occur in more than this fraction of the documents."
+    )
+    max_size: _VocabSize | None = Field(None, description="Optional limit on the vocabulary size.")
+    min_client_df: PositiveInt = Field(
+        5,
+        description="A client only releases words that occur in at least this many of its "
+        "documents.",
+    )
+    epsilon: PositiveFloat | None = Field(
+        None,
+        description="Document-level differential privacy budget for the word counts that a client "
+        "releases. If not set, they have no DP guarantee.",
+    )
+    delta: Fraction = Field(
+        1e-6,
+        description="With `epsilon`, the probability δ of releasing a word unique to a document.",
+    )
+    max_words_per_doc: PositiveInt = Field(
+        50, description="With `epsilon`, the maximum number of words that a document contributes."
+    )
+
+
+class TopicUploadConfig(BaseConfig):
+    """The encoding of the word distributions that clients send for public documents."""
+
+    encoding: Literal["top-k", "dense"] = Field(
+        "top-k",
+        description="Send only the word probabilities that differ most from the client's average "
+        "(top-k), or all of them as float16 (dense).",
+    )
+    top_k: PositiveInt = Field(64, description="Words sent per document with the top-k encoding.")
+    num_posterior_samples: PositiveInt = Field(
+        10,
+        description="Number of posterior samples averaged for each document's word distribution.",
+    )
+
+    @property
+    def effective_top_k(self) -> int | None:
+        """The number of words sent per document, or None for all."""
+        return None if self.encoding == "dense" else self.top_k
+
+
+class TopicsConfig(BaseConfig):
+    """Distillation of the clients' topic models into one small topic model."""
+
+    encoder: str = Field(
+        "lsa:384",
+        description="Document encoder: 'lsa:384' (latent semantic analysis with 384 dimensions), "
+        "or the Hub ID or directory of a sentence encoder.",
+    )
+    public_fraction: Fraction = Field(0.4, description="Fraction of the documents that are public.")
+    centralized: bool = Field(
+        False,
+        description="Non-federated setting: one client has all documents, and all are public.",
+    )
+    preprocessing: PreprocessingConfig = Field(
+        PreprocessingConfig(), description="Tokenization and word filtering for the bag of words."
+    )
+    vocabulary: VocabularyConfig = VocabularyConfig()
+    teacher: TopicTeacherConfig = TopicTeacherConfig()
+    student: TopicModelConfig = TopicModelConfig()
+    upload: TopicUploadConfig = TopicUploadConfig()
+    baselines: tuple[TopicBaseline, ...] = Field(
+        (), description="Baseline topic models to train for comparison with the students."
+    )
