@@ -8,6 +8,7 @@ import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -245,7 +246,7 @@ class Client:
         """Return the samples of a public set, "transfer" or "test"."""
         return public_inputs(self.folder, self.config, name)
 
-    def texts(self, name: str) -> Sequence[str]:
+    def inputs(self, name: str) -> Sequence[Any]:
         """Return the client's training ("private") or test ("own-test") texts, or a public set."""
         if name in PUBLIC_SETS:
             return self.public_inputs(name)
@@ -262,17 +263,17 @@ class Client:
         self, name: str, public_id: str, row_range: RowRange | None = None
     ) -> Inputs:
         """Return the public texts that a request names, after checking its hash and index range."""
-        texts = self.public_inputs(name)
+        inputs = self.public_inputs(name)
         if public_fingerprint(self.folder, self.config, name) != public_id:
             message = f"$key is $value, which does not match this client's {name} set."
             raise ReleaseError(message, key="transfer_id", value=public_id)
-        if row_range is not None and not 0 <= row_range[0] < row_range[1] <= len(texts):
+        if row_range is not None and not 0 <= row_range[0] < row_range[1] <= len(inputs):
             raise ReleaseError(
-                f"$key must be a nonempty range within 0..{len(texts)}, but it is $value.",
+                f"$key must be a nonempty range within 0..{len(inputs)}, but it is $value.",
                 key="row_range",
                 value=row_range,
             )
-        return texts
+        return inputs
 
     def _private_file(self, name: str) -> Path:
         path = self.folder / f"{name}.jsonl"

@@ -165,8 +165,8 @@ class SecureAggregationClient:
     @cached_property
     def _secrets(self) -> dict[str, bytes]:
         names = (*_KEY_PAIRS, "self")
-        texts = self.stored("secrets", lambda: {n: masking.generate_secret().hex() for n in names})
-        return {name: bytes.fromhex(text) for name, text in texts.items()}
+        inputs = self.stored("secrets", lambda: {n: masking.generate_secret().hex() for n in names})
+        return {name: bytes.fromhex(text) for name, text in inputs.items()}
 
     def _accept_terms(self) -> dict[str, Any]:
         """Check the terms against the policy and the enrolled peers, and select the committee."""
@@ -221,12 +221,12 @@ class SecureAggregationClient:
         """Return a reply with an encrypted message for each recipient that advertised its keys."""
         keys = self._shared_keys["seal"]
         names = (name for name in messages if name in keys)
-        texts = {n: masking.encrypt(keys[n], messages[n], self._name, step) for n in names}
-        return {"messages": json.dumps(texts)}
+        inputs = {n: masking.encrypt(keys[n], messages[n], self._name, step) for n in names}
+        return {"messages": json.dumps(inputs)}
 
     def _decrypt(self, step: str, fields: Fields, senders: Collection[str]) -> dict[str, bytes]:
-        keys, texts = self._shared_keys["seal"], json.loads(str(fields[step]))
-        return {n: masking.decrypt(keys.get(n, ""), texts.get(n, ""), n, step) for n in senders}
+        keys, inputs = self._shared_keys["seal"], json.loads(str(fields[step]))
+        return {n: masking.decrypt(keys.get(n, ""), inputs.get(n, ""), n, step) for n in senders}
 
 
 def _digest(names: list[str]) -> bytes:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from fedkd._utils.files import append_jsonl, read_json, read_jsonl
 from fedkd.data.types.storage import fingerprint
@@ -26,13 +27,13 @@ class PublicSet:
 
     Attributes:
         name: Either "transfer" or "test".
-        texts: All texts of the dataset.
+        inputs: All texts of the dataset.
         chunk_size: Maximum number of samples per chunk.
         query_range: Index range queried in this round, or None for the whole dataset.
     """
 
     name: str
-    texts: Sequence[str]
+    inputs: Sequence[Any]
     chunk_size: int
     query_range: RowRange | None = None
 
@@ -43,7 +44,7 @@ class PublicSet:
     @property
     def row_range(self) -> RowRange:
         """Half-open index range of the queried samples."""
-        return self.query_range or (0, len(self.texts))
+        return self.query_range or (0, len(self.inputs))
 
     def relative_slice(self, row_range: RowRange) -> slice:
         """Convert a range of dataset indices to a slice relative to the queried range."""
@@ -53,7 +54,7 @@ class PublicSet:
     @cached_property
     def id(self) -> str:
         """Hash that identifies the public dataset by its texts and their order."""
-        return fingerprint(self.texts)
+        return fingerprint(self.inputs)
 
     @cached_property
     def chunks(self) -> tuple[RowRange, ...]:

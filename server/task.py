@@ -34,7 +34,7 @@ class RunContext:
         self.rounds = rounds if rounds and rounds.count > 1 else RoundsConfig(count=1)
         self.transfer = PublicSet("transfer", folder.public_inputs("transfer"), run.chunk_size)
         test = (
-            folder.public_inputs("test") if scenario.data.has_test_set else self.transfer.texts[:0]
+            folder.public_inputs("test") if scenario.data.has_test_set else self.transfer.inputs[:0]
         )
         self.test = PublicSet("test", test, run.chunk_size)
         self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout, run.backoff)

@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -106,20 +107,20 @@ class ClassifierClient:
         cache_dir = self.client.cache_dir if private_inputs else self.client.public_cache_dir
         return classifier.load_classifier(self.client.round_dir / "teacher", cache_dir)
 
-    def predict(self, texts: Sequence[str]) -> Float64Array:
+    def predict(self, inputs: Sequence[Any]) -> Float64Array:
         """Return class probabilities or PATE vote fractions, shape (num_samples, num_classes).
 
         An all-zero row marks a missing prediction.
         """
         pretrained = get_pretrained_teacher(self.client)
         if pretrained is not None:
-            return predict_pretrained(self.client, pretrained, texts)
+            return predict_pretrained(self.client, pretrained, inputs)
         self.train()
         with single_thread():
             mechanism = get_mechanism(self.client.policy)
             setup = replace(self.client.teacher_setup, cache_dir=self.client.public_cache_dir)
-            votes = mechanism.predict_ensemble(setup, texts)
-            return trainer.predict_proba(self.teacher(), texts) if votes is None else votes
+            votes = mechanism.predict_ensemble(setup, inputs)
+            return trainer.predict_proba(self.teacher(), inputs) if votes is None else votes
 
     def learn_from_consensus(self, fields: Fields) -> Metrics:
         """Store a chunk of consensus soft labels, and co-distill the teacher after the last chunk.
@@ -128,7 +129,7 @@ class ClassifierClient:
         """
         client, file = self.client, self.client.round_dir / "teacher.json"
         # Validate first, or a request for round 0 would return the private training metrics.
-        texts = check_consensus_request(client, fields)
+        inputs = check_consensus_request(client, fields)
         if not file.is_file():
             targets = store_consensus_chunk(
                 client.round_dir, len(client.config.class_names), fields
@@ -138,25 +139,25 @@ class ClassifierClient:
 
             def fit() -> Metrics:
                 with single_thread():
-                    teacher = train_on_consensus(client, texts, targets)
+                    teacher = train_on_consensus(client, inputs, targets)
                 if teacher is not None:
                     teacher.save(client.round_dir / "teacher", client.config.class_names)
                 return {"num_samples": len(targets)}
 
             previous = client.at_round(client.round - 1).round_dir / "teacher"
-            metrics = cached_teacher(client, fit, previous, texts, targets)
+            metrics = cached_teacher(client, fit, previous, inputs, targets)
             select_personalized_model(client)
             write_json(file, metrics)
         return dict(read_json(file))
 
     def release_predictions(self, set_name: str, row_range: RowRange, public_id: str) -> Release:
         """Release the teacher's class probabilities for a range of the transfer or test set."""
-        texts = self.client.check_public_set(set_name, public_id, row_range)
+        inputs = self.client.check_public_set(set_name, public_id, row_range)
         name, rows = f"{set_name}-{public_id[:16]}", slice(*row_range)
-        probs = self._probabilities(name, texts)
+        probs = self._probabilities(name, inputs)
         arrays = {"probs": np.ascontiguousarray(probs[rows])}
         if has_open_set(self.client):
-            arrays["log_odds"] = np.array(self._log_odds(name, texts)[rows])
+            arrays["log_odds"] = np.array(self._log_odds(name, inputs)[rows])
             # A pretrained teacher also knows classes that its owner lacks.
             if get_pretrained_teacher(self.client) is None:
                 arrays["class_prior"] = class_prior(self.client, probs)
@@ -166,15 +167,15 @@ class ClassifierClient:
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=row_range,
-            mechanism=self._describe_usage(texts[slice(*row_range)]) or "none",
+            mechanism=self._describe_usage(inputs[slice(*row_range)]) or "none",
         )
 
     def release_bias(self, public_id: str) -> Release:
-        """Release the teacher's class bias b_k, estimated from predictions on random texts."""
+        """Release the teacher's class bias b_k, estimated from predictions on random inputs."""
         config = self.client.config
-        texts = self.client.check_public_set("transfer", public_id)
+        transfer = self.client.check_public_set("transfer", public_id)
         rng = make_rng(config.seed, "", 0, "random inputs")  # the same on all clients
-        inputs = texts.content_free(config.num_bias_inputs, rng)
+        inputs = transfer.content_free(config.num_bias_inputs, rng)
         probs = np.asarray(self._probabilities(f"random-{public_id[:16]}", inputs), np.float64)
         probs = probs[prediction_mask(probs)]
         if not len(probs) and get_mechanism(self.client.policy).unit:  # A refusal has no noise.
@@ -200,8 +201,8 @@ class ClassifierClient:
 
         The prior is always estimated as the mean prediction on the transfer set.
         """
-        texts = self.client.public_inputs("transfer")
-        probs = self._probabilities(f"transfer-{fingerprint(texts)[:16]}", texts)
+        inputs = self.client.public_inputs("transfer")
+        probs = self._probabilities(f"transfer-{fingerprint(inputs)[:16]}", inputs)
         smoothed = smooth_probs(probs[prediction_mask(probs)])
         return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
 
@@ -212,7 +213,7 @@ class ClassifierClient:
         teacher's output layer weights are used but never sent. All fitting uses public samples, so
         the result is post-processing of the teacher.
         """
-        texts = self.client.check_public_set("transfer", public_id, row_range)
+        inputs = self.client.check_public_set("transfer", public_id, row_range)
         kind, name = str(fields["kind"]), str(fields["name"])
         split = SubclassConfig.from_fields(dict(fields))
         if kind not in FOLLOW_UP_KINDS:
@@ -222,16 +223,16 @@ class ClassifierClient:
             if {"kind": kind, **split.to_fields()} not in allowed:
                 raise ReleaseError(f"The client never approved this {kind} request.", key="query")
         membership = read_consensus(self.client.folder, name)
-        if len(membership) != len(texts) or query_name(kind, split, membership) != name:
+        if len(membership) != len(inputs) or query_name(kind, split, membership) != name:
             raise ReleaseError(
-                f"Received incomplete or corrupt soft labels ($value of {len(texts)} samples).",
+                f"Received incomplete or corrupt soft labels ($value of {len(inputs)} samples).",
                 key="consensus",
                 value=len(membership),
             )
-        values = self._follow_up_values(FollowUpQuery(kind, split, membership), texts)
+        values = self._follow_up_values(FollowUpQuery(kind, split, membership), inputs)
         arrays: dict[str, GenericArray] = {kind: np.ascontiguousarray(values[slice(*row_range)])}
         if kind == "embeddings":
-            probs = self._probabilities(f"transfer-{public_id[:16]}", texts)
+            probs = self._probabilities(f"transfer-{public_id[:16]}", inputs)
             arrays["probs"] = np.ascontiguousarray(probs[slice(*row_range)])
         return Release(
             kind,
@@ -239,7 +240,7 @@ class ClassifierClient:
             transfer_id=public_id,
             label_id=self.client.label_id,
             row_range=row_range,
-            mechanism=describe_query(kind, split, len(texts)),
+            mechanism=describe_query(kind, split, len(inputs)),
         )
 
     def evaluate(self) -> Metrics:
@@ -318,32 +319,32 @@ class ClassifierClient:
         final.save(client.round_dir / "teacher", config.class_names)
         return {"epochs": len(history.val_loss) - 1, "num_samples": len(label)}
 
-    def _probabilities(self, name: str, texts: Sequence[str]) -> GenericArray:
+    def _probabilities(self, name: str, inputs: Sequence[Any]) -> GenericArray:
         """Return predictions of shape (num_samples, num_classes), cached under ``name``."""
         config = self.client.config
         dtype = probability_dtype(config.encoding)
 
         def compute() -> GenericArray:
-            return poison_probabilities(self.predict(texts), config, name).astype(dtype)
+            return poison_probabilities(self.predict(inputs), config, name).astype(dtype)
 
         return self._cached(f"{name}-{dtype}", compute)
 
-    def _log_odds(self, name: str, texts: Sequence[str]) -> GenericArray:
+    def _log_odds(self, name: str, inputs: Sequence[Any]) -> GenericArray:
         """Return cached open-set odds as logarithms, which float16 can represent."""
 
         def compute() -> GenericArray:
-            odds = poison_odds(open_set_odds(self.client, texts), self.client.config, name)
+            odds = poison_odds(open_set_odds(self.client, inputs), self.client.config, name)
             return np.log(odds).astype(np.float16)
 
         return cached_outputs(replace(self.client, round=0), f"odds-{name}", compute)
 
-    def _follow_up_values(self, query: FollowUpQuery, texts: Sequence[str]) -> GenericArray:
+    def _follow_up_values(self, query: FollowUpQuery, inputs: Sequence[Any]) -> GenericArray:
         """Compute and cache transfer set embeddings or LELP pseudo-subclass probabilities."""
         dtype = value_dtype(self.client.config.encoding)
 
         def compute() -> GenericArray:
             with single_thread():
-                values = compute_follow_up(self.teacher(), texts, query, self.client.config)
+                values = compute_follow_up(self.teacher(), inputs, query, self.client.config)
                 values = poison_follow_up(values, self.client.config, query.name)
             with np.errstate(over="ignore"):
                 encoded = values.astype(dtype)
@@ -356,13 +357,13 @@ class ClassifierClient:
 
         return self._cached(f"{query.name}-{dtype}", compute)
 
-    def _describe_usage(self, texts: Sequence[str]) -> str:
-        """Describe a pretrained teacher's API usage for these texts, or return "" if none."""
+    def _describe_usage(self, inputs: Sequence[Any]) -> str:
+        """Describe a pretrained teacher's API usage for these inputs, or return "" if none."""
         pretrained = get_pretrained_teacher(self.client)
         # Token counts depend on the private few-shot examples.
         if pretrained is None or get_mechanism(self.client.policy).unit:
             return ""
-        return pretrained.describe_usage(texts, teacher_context(self.client, pretrained))
+        return pretrained.describe_usage(inputs, teacher_context(self.client, pretrained))
 
     def _cached(self, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
         self.train()

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -36,11 +37,11 @@ TOLERANCE = 0.01  # Allowed error in the sum of float16 probabilities.
 
 
 def check_consensus_request(client: Client, fields: Fields) -> Sequence[str]:
-    """Validate a co-distillation request and return the transfer texts that it refers to.
+    """Validate a co-distillation request and return the transfer samples that it refers to.
 
     Raises:
         PolicyError: If the client's policy, mechanism or teacher rules out co-distillation.
-        ReleaseError: If the round or the texts do not match the accepted scenario.
+        ReleaseError: If the round or the samples do not match the accepted scenario.
     """
     client.check_codistillation(client.round)
     mechanism = get_mechanism(client.policy)
@@ -72,11 +73,11 @@ def store_consensus_chunk(folder: Path, num_classes: int, fields: Fields) -> Flo
 
 
 def train_on_consensus(
-    client: Client, texts: Sequence[str], consensus: Float32Array
+    client: Client, samples: Sequence[Any], consensus: Float32Array
 ) -> Classifier | None:
     """Train the previous round's teacher on consensus soft labels, then on private data if enabled.
 
-    These are FedMD's digest and revisit phases. ``consensus`` has shape (len(texts), num_classes).
+    These are FedMD's digest and revisit phases. ``consensus`` has shape (num_samples, num_classes).
 
     Returns:
         The updated teacher, or None if the privacy mechanism has already trained and saved it.
@@ -85,11 +86,11 @@ def train_on_consensus(
     model = parse_model(config.teacher, "teacher")
     mechanism, last = get_mechanism(client.policy), client.at_round(client.round - 1)
     cache_dir = client.public_cache_dir if mechanism.trains_teacher else client.cache_dir
-    teacher = load_with_extended_vocab(last.round_dir / "teacher", texts, cache_dir)
+    teacher = load_with_extended_vocab(last.round_dir / "teacher", samples, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
     settings = _with_epochs(model, rounds.digest_epochs)
     try:
-        trainer.fit(teacher, texts, soft_label_loss(consensus), settings, seed=seed)
+        trainer.fit(teacher, samples, soft_label_loss(consensus), settings, seed=seed)
     except ModelError as error:  # A refusal would reveal at no cost that a DP teacher diverged.
         if not (config.deployed and mechanism.unit and error.code == "non_finite_loss"):
             raise
@@ -125,10 +126,10 @@ def select_personalized_model(client: Client) -> None:
     data, mechanism = client.load_private_data("private"), get_mechanism(client.policy)
     validation = mechanism.validation_indices(client.teacher_setup, data["inputs"])
     if len(validation):
-        texts, label = data["inputs"][validation], np.array(data["label"])[validation]
+        inputs, label = data["inputs"][validation], np.array(data["label"])[validation]
         with single_thread():
             new, old = (
-                _predict_classes(replace(client, round=index), texts) == label
+                _predict_classes(replace(client, round=index), inputs) == label
                 for index in (client.round, get_personalized_round(last))
             )
         lost, gained = int((old & ~new).sum()), int((new & ~old).sum())
@@ -141,9 +142,9 @@ def select_personalized_model(client: Client) -> None:
     link.symlink_to(os.path.relpath(teacher_dir, client.folder), target_is_directory=True)
 
 
-def _predict_classes(client: Client, texts: Sequence[str]) -> Int64Array:
+def _predict_classes(client: Client, inputs: Sequence[Any]) -> Int64Array:
     teacher = classifier.load_classifier(client.round_dir / "teacher", client.cache_dir)
-    return np.asarray(trainer.predict_proba(teacher, texts).argmax(axis=1), np.int64)
+    return np.asarray(trainer.predict_proba(teacher, inputs).argmax(axis=1), np.int64)
 
 
 def get_personalized_round(client: Client) -> int:

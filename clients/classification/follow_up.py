@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -28,7 +29,7 @@ MAX_CONSENSUS_VERSIONS = 3  # Per query in a deployment. Client dropouts change 
 
 
 def compute_follow_up(
-    teacher: Classifier, texts: Sequence[str], query: FollowUpQuery, config: ClientConfig
+    teacher: Classifier, inputs: Sequence[Any], query: FollowUpQuery, config: ClientConfig
 ) -> Float64Array:
     """Compute a teacher's LELP pseudo-subclass probabilities or embeddings for the server.
 
@@ -38,8 +39,8 @@ def compute_follow_up(
     """
     split, membership = query.split, query.membership.astype(np.float64)
     if query.kind == "subclasses" and split.splitter == "learned":
-        return learned_conditionals(teacher, texts, split.subclasses, split.beta)
-    embeddings, head = embed(teacher, texts), head_weights(teacher)
+        return learned_conditionals(teacher, inputs, split.subclasses, split.beta)
+    embeddings, head = embed(teacher, inputs), head_weights(teacher)
     if query.kind == "embeddings":
         return project_embeddings(embeddings, head, split)
     seeded = replace(split, seed=derive_seed(config.seed, "", 0, "subclasses"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -45,10 +46,10 @@ def has_open_set(client: Client) -> bool:
     return client.sends_instance_weights and _folder(client).is_dir()
 
 
-def open_set_odds(client: Client, texts: Sequence[str]) -> Float64Array:
+def open_set_odds(client: Client, inputs: Sequence[Any]) -> Float64Array:
     """Return the odds that each text is from the client's data rather than the transfer set."""
     with single_thread():
-        return predict_odds(load_classifier(_folder(client), client.public_cache_dir), texts)
+        return predict_odds(load_classifier(_folder(client), client.public_cache_dir), inputs)
 
 
 def class_prior(client: Client, probs: AnyArray) -> Float32Array:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -37,17 +38,17 @@ def get_pretrained_teacher(client: Client) -> PretrainedTeacher | None:
 
 
 def predict_pretrained(
-    client: Client, teacher: PretrainedTeacher, texts: Sequence[str]
+    client: Client, teacher: PretrainedTeacher, inputs: Sequence[Any]
 ) -> Float64Array:
     """Return probabilities (num_samples, num_classes), with zero rows for missing predictions.
 
     Logs the number of predictions and the mean probability mass on unmapped classes locally.
     """
     with single_thread():
-        probs, mapped_mass = query_teacher(teacher, texts, teacher_context(client, teacher))
+        probs, mapped_mass = query_teacher(teacher, inputs, teacher_context(client, teacher))
     valid = mapped_mass > 0
     dropped = float(1 - mapped_mass[valid].mean()) if valid.any() else 0.0
-    stats = {"num_samples": len(texts), "num_predicted": int(valid.sum())}
+    stats = {"num_samples": len(inputs), "num_predicted": int(valid.sum())}
     append_jsonl(client.folder / "queries.jsonl", {**stats, "dropped": round(dropped, 6)})
     own = client.config.label_set
     return probs @ np.eye(len(own.groups))[list(own.classes.values())] if own else probs

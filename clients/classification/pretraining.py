@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import Samples
@@ -57,7 +58,7 @@ def pretrain(client: Client) -> Path | None:
     return folder
 
 
-def load_with_extended_vocab(folder: Path, texts: Sequence[str], cache_dir: Path) -> Classifier:
-    """Load a teacher and, for bag-of-words models, extend its vocabulary with ``texts``."""
+def load_with_extended_vocab(folder: Path, inputs: Sequence[Any], cache_dir: Path) -> Classifier:
+    """Load a teacher and, for bag-of-words models, extend its vocabulary with ``inputs``."""
     teacher = classifier.load_classifier(folder, cache_dir)
-    return teacher.extend_vocab(texts) if isinstance(teacher, BowClassifier) else teacher
+    return teacher.extend_vocab(inputs) if isinstance(teacher, BowClassifier) else teacher

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -21,29 +22,29 @@ from .open_set import has_open_set, open_set_odds
 from .pretrained import few_shot_examples, get_pretrained_teacher
 
 
-def probe(folder: Path, texts: Sequence[str]) -> GenericArray:
+def probe(folder: Path, inputs: Sequence[Any]) -> GenericArray:
     """Return the probabilities that a client would release, shape (num_samples, num_classes)."""
     client = load_latest_client(folder)
     mechanism = get_mechanism(client.policy)
     dtype = value_dtype(client.config.encoding)
-    probs = ClassifierClient(client).predict(texts).astype(dtype)
+    probs = ClassifierClient(client).predict(inputs).astype(dtype)
     if not mechanism.perturbs_predictions:
         return probs
     stream = client.noise_key.stream("audit", mechanism.name)
     return mechanism.apply(probs.astype(np.float64), stream).astype(dtype)
 
 
-def probe_odds(folder: Path, texts: Sequence[str]) -> Float64Array:
+def probe_odds(folder: Path, inputs: Sequence[Any]) -> Float64Array:
     """Return the open-set odds that a client would release, or ones if it releases none."""
     client = load_latest_client(folder)
-    return open_set_odds(client, texts) if has_open_set(client) else np.ones(len(texts))
+    return open_set_odds(client, inputs) if has_open_set(client) else np.ones(len(inputs))
 
 
 def validation_indices(folder: Path) -> Int64Array:
     """Return the indices of a client's private samples that were used only for early stopping."""
     client = load_latest_client(folder)
-    texts = client.load_private_data("private")["inputs"]
-    return get_mechanism(client.policy).validation_indices(client.teacher_setup, texts)
+    inputs = client.load_private_data("private")["inputs"]
+    return get_mechanism(client.policy).validation_indices(client.teacher_setup, inputs)
 
 
 def few_shot_indices(folder: Path) -> Int64Array:
@@ -57,8 +58,8 @@ def few_shot_indices(folder: Path) -> Int64Array:
     return np.array([index for index, _, _ in examples], np.int64)
 
 
-def probe_embeddings(folder: Path, texts: Sequence[str], split: SubclassConfig) -> Float64Array:
+def probe_embeddings(folder: Path, inputs: Sequence[Any], split: SubclassConfig) -> Float64Array:
     """Return the embeddings that a client would release, shape (num_samples, embedding_dim)."""
     with single_thread():
         teacher = ClassifierClient(load_latest_client(folder)).teacher()
-        return project_embeddings(embed(teacher, texts), head_weights(teacher), split)
+        return project_embeddings(embed(teacher, inputs), head_weights(teacher), split)

@@ -17,6 +17,7 @@ from fedkd.aggregation.weights import WeightingScheme
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
+from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
 from fedkd.federation.privacy.secure_aggregation.fixed_point import quantize, weighted_contribution
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.messages import Fields
@@ -46,7 +47,9 @@ def _noisy_sums(session: SecureAggregationClient, fields: Fields) -> tuple[Relea
     Peers rely on that share, so it follows the signed terms even if this client needs less noise.
     """
     client, terms = session.client, session.terms
-    own = client.policy.mechanism.resolve().noise_share(terms.tolerance.num_honest)
+    mechanism = client.policy.mechanism.resolve()
+    assert isinstance(mechanism, Prototypes)
+    own = mechanism.noise_share(terms.tolerance.num_honest)
     share = replace(own, noise_multiplier=float(terms.settings.get("noise_multiplier", 0)))
     if not share.noise_multiplier >= own.noise_multiplier:
         message = "The sum's $key is below the $value that this client's budget requires."
@@ -58,7 +61,7 @@ def _noisy_sums(session: SecureAggregationClient, fields: Fields) -> tuple[Relea
     noisy, origin = client.release_once(
         repr((client.run_name, terms.members, terms.tolerance, share)),
         "noise share",
-        lambda stream: {"sums": share.add_to(exact.arrays["sums"], stream)},
+        lambda stream: {"sums": share.add_to(exact.arrays["sums"].astype(np.int64), stream)},
     )
     session.pin("noise", origin)  # New noise under the same masks would reveal the difference.
     trust = asdict(terms.tolerance) | {"num_honest": share.num_honest}

@@ -126,10 +126,10 @@ def _build_student(client: Client, model: TrainableModel, data: bytes, fields: F
 
 
 def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
-    num_classes, texts = len(client.config.class_names), client.public_inputs("transfer")
+    num_classes, inputs = len(client.config.class_names), client.public_inputs("transfer")
     try:
         return model.build(
-            num_classes, seed=0, public_inputs=texts, fit_inputs=texts, cache_dir=client.cache_dir
+            num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs, cache_dir=client.cache_dir
         )
     except FedkdError as error:  # The message can contain local paths, so it is not sent.
         log_error(client, error)

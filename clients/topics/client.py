@@ -59,7 +59,7 @@ class TopicClient:
         """
         public_id = str(fields["transfer_id"])
         self.client.check_public_set("transfer", public_id)
-        texts, min_df = self.client.texts("private"), self.config.vocabulary.min_client_df
+        texts, min_df = self.client.inputs("private"), self.config.vocabulary.min_client_df
         mechanism = f"words in at least {min_df} private documents"
         cost, origin = PrivacyCost(), ""
         settings: WordNoise | None = None
@@ -140,7 +140,7 @@ class TopicClient:
         network, words = _load_model(folder)
         metrics: Metrics = {}
         for name, prefix in (("test", ""), ("own-test", "local_")):
-            texts = self.client.texts(name)
+            texts = self.client.inputs(name)
             if texts:
                 with single_thread():
                     documents = self._documents(name, texts, Vocabulary(words))
@@ -165,7 +165,7 @@ class TopicClient:
         if not (folder / "metrics.json").is_file():
             self._check_vocabularies(folder)
             with single_thread():
-                documents = self._documents("private", self.client.texts("private"), vocabulary)
+                documents = self._documents("private", self.client.inputs("private"), vocabulary)
                 key = [self._settings, documents, vocabulary.id, fields.get("beta")]
                 key += [self.client.config.seed, self.client.config.name, fields["round"]]
                 fit = partial(self._fit, documents, vocabulary, folder, fields)
@@ -270,7 +270,7 @@ class TopicClient:
         is_own = private or self.client.config.deployed
         folder = self.client.teacher_dir if is_own else self.client.public_folder
         embeddings = load_embeddings(
-            self._settings, folder, name, texts, self.client.texts("transfer")
+            self._settings, folder, name, texts, self.client.inputs("transfer")
         )
         return DocumentInputs(vocabulary.to_bow(texts), embeddings)
 

@@ -20,7 +20,7 @@ class Prediction:
 
     Attributes:
         classes: Column names: class names, or the top words of each topic.
-        probabilities: Class probabilities or topic proportions, shape (num_texts, num_classes).
+        probabilities: Class probabilities or topic proportions, shape (num_samples, num_classes).
             Rows sum to 1, or are NaN if no word of the text is in a topic model's vocabulary.
     """
 

@@ -92,9 +92,9 @@ class MarginalizedClassifier:
         """The PyTorch module of the wrapped classifier."""
         return self.inner.module
 
-    def featurize(self, texts: Sequence[str]) -> Any:
+    def featurize(self, inputs: Sequence[Any]) -> Any:
         """Featurize texts with the wrapped classifier."""
-        return self.inner.featurize(texts)
+        return self.inner.featurize(inputs)
 
     def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""

@@ -97,7 +97,7 @@ class StudentTrainer:
     validation: Samples | None = None
     calibration_set: Samples | None = None
     previous_round: RunDirectory | None = None
-    fit_inputs: Sequence[str] | None = None
+    fit_inputs: Sequence[Any] | None = None
     samples: StudentSamples = field(default_factory=StudentSamples)
     code_version: str | None = None
     input_columns: Sequence[str] = ()
@@ -300,12 +300,12 @@ class StudentTrainer:
             history = read_json_or_none(self.init_from / HISTORY_FILE) or {}
             temperature = history.get("temperature", 1.0)
             return student if temperature == 1 else fold_temperature(student, 1 / temperature)
-        texts = self.transfer if self.fit_inputs is None else self.fit_inputs
+        inputs = self.transfer if self.fit_inputs is None else self.fit_inputs
         return self.model.build(
             layout.num_outputs(len(self.class_names)),
             seed=self.student_seed,
-            public_inputs=texts,
-            fit_inputs=texts,
+            public_inputs=inputs,
+            fit_inputs=inputs,
             cache_dir=self.folder.cache.root,
         )
 
@@ -323,10 +323,10 @@ class StudentTrainer:
             return student
         return MarginalizedClassifier(len(self.class_names), student, layout)
 
-    def _featurize(self, student: Classifier, name: str, texts: Sequence[str]) -> ModelInputs:
+    def _featurize(self, student: Classifier, name: str, inputs: Sequence[Any]) -> ModelInputs:
         """Featurize texts once for all students, caching the result under ``name``."""
         if name not in self._inputs:
-            self._inputs[name] = as_inputs(student, texts)
+            self._inputs[name] = as_inputs(student, inputs)
         return self._inputs[name]
 
     def _transfer_inputs(self, student: Classifier, indices: Int64Array) -> ModelInputs:

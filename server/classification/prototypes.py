@@ -48,7 +48,7 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     Raises:
         QuorumError: If too few clients deliver their sums.
     """
-    scenario, dispatcher, inputs = context.scenario, context.dispatcher, settings.transfer.texts
+    scenario, dispatcher, inputs = context.scenario, context.dispatcher, settings.transfer.inputs
     sizes = discover_clients(dispatcher, settings.clients, settings.quorum, context.label_id)
     teacher = scenario.teacher.for_client(-1, "")
     embed = partial(frozen_features, teacher, inputs, cache_dir=context.folder.cache.root)
@@ -69,7 +69,7 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     weight, bias = fit_head(total, stddev, public, projection)
     transfer, test = settings.stores(dispatcher.folder)
     for store in (transfer, test) if settings.evaluate else (transfer,):
-        features = public if store is transfer else embed(store.public.texts)
+        features = public if store is transfer else embed(store.public.inputs)
         store_aggregate(store, softmax(features @ weight.T + bias, axis=1).astype(np.float32))
     write_array(transfer.folder / HEAD_FILE, np.column_stack([weight, bias]).astype(np.float32))
     sizes = {AGGREGATE_NAME: sum(sizes[client] for client in members)}

@@ -66,7 +66,11 @@ class ClassificationServer:
         self.label_sets = {client: label_set.groups for client, label_set in own.items()}
         self.method_spaces = {m.key: spaces[m.requirements.geometry or geometry] for m in methods}
         student = parse_model(scenario.student, "student")
-        data, transfer, test = scenario.data, to_inputs(context.transfer.texts), context.test.texts
+        data, transfer, test = (
+            scenario.data,
+            to_inputs(context.transfer.inputs),
+            context.test.inputs,
+        )
         trainer = StudentTrainer(
             folder, student, self.settings.class_names, context.seed, transfer, test
         )

@@ -57,7 +57,7 @@ def run_secure_protocol(
     with suppress(QuorumError):
         # The test aggregate is optional: only a baseline needs it, and policies may forbid it.
         # Clients only unmask it if it has the same members as the transfer aggregate.
-        if settings.test.texts:
+        if settings.test.inputs:
             aggregate(test, members, "uniform")
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
 

@@ -167,7 +167,7 @@ class TopicStudentTrainer:
 
     @cached_property
     def _text_encoder(self) -> TextEncoder:
-        return fit_text_encoder(self.documents.model.encoder, self.predictions.public.texts)
+        return fit_text_encoder(self.documents.model.encoder, self.predictions.public.inputs)
 
     def _targets(self, method: TopicMethod, num_topics: int) -> TopicTargets:
         """Aggregate the teachers' outputs, aligning their topics if the loss compares latents."""

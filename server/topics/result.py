@@ -142,7 +142,7 @@ def _evaluate_student(
     history = read_json(student.folder / "history.json")
     metrics = evaluator.evaluate(top_words(student.topics)) | {
         "parameters": count_parameters(
-            trainer.settings(method), student.network, trainer.predictions.public.texts
+            trainer.settings(method), student.network, trainer.predictions.public.inputs
         ),
         "loss": history[-1] if history else {},
     }

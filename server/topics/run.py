@@ -88,7 +88,7 @@ class TopicServer:
             documents = history[0].trainer.documents
         else:
             model = student_settings(self.topics.student, self.topics.encoder)
-            texts = protocol.public.texts, self.context.test.texts
+            texts = protocol.public.inputs, self.context.test.inputs
             documents = PublicDocuments(folder.public, model, vocabulary, *texts)
         seed, max_weight = self.context.seed, self.context.scenario.aggregation.max_client_weight
         return TopicStudentTrainer(folder, self.topics, seed, store, documents, max_weight)
@@ -111,7 +111,7 @@ class TopicServer:
         else:
             counts = protocol.collect_word_counts(list(sizes))
             vocabulary, warnings = build_shared_vocabulary(
-                counts, sizes, protocol.public.texts, self.topics
+                counts, sizes, protocol.public.inputs, self.topics
             )
             for warning in warnings:
                 folder.warn(warning)

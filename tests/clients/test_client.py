@@ -70,9 +70,9 @@ def test_deployed_client_caches_embeddings_across_runs(
         client = load_client(client_dir)
         transfer_id = fingerprint(client.public_inputs("transfer"))
         ClassifierClient(client).release_predictions("transfer", (0, 50), transfer_id)
-    texts = {text for name in ("private", "transfer") for text in client.texts(name)}
+    texts = {text for name in ("private", "transfer") for text in client.inputs(name)}
     # Open-set training also embeds the public texts, into the separate private cache.
-    assert embedded == Counter(texts) + Counter(client.texts("transfer"))
+    assert embedded == Counter(texts) + Counter(client.inputs("transfer"))
 
 
 @pytest.mark.parametrize("rows", [(0, 0), (5, 4), (-1, 3), (0, 151)])

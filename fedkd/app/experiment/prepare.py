@@ -67,7 +67,7 @@ def write_federation(
             class_names=federation.class_names,
             teacher=scenario.teacher.for_client(index, client.name),
             num_augmented=federation.num_augmented,
-            texts=SHARED_TEXTS_DIR,
+            public_dir=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
         )
         config = replace(config, label_set=label_sets.get(client.name))
@@ -123,14 +123,14 @@ def build_client_config(
     *,
     class_names: tuple[str, ...],
     teacher: ModelSpec,
-    texts: str,
+    public_dir: str,
     plugins: tuple[str, ...],
     num_augmented: int = 0,
     deployed: bool = False,
 ) -> ClientConfig:
     """Build a client's configuration for one seed of a scenario.
 
-    ``texts`` is the directory of the public datasets, relative to the client's directory.
+    ``public_dir`` is the directory of the public datasets, relative to the client's directory.
     A ``deployed`` client draws unpredictable noise.
     """
     run = scenario.run
@@ -144,7 +144,7 @@ def build_client_config(
         top_k=scenario.release.top_k,
         bias_estimator=scenario.release.bias_estimator,
         num_bias_inputs=scenario.release.num_bias_inputs,
-        public_dir=texts,
+        public_dir=public_dir,
         # A deployed client's operator chooses its hardware.
         runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
         faults=scenario.faults,

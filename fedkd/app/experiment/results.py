@@ -149,12 +149,12 @@ def open_results(run: Path) -> Iterator[tuple[TaskType, Path]]:
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     """Return the distinct data and runtime warnings of the seeds, up to ``MAX_WARNINGS``."""
     manifests = [read_json_or_none(seed.manifest) or {} for seed in seeds]
-    texts = [text for manifest in manifests for text in manifest.get("warnings", ())]
-    texts += [text for seed in seeds for text in seed.warnings()]
+    inputs = [text for manifest in manifests for text in manifest.get("warnings", ())]
+    inputs += [text for seed in seeds for text in seed.warnings()]
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
         text = "Another version of fedkd computed these results. Update them with --fresh."
-        texts.insert(0, Notice(text, code="code_changed"))
-    distinct = tuple(dict.fromkeys(texts))
+        inputs.insert(0, Notice(text, code="code_changed"))
+    distinct = tuple(dict.fromkeys(inputs))
     more = len(distinct) - MAX_WARNINGS
     return (*distinct[:MAX_WARNINGS], *([f"and {more} more in the report"] if more > 0 else []))
 

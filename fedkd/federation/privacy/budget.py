@@ -15,6 +15,7 @@ import unicodedata
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -182,8 +183,8 @@ def is_ledger_lost(root: Path) -> bool:
     return (root / SEEN_FILE).is_file() and not _used_hashes(root)
 
 
-def start_new_budget(root: Path, client: str, reason: str, texts: Iterable[str]) -> bool:
-    """Start a new privacy budget for a deployed client whose private data is now ``texts``.
+def start_new_budget(root: Path, client: str, reason: str, inputs: Iterable[Any]) -> bool:
+    """Start a new privacy budget for a deployed client whose private data is now ``inputs``.
 
     Usage resets to zero only if the texts verifiably overlap with no earlier budget. Otherwise all
     usage found in ``spent.json`` and the readable ledger entries carries over.
@@ -202,7 +203,7 @@ def start_new_budget(root: Path, client: str, reason: str, texts: Iterable[str])
         used_hashes = _used_hashes(root)
         # Without the hashing key, overlap with earlier data cannot be ruled out.
         key_missing = bool(used_hashes) and not (root / KEY_FILE).is_file()
-        carry_over = key_missing or bool(_hash_samples(root, texts) & used_hashes)
+        carry_over = key_missing or bool(_hash_samples(root, inputs) & used_hashes)
         if carry_over:
             totals = _total_usage(entries, totals if spent is None else spent.totals)
         try:
@@ -244,12 +245,12 @@ def _max_totals(a: Totals, b: Totals) -> Totals:
     )
 
 
-def _hash_samples(root: Path, texts: Iterable[str]) -> set[str]:
+def _hash_samples(root: Path, inputs: Iterable[Any]) -> set[str]:
     """Return HMACs of private texts under the client's secret, ignoring case and whitespace."""
     secret = load_noise_secret(root)
-    texts = list(texts) or [""]  # A model without data always overlaps with its predecessor.
+    inputs = list(inputs) or [""]  # A model without data always overlaps with its predecessor.
     # Not `normalize_text`: any change to these stored hashes would forget spent budgets.
-    words = (unicodedata.normalize("NFKC", text).lower().split() for text in texts)
+    words = (unicodedata.normalize("NFKC", text).lower().split() for text in inputs)
     messages = (b"row\x1f" + " ".join(row).encode() for row in words)
     return {hmac.digest(secret, message, "sha256").hex()[:32] for message in messages}
 

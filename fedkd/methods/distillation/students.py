@@ -109,9 +109,9 @@ class ModuleClassifier:
     num_classes: int
     module: nn.Module
 
-    def featurize(self, texts: Any) -> RawInputs:
+    def featurize(self, inputs: Any) -> RawInputs:
         """Wrap the inputs without preprocessing, for a user-defined ``nn.Module`` student."""
-        return RawInputs(texts)
+        return RawInputs(inputs)
 
     def logits(self, inputs: RawInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""

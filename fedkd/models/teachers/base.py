@@ -80,26 +80,26 @@ class PretrainedTeacher(ModelConfig):
         return 0
 
     @abstractmethod
-    def predict_proba(self, texts: Sequence[str], context: TeacherContext) -> Float64Array:
-        """Return class probabilities, shape (num_texts, num_classes).
+    def predict_proba(self, inputs: Sequence[Any], context: TeacherContext) -> Float64Array:
+        """Return class probabilities, shape (num_samples, num_classes).
 
         A row may sum to less than 1 if the teacher has extra classes. Zeros mean no prediction.
         """
 
-    def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
+    def check(self, inputs: Sequence[Any], context: TeacherContext) -> Sequence[str]:
         """Smoke-test the teacher on public texts and return any warnings.
 
         Raises:
             FedkdError: If the teacher cannot predict on these texts.
         """
-        require_predictions(self, query_teacher(self, longest_samples(texts), context)[0])
+        require_predictions(self, query_teacher(self, longest_samples(inputs), context)[0])
         return ()
 
     def estimate_seconds(self, num_texts: int) -> float:
         """Return a lower bound on the time to predict on ``num_texts`` texts, or 0 if unknown."""
         return 0.0
 
-    def describe_usage(self, texts: Sequence[str], context: TeacherContext) -> str:
+    def describe_usage(self, inputs: Sequence[Any], context: TeacherContext) -> str:
         """Describe the API usage incurred for these texts, or return "" if there was none."""
         return ""
 
@@ -120,12 +120,12 @@ class LabelMappedTeacher(PretrainedTeacher):
     )
 
     @abstractmethod
-    def predict_raw(self, texts: Sequence[str]) -> tuple[Sequence[str] | None, Float64Array]:
+    def predict_raw(self, inputs: Sequence[Any]) -> tuple[Sequence[str] | None, Float64Array]:
         """Return the model's class names (None if unknown) and its unmapped probabilities."""
 
-    def predict_proba(self, texts: Sequence[str], context: TeacherContext) -> Float64Array:
-        """Return probabilities of the scenario's classes, shape (num_texts, num_classes)."""
-        names, probs = self.predict_raw(texts)
+    def predict_proba(self, inputs: Sequence[Any], context: TeacherContext) -> Float64Array:
+        """Return probabilities of the scenario's classes, shape (num_samples, num_classes)."""
+        names, probs = self.predict_raw(inputs)
         columns = self.map_outputs(names, probs.shape[1], context.class_names)
         mass = np.zeros((len(probs), len(context.class_names)))
         for source, target in columns.items():
@@ -197,21 +197,21 @@ def sample_few_shot(
 
 
 def query_teacher(
-    teacher: PretrainedTeacher, texts: Sequence[str], context: TeacherContext
+    teacher: PretrainedTeacher, inputs: Sequence[Any], context: TeacherContext
 ) -> tuple[Float64Array, Float64Array]:
     """Query a pretrained teacher, then validate and renormalize its predictions.
 
     Returns:
-        Probabilities of shape (num_texts, num_classes), with zero rows for missing predictions,
-        and the mass on the scenario's classes before renormalization, shape (num_texts,).
+        Probabilities of shape (num_samples, num_classes), with zero rows for missing predictions,
+        and the mass on the scenario's classes before renormalization, shape (num_samples,).
 
     Raises:
         ModelError: If the teacher's outputs are not valid probabilities.
     """
-    if not texts:
+    if not inputs:
         return np.zeros((0, len(context.class_names))), np.zeros(0)
-    mass = np.asarray(teacher.predict_proba(texts, context), np.float64)
-    shape = (len(texts), len(context.class_names))
+    mass = np.asarray(teacher.predict_proba(inputs, context), np.float64)
+    shape = (len(inputs), len(context.class_names))
     total = mass.sum(axis=1) if mass.shape == shape else np.zeros(0)
     if mass.shape != shape or not (mass >= 0).all() or not (total <= 1 + TOLERANCE).all():
         got = mass.shape if mass.shape != shape else (float(mass.min()), float(total.max()))

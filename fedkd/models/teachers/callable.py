@@ -22,7 +22,7 @@ class CallableTeacher(LabelMappedTeacher):
     """A Python function that maps a list of texts, or other inputs, to class probabilities.
 
     It returns either a list of ``{class: probability}`` dicts, or an array of shape
-    (num_texts, num_classes) whose columns are named by ``class_names``.
+    (num_samples, num_classes) whose columns are named by ``class_names``.
     """
 
     input_types = None
@@ -41,15 +41,15 @@ class CallableTeacher(LabelMappedTeacher):
         source = inspect.getsourcefile(function if inspect.isfunction(function) else module)
         return () if source is None else (Path(source),)
 
-    def predict_raw(self, texts: Sequence[str]) -> tuple[tuple[str, ...] | None, Float64Array]:
+    def predict_raw(self, inputs: Sequence[Any]) -> tuple[tuple[str, ...] | None, Float64Array]:
         """Call the function and return its class names, if any, and probabilities."""
         function = self._function()
-        output = function(to_inputs(texts).to_python())
+        output = function(to_inputs(inputs).to_python())
         if hasattr(output, "columns"):  # a DataFrame with one column per class
             output = output.to_dict("records")
         names, probs = parse_predictions(output.tolist() if isinstance(output, Tensor) else output)
         if probs.ndim != 2:
-            message = "$key must return an array of shape (num_texts, num_classes), got $value."
+            message = "$key must return an array of shape (num_samples, num_classes), got $value."
             raise ModelError(
                 message, key="teacher.function", value=probs.shape, code="invalid_predictions"
             )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from importlib import import_module
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -57,12 +57,12 @@ class FrozenTeacher(InferenceConfig, LabelMappedTeacher):
         path = _locate(self.name)
         return (path, *auxiliary_files(path))
 
-    def predict_raw(self, texts: Sequence[str]) -> NamedProbs:
+    def predict_raw(self, inputs: Sequence[Any]) -> NamedProbs:
         """Return the model's class names and its probabilities for each text."""
         path, *_ = files = tuple(self.files())
         version = *map(modification_stamp, files), default_device(), num_threads()
         with rescope_error_key("model.eval_batch_size", "teacher.batch_size"):
-            return _open(path, version, self.model_dump_json())(texts)
+            return _open(path, version, self.model_dump_json())(inputs)
 
 
 def _locate(name: str) -> Path:

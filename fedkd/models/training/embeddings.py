@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from torch import nn
 
@@ -30,9 +31,9 @@ def last_layer(classifier: Classifier) -> nn.Linear:
     return layer
 
 
-def embed(classifier: Classifier, texts: ModelInputs | Sequence[str]) -> Float32Array:
-    """Return penultimate-layer embeddings in float32, shape (num_texts, dim)."""
-    return layer_inputs(classifier, as_inputs(classifier, texts), last_layer(classifier))
+def embed(classifier: Classifier, inputs: ModelInputs | Sequence[Any]) -> Float32Array:
+    """Return penultimate-layer embeddings in float32, shape (num_samples, dim)."""
+    return layer_inputs(classifier, as_inputs(classifier, inputs), last_layer(classifier))
 
 
 def head_weights(classifier: Classifier) -> Float64Array:

@@ -40,9 +40,9 @@ class FeatureDistillationWrapper:
         """The classifier and its feature distillation loss as one PyTorch module."""
         return nn.ModuleList([self.inner.module, self.auxiliary_module])
 
-    def featurize(self, texts: Sequence[str]) -> Any:
+    def featurize(self, inputs: Sequence[Any]) -> Any:
         """Featurize texts with the wrapped classifier."""
-        return self.inner.featurize(texts)
+        return self.inner.featurize(inputs)
 
     def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
         """Return concatenated logits and features, shape (batch_size, num_classes + dim)."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import log
+from typing import Any
 
 import numpy as np
 from torch import Tensor
@@ -47,12 +48,12 @@ def subclass_auxiliary_loss(outputs: Tensor) -> Tensor:
 
 
 def learned_conditionals(
-    teacher: Classifier, texts: ModelInputs | Sequence[str], num_subclasses: int, beta: float
+    teacher: Classifier, inputs: ModelInputs | Sequence[Any], num_subclasses: int, beta: float
 ) -> Float64Array:
     """Return P(within-class cluster | class) as learned by a teacher, at temperature ``beta``.
 
     Returns:
-        Float64 probabilities, shape (num_texts, num_classes, num_subclasses).
+        Float64 probabilities, shape (num_samples, num_classes, num_subclasses).
 
     Raises:
         ModelError: If the teacher was not trained with ``num_subclasses`` subclasses.
@@ -61,6 +62,6 @@ def learned_conditionals(
     if not isinstance(teacher, MarginalizedClassifier) or learned != num_subclasses:
         message = f"$key must be {num_subclasses} to match the distillation method, but is $value."
         raise ModelError(message, key="teacher.num_subclasses", value=learned)
-    probs = predict_proba(teacher.inner, texts).reshape(-1, teacher.num_classes, num_subclasses)
+    probs = predict_proba(teacher.inner, inputs).reshape(-1, teacher.num_classes, num_subclasses)
     scores: Float64Array = np.log(np.maximum(probs, np.finfo(np.float64).tiny)) / beta
     return softmax(scores)

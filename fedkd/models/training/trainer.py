@@ -57,7 +57,7 @@ class History:
 
 def fit(
     classifier: Classifier,
-    texts: ModelInputs | Sequence[str],
+    samples: ModelInputs | Sequence[Any],
     loss: LossFunction,
     settings: TrainableModel,
     *,
@@ -75,7 +75,7 @@ def fit(
 
     Args:
         classifier: The classifier to train.
-        texts: Training texts, raw or featurized.
+        samples: Training samples, raw or featurized.
         loss: Maps logits and sample indices to the mean batch loss.
         settings: Training hyperparameters. Setting ``max_steps`` disables early stopping.
         seed: Seed for the validation split, shuffling and dropout.
@@ -87,7 +87,7 @@ def fit(
     Raises:
         ModelError: If there are no samples, the initial loss is not finite or memory runs out.
     """
-    inputs = as_inputs(classifier, texts)
+    inputs = as_inputs(classifier, samples)
     indices, val_indices = train_val_split(len(inputs), settings.validation_fraction, seed)
     if val_loss_fn is not None or settings.max_steps:
         indices, val_indices = np.arange(len(inputs)), val_indices[:0]
@@ -226,10 +226,10 @@ class _TrainingLoop:
 
 
 def predict_proba(
-    classifier: Classifier, texts: ModelInputs | Sequence[str], batch_size: int | None = None
+    classifier: Classifier, samples: ModelInputs | Sequence[Any], batch_size: int | None = None
 ) -> Float64Array:
-    """Return float64 class probabilities, shape (num_texts, num_classes)."""
-    inputs = as_inputs(classifier, texts)
+    """Return float64 class probabilities, shape (num_samples, num_classes)."""
+    inputs = as_inputs(classifier, samples)
     probs = np.empty((len(inputs), classifier.num_classes))
     with evaluating(classifier) as size, autocast(classifier):
         for indices in eval_batches(np.arange(len(inputs)), inputs.lengths, batch_size or size):
@@ -265,9 +265,9 @@ def reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
     return lambda outputs, batch: loss(outputs, index[batch])
 
 
-def as_inputs(classifier: Classifier, texts: ModelInputs | Sequence[str]) -> ModelInputs:
-    """Featurize ``texts`` unless they are already featurized."""
-    return texts if isinstance(texts, ModelInputs) else classifier.featurize(texts)
+def as_inputs(classifier: Classifier, inputs: ModelInputs | Sequence[Any]) -> ModelInputs:
+    """Featurize ``inputs`` unless they are already featurized."""
+    return inputs if isinstance(inputs, ModelInputs) else classifier.featurize(inputs)
 
 
 def train_val_split(

@@ -233,7 +233,7 @@ class JobPlan:
             settings.name,
             class_names=public.class_names,
             teacher=settings.teacher,
-            texts=TEXTS_DIR,
+            public_dir=TEXTS_DIR,
             plugins=settings.plugins,
             deployed=True,
         )

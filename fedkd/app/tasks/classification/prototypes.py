@@ -15,6 +15,7 @@ from fedkd.data.federation import Federation
 from fedkd.errors import ModelError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
 from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.federation.privacy.prototypes import SENSITIVITY, projection_dim, signal_to_noise
 from fedkd.federation.privacy.public_features import latent_basis, sample_features
@@ -52,7 +53,9 @@ def expected_snr(
     num_releases = len(scenario.seeds) if scenario.run.backend == "remote" else 1
     if noise_multiplier <= 0:
         policy = calibrate_policy(scenario.privacy, num_releases, num_classes)
-        noise_multiplier = policy.mechanism.resolve().noise_multiplier
+        mechanism = policy.mechanism.resolve()
+        assert isinstance(mechanism, Prototypes) and mechanism.noise_multiplier is not None
+        noise_multiplier = mechanism.noise_multiplier
     noise = noise_multiplier * len(sizes) ** 0.5
     if scenario.privacy.secure_aggregation:
         tolerance = plan_tolerance(scenario.privacy, len(sizes))

@@ -77,11 +77,11 @@ def evaluate_students(
             values.update({f"test/{name}": value for name, value in result.methods[key].items()})
     if "transfer" in splits:
         sizes = {name: client["num_samples"] for name, client in result.clients.items()}
-        texts, teachers = _validation_targets(scenario, seed, folder, sizes)
-        if texts:
+        inputs, teachers = _validation_targets(scenario, seed, folder, sizes)
+        if inputs:
             for key, values in metrics.items():
-                values.update(_compare(_predict(folder, key, texts), teachers))
-                values["transfer/num_samples"] = len(texts)
+                values.update(_compare(_predict(folder, key, inputs), teachers))
+                values["transfer/num_samples"] = len(inputs)
     if "server" in splits:
         validation = ServerDataset.read(folder.server).validation
         labels = read_json(folder.root / "labels.json")
@@ -96,28 +96,28 @@ def evaluate_students(
     }
 
 
-def _predict(folder: RunDirectory, key: str, texts: Sequence[str]) -> Float64Array:
+def _predict(folder: RunDirectory, key: str, inputs: Sequence[Any]) -> Float64Array:
     with single_thread():
         student = classifier.load_classifier(folder.student(key), folder.cache.root)
-        return trainer.predict_proba(student, texts)
+        return trainer.predict_proba(student, inputs)
 
 
 def _validation_targets(
     scenario: Scenario, seed: int, folder: RunDirectory, sizes: Mapping[str, int]
 ) -> tuple[Sequence[Any], Float64Array]:
     """Return the students' validation texts and the teacher ensemble's probabilities for them."""
-    texts = folder.public_inputs("transfer")
-    predictions = _read_predictions(folder, len(texts), sizes)
+    inputs = folder.public_inputs("transfer")
+    predictions = _read_predictions(folder, len(inputs), sizes)
     if scenario.data.has_test_set:  # otherwise, the run's own evaluation is uncorrected too
         predictions = apply_aggregation_config(predictions, AggregationConfig())
-    samples = StudentSamples.of(scenario, len(texts), folder.read_manifest().num_augmented)
+    samples = StudentSamples.of(scenario, len(inputs), folder.read_manifest().num_augmented)
     covered, indices = samples.split(predictions)
     student: TrainableModel = parse_model(scenario.student, "student")
     student_seed = derive_seed(seed, "server", 0, "student")
     if not len(indices):
         indices = covered[trainer.validation_indices(len(covered), student, student_seed)]
     probs = mixture(predictions)
-    return texts[indices], probs[indices].astype(np.float64)
+    return inputs[indices], probs[indices].astype(np.float64)
 
 
 def _read_predictions(

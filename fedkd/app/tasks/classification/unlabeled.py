@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.config import DataConfig
@@ -84,13 +85,13 @@ def check_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
     return classes
 
 
-def _infer_classes(teachers: Sequence[ModelConfig], texts: Sequence[str]) -> tuple[str, ...]:
+def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tuple[str, ...]:
     """Return the teachers' common class names after ``label_map``, or () if none has any."""
     found = []
     for teacher in teachers:
         if isinstance(teacher, LabelMappedTeacher):
             with rescope_error_key("model", "teacher"), model_errors(teacher):
-                names = teacher.class_names or teacher.predict_raw(texts)[0]
+                names = teacher.class_names or teacher.predict_raw(inputs)[0]
             if not names:
                 message = "The teacher's outputs have no names. List them in order in $key."
                 raise ModelError(message, key="teacher.class_names")

@@ -88,7 +88,7 @@ class TeacherSetup:
     declared_samples: int | None = None
 
     def build(
-        self, public: Sequence[str], *, fit_inputs: Sequence[str], num_outputs: int | None = None
+        self, public: Sequence[str], *, fit_inputs: Sequence[Any], num_outputs: int | None = None
     ) -> Classifier:
         """Build an untrained teacher with features fitted on ``fit_inputs``."""
         return parse_model(self.model, "teacher").build(
@@ -202,26 +202,26 @@ class Mechanism(BaseConfig):
         return None
 
     def fit_teacher(
-        self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
+        self, setup: TeacherSetup, inputs: Sequence[Any], label: Int64Array, public: Sequence[str]
     ) -> bool:
         """Train and save the teacher, or return False to fall back to standard training.
 
         Args:
             setup: Model configuration, privacy budget and output directory.
-            texts: The client's private texts.
+            inputs: The client's private texts.
             label: Class indices, shape (num_samples,).
             public: Transfer set texts. Fitting features on these has no privacy cost.
         """
         return False
 
-    def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
+    def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
         """Return the indices of the private samples used only for early stopping."""
         if not is_trainable(setup.model.model):
             return np.empty(0, np.int64)
         model = parse_model(setup.model, "teacher")
-        return trainer.validation_indices(len(texts), model, setup.seed)
+        return trainer.validation_indices(len(inputs), model, setup.seed)
 
-    def predict_ensemble(self, setup: TeacherSetup, texts: Sequence[str]) -> Float64Array | None:
+    def predict_ensemble(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Float64Array | None:
         """Return ensemble predictions (num_samples, num_classes), or None for a single teacher."""
         return None
 

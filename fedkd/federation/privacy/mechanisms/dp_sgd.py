@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 from pydantic import Field
@@ -75,7 +75,7 @@ class DPSGD(Mechanism):
         return self.steps_event(noise)
 
     def fit_teacher(
-        self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
+        self, setup: TeacherSetup, inputs: Sequence[Any], label: Int64Array, public: Sequence[str]
     ) -> bool:
         """Train and save the teacher with DP-SGD, fitting its features on public texts only."""
         from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # imports Opacus
@@ -96,7 +96,7 @@ class DPSGD(Mechanism):
                 raise ModelError(message, key="teacher.model", value=setup.model.model, hint=hint)
             fit_dp_sgd(
                 teacher.as_dense(),
-                teacher.featurize(texts),
+                teacher.featurize(inputs),
                 label,
                 public_inputs,
                 event=event,
@@ -109,7 +109,7 @@ class DPSGD(Mechanism):
         write_json(setup.folder / "teacher" / PRIVACY_COST_FILE, event.to_dict())
         return True
 
-    def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
+    def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
         """Return an empty array, since DP-SGD uses no validation set."""
         return np.empty(0, np.int64)
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from pydantic import Field
@@ -56,14 +56,14 @@ class PATE(OutputPerturbation):
         return np.asarray(np.eye(probs.shape[1])[counts.argmax(axis=1)])
 
     def fit_teacher(
-        self, setup: TeacherSetup, texts: Sequence[str], label: Int64Array, public: Sequence[str]
+        self, setup: TeacherSetup, inputs: Sequence[Any], label: Int64Array, public: Sequence[str]
     ) -> bool:
         """Train and save one PATE teacher per data shard. Those without data stay untrained."""
         model = parse_model(setup.model, "teacher")
-        shard_ids = assign_shards(texts, self.num_teachers, setup.seed)
+        shard_ids = assign_shards(inputs, self.num_teachers, setup.seed)
         for index in range(self.num_teachers):
             indices = np.flatnonzero(shard_ids == index)
-            shard = to_inputs(texts)[indices] or public[:1]
+            shard = to_inputs(inputs)[indices] or public[:1]
             with single_thread():
                 teacher = setup.build(public, fit_inputs=shard)
                 if len(indices):
@@ -72,16 +72,16 @@ class PATE(OutputPerturbation):
             teacher.save(setup.folder / "teacher" / f"{index:04d}", setup.class_names)
         return True
 
-    def validation_indices(self, setup: TeacherSetup, texts: Sequence[str]) -> Int64Array:
+    def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
         """Return the indices of the validation samples of all sub-teachers."""
         model = parse_model(setup.model, "teacher")
-        shard_ids = assign_shards(texts, self.num_teachers, setup.seed)
+        shard_ids = assign_shards(inputs, self.num_teachers, setup.seed)
         shards = [np.flatnonzero(shard_ids == index) for index in range(self.num_teachers)]
         return np.concatenate(
             [shard[trainer.validation_indices(len(shard), model, setup.seed)] for shard in shards]
         )
 
-    def predict_ensemble(self, setup: TeacherSetup, texts: Sequence[str]) -> Float64Array:
+    def predict_ensemble(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Float64Array:
         """Return the sub-teachers' noise-free vote fractions, shape (num_samples, num_classes)."""
         folders = sorted((setup.folder / "teacher").glob("[0-9]*"))
         if len(folders) != self.num_teachers:
@@ -90,17 +90,17 @@ class PATE(OutputPerturbation):
                 key="mechanism.num_teachers",
                 hint="Delete teacher/ and teacher.json to retrain. New predictions consume budget.",
             )
-        votes = np.zeros((len(texts), len(setup.class_names)))
+        votes = np.zeros((len(inputs), len(setup.class_names)))
         for folder in folders:
             teacher = classifier.load_classifier(folder, cache_dir=setup.cache_dir)
-            probs = trainer.predict_proba(teacher, texts)
+            probs = trainer.predict_proba(teacher, inputs)
             decided = np.flatnonzero(np.ptp(probs, axis=1))  # A uniform prediction abstains.
             votes[decided, probs[decided].argmax(axis=1)] += 1
         return votes / self.num_teachers
 
 
-def assign_shards(texts: Sequence[str], num_teachers: int, seed: int) -> Int64Array:
+def assign_shards(inputs: Sequence[Any], num_teachers: int, seed: int) -> Int64Array:
     """Assign each text to a sub-teacher by hashing, independently of all other texts."""
-    keys = to_inputs(texts).content_keys()
+    keys = to_inputs(inputs).content_keys()
     hashes = (hashlib.sha256(f"{seed}\x1f{key}".encode()).digest()[:8] for key in keys)
     return np.array([int.from_bytes(value, "big") % num_teachers for value in hashes], np.int64)
