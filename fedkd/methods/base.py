@@ -9,8 +9,8 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
     from pydantic import Field
     from torch import Tensor
 
+    from fedkd.aggregation.ensemble import Ensemble
     from fedkd.methods.base import Method, Targets, concat_chunks
-    from fedkd.federation.protocol.predictions import TeacherPredictions
     from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -18,7 +18,7 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
         name: Literal["majority"] = "majority"
         smoothing: Annotated[float, Field(ge=0, lt=1)] = 0.1
 
-        def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+        def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
             num_classes, chunks = predictions.num_classes, []
             for probs, weights in self.iter_chunks(predictions):
                 votes = np.eye(num_classes)[probs.argmax(axis=2)]  # one-hot, shaped like probs
@@ -55,10 +55,10 @@ from torch.nn import functional
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.config import BaseConfig
 from fedkd.errors import ArgumentError
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.models.subclass_head import DEFAULT_LAYOUT, OutputLayout
@@ -138,7 +138,7 @@ class Method(BaseConfig):
     )
 
     @abstractmethod
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Build the student's targets for the whole transfer set.
 
         Args:
@@ -146,7 +146,7 @@ class Method(BaseConfig):
             space: Class names and the ground cost, built with ``requirements.geometry``.
         """
 
-    def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array | None:
+    def ensemble(self, predictions: Ensemble, space: LabelSpace) -> Float32Array | None:
         """Return the teacher ensemble's probabilities, shape (num_samples, num_classes).
 
         This is also called on the test set, where clients only release probabilities. By default it
@@ -168,9 +168,7 @@ class Method(BaseConfig):
         """
         return cross_entropy(logits, targets.probs[indices])
 
-    def iter_chunks(
-        self, predictions: TeacherPredictions
-    ) -> Iterator[tuple[Float32Array, Float32Array]]:
+    def iter_chunks(self, predictions: Ensemble) -> Iterator[tuple[Float32Array, Float32Array]]:
         """Yield chunks of probs (samples, teachers, classes) and weights (samples, teachers)."""
         chunks = iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
         return ((probs.swapaxes(0, 1), weights.T) for probs, weights in chunks)
@@ -208,19 +206,19 @@ class FollowUpMixin(ABC):
 
     @abstractmethod
     def follow_up_queries(
-        self, predictions: TeacherPredictions, space: LabelSpace
+        self, predictions: Ensemble, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
         """Build the requests for teacher embeddings or LELP pseudo-subclass probabilities."""
 
 
 def follow_up_queries(
-    method: Method, predictions: TeacherPredictions, space: LabelSpace
+    method: Method, predictions: Ensemble, space: LabelSpace
 ) -> tuple[FollowUpQuery, ...]:
     """Return a method's requests to teachers for embeddings or LELP pseudo-subclasses, if any."""
     return method.follow_up_queries(predictions, space) if isinstance(method, FollowUpMixin) else ()
 
 
-def checked_targets(method: Method, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+def checked_targets(method: Method, predictions: Ensemble, space: LabelSpace) -> Targets:
     """Build and validate distillation targets. Unnormalized teacher weights are allowed."""
     targets = method.build_targets(predictions, space)
     probs = getattr(targets, "probs", None)

@@ -11,10 +11,10 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd.aggregation.chunks import iter_chunks, weighted_sum
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.config import PositiveFloat
 from fedkd.errors import ScenarioError
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.base import Method, Requirements, Targets, concat_chunks, cross_entropy
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -29,7 +29,7 @@ class CrossEntropy(Method):
         """The method needs only the weighted mean of the teachers' probabilities."""
         return Requirements(predictions="mean")
 
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Use the weighted mean of the teachers' probabilities as targets."""
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
         return Targets(torch.from_numpy(probs))
@@ -64,9 +64,7 @@ class SymmetricKL(Method):
         """Require each teacher's individual predictions, not just their aggregate."""
         return Requirements(predictions="individual")
 
-    def build_targets(
-        self, predictions: TeacherPredictions, space: LabelSpace
-    ) -> DivergenceTargets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> DivergenceTargets:
         """Precompute weighted sums of teacher (log-)probabilities for the divergence loss."""
         chunks = []
         by_teacher = iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
@@ -122,7 +120,7 @@ class FedDF(AveragingMethod):
     name: Literal["feddf"] = "feddf"
     temperature: PositiveFloat = Field(1.0, description="Softmax temperature for distillation.")
 
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Return the geometric mean of the teachers at temperature T."""
         mean = torch.from_numpy(geometric_mean(predictions, self.weights))
         return Targets(torch.softmax(mean.log() / self.temperature, dim=1))
@@ -139,7 +137,7 @@ class FedMD(AveragingMethod):
 
     name: Literal["fedmd"] = "fedmd"
 
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Return the softmax of the teachers' mean logits."""
         return Targets(torch.from_numpy(geometric_mean(predictions, self.weights)))
 
@@ -162,7 +160,7 @@ class DSFL(AveragingMethod):
         """The method needs only the weighted mean of the teachers' probabilities."""
         return Requirements(predictions="mean")
 
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Return the softmax of the teachers' mean probabilities divided by the temperature."""
         mean = torch.from_numpy(mixture(predictions, self.weights))
         return Targets(torch.softmax(mean / self.temperature, dim=1))

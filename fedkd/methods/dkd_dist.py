@@ -8,8 +8,8 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.config import PositiveFloat
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.base import Targets
 from fedkd.methods.kd import ConsensusMethod, SoftTargets
 from fedkd.transport.ground_cost import LabelSpace
@@ -25,7 +25,7 @@ class TemperatureMethod(ConsensusMethod):
 
     temperature: PositiveFloat = Field(4.0, description="Softmax temperature for distillation.")
 
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SoftTargets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> SoftTargets:
         """Return the teachers' aggregated soft labels and their temperature-softened version."""
         return SoftTargets.from_consensus(self.consensus(predictions), self.temperature)
 

@@ -16,7 +16,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import GenericArray
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import feature_losses
 from fedkd.methods.base import FollowUpMixin, Requirements, Targets
@@ -42,7 +42,7 @@ class FeatureMethod(TemperatureMethod, FollowUpMixin):
         return Requirements(follow_ups=(("embeddings", FULL_EMBEDDINGS),))
 
     def follow_up_queries(
-        self, predictions: TeacherPredictions, space: LabelSpace
+        self, predictions: Ensemble, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
         """Return the query that asks each teacher for its embeddings of the transfer set."""
         shape = (predictions.num_samples, predictions.num_classes)
@@ -54,12 +54,13 @@ class FeatureMethod(TemperatureMethod, FollowUpMixin):
         return soft_cross_entropy(logits, targets, indices, self.temperature)
 
     def auxiliary_module(
-        self, predictions: TeacherPredictions, space: LabelSpace, student: Classifier
+        self, predictions: Ensemble, space: LabelSpace, student: Classifier
     ) -> nn.Module:
         """Build the feature loss, averaged over the teachers that sent embeddings."""
         (query,) = self.follow_up_queries(predictions, space)
         teachers = [
-            standardize(predictions.read_follow_up(c, query.name)) for c in predictions.clients
+            standardize(predictions.follow_up(index, query.name))
+            for index in range(predictions.num_teachers)
         ]
         dim = last_layer(student).in_features
         terms = [

@@ -10,9 +10,9 @@ from pydantic import Field
 from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array, FloatArray
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.config import PositiveFloat
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.methods.base import Method, Requirements, Targets, TunableMixin
 from fedkd.methods.baselines import AveragingMethod
@@ -48,11 +48,11 @@ class ConsensusMethod(AveragingMethod):
         """The method's required input: the mean of the teachers' probabilities or logits."""
         return Requirements(predictions="mean" if self.class_targets == "mean" else "aggregate")
 
-    def ensemble(self, predictions: TeacherPredictions, space: LabelSpace) -> Float32Array:
+    def ensemble(self, predictions: Ensemble, space: LabelSpace) -> Float32Array:
         """Return the teachers' averaged class probabilities as the ensemble prediction."""
         return self.consensus(predictions)
 
-    def consensus(self, predictions: TeacherPredictions) -> Float32Array:
+    def consensus(self, predictions: Ensemble) -> Float32Array:
         """Average the teachers into positive probabilities, shape (num_samples, num_classes)."""
         mean = mixture if self.class_targets == "mean" else geometric_mean
         return mean(predictions, self.weights)
@@ -85,7 +85,7 @@ class KD(ConsensusMethod, TunableMixin):
             return (self,)
         return tuple(self.model_copy(update={"temperature": value}) for value in TEMPERATURE_GRID)
 
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SoftTargets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> SoftTargets:
         """Return the teachers' aggregated soft labels and their temperature-softened version."""
         return SoftTargets.from_consensus(self.consensus(predictions), self.temperature or 1.0)
 

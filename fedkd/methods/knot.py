@@ -16,11 +16,11 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.chunks import iter_chunks
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import Notice, ScenarioError, rescope_error_key
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.base import Method, Requirements, Targets, cross_entropy
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
@@ -139,7 +139,7 @@ class KNOT(Method):
             geometry=self.geometry,
         )
 
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Build optimal transport targets: the teachers' predictions or their barycenters."""
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
@@ -195,7 +195,7 @@ class KNOT(Method):
 
     def _prepare_teachers(
         self,
-        predictions: TeacherPredictions,
+        predictions: Ensemble,
         transport: Transport,
         pools: Float32Array | None = None,
     ) -> tuple[Tensor, Tensor]:
@@ -204,7 +204,7 @@ class KNOT(Method):
         The 0/1 matrix ``pools``, shape (num_teachers, num_pools), selects teachers to mix first.
         """
         prepared: Float32Array | None = None
-        count = len(predictions.clients) if pools is None else pools.shape[1]
+        count = predictions.num_teachers if pools is None else pools.shape[1]
         weights = np.empty((predictions.num_samples, count), np.float32)
         start = 0
         for teachers in self.iter_chunks(predictions):
@@ -221,7 +221,7 @@ class KNOT(Method):
         assert prepared is not None
         return torch.from_numpy(prepared), torch.from_numpy(weights)
 
-    def _barycenters(self, predictions: TeacherPredictions, space: LabelSpace) -> Targets:
+    def _barycenters(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
         epsilon = 0.0 if self.solver == "pot" else self.relative_reg * (float(cost.max()) or 1.0)
         with rescope_error_key("epsilon", "relative_reg"):
@@ -233,10 +233,10 @@ class KNOT(Method):
         return Targets(probs, notes=(notice,) if count else ())
 
 
-def _allocate(predictions: TeacherPredictions, shape: Sequence[int]) -> Float32Array:
+def _allocate(predictions: Ensemble, shape: Sequence[int]) -> Float32Array:
     """Allocate an array of shape (num_samples, *shape), backed by a temporary file if large."""
     full_shape = (predictions.num_samples, *shape)
     if math.prod(full_shape) <= MAX_IN_MEMORY_FLOATS:
         return np.empty(full_shape, np.float32)
-    with TemporaryFile(dir=predictions.folder) as file:
+    with TemporaryFile(dir=predictions.scratch_dir) as file:
         return np.memmap(file, np.float32, "w+", shape=full_shape)

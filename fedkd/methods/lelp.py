@@ -10,9 +10,9 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import Notice, ScenarioError
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses.lelp import decoupled_cross_entropy, joint_cross_entropy
 from fedkd.losses.subclass.assignment import Splitter, SubclassConfig
 from fedkd.losses.subclass.basis import Rotation
@@ -161,7 +161,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         return (("subclasses", self._split),)
 
     def follow_up_queries(
-        self, predictions: TeacherPredictions, space: LabelSpace
+        self, predictions: Ensemble, space: LabelSpace
     ) -> tuple[FollowUpQuery, ...]:
         """Request LELP pseudo-subclasses or embeddings, sending teachers their mean prediction."""
         if not self._follow_ups:
@@ -169,7 +169,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         membership = self.consensus(predictions).astype(np.float16)
         return tuple(FollowUpQuery(kind, split, membership) for kind, split in self._follow_ups)
 
-    def build_targets(self, predictions: TeacherPredictions, space: LabelSpace) -> SubclassTargets:
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> SubclassTargets:
         """Split the teachers' average class probabilities among LELP pseudo-subclasses."""
         consensus = self.consensus(predictions).astype(np.float64)
         conditional, notes = self._conditionals(predictions, space, consensus)
@@ -221,7 +221,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         return decoupled_cross_entropy(outputs, p, q, temperature, targets.weight).mean()
 
     def _conditionals(
-        self, predictions: TeacherPredictions, space: LabelSpace, consensus: Float64Array
+        self, predictions: Ensemble, space: LabelSpace, consensus: Float64Array
     ) -> tuple[Float64Array, tuple[str, ...]]:
         """Return LELP's p(pseudo-subclass | class) per sample and head (or NaN), and warnings."""
         if self.splitter == "oracle":

@@ -10,13 +10,13 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.files import read_arrays
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.aggregation.open_set import reported_priors
+from fedkd.aggregation.open_set import apply_class_scales, reported_priors
 from fedkd.aggregation.robust import AgreementScores
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
+from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -71,6 +71,32 @@ def method_views(
         for clients_only, config in dict.fromkeys(variants.values())
     }
     return {key: views[variant] for key, variant in variants.items()}
+
+
+def apply_same_aggregation(
+    predictions: TeacherPredictions, reference: TeacherPredictions
+) -> TeacherPredictions | None:
+    """Apply the teacher weights and prior corrections fitted on ``reference`` to new samples.
+
+    Returns None if a teacher of ``reference`` is missing, since the ensemble would differ.
+    """
+    if not set(reference.clients) <= set(predictions.clients):
+        return None
+    order = [predictions.clients.index(client) for client in reference.clients]
+    view = replace(
+        predictions,
+        clients=reference.clients,
+        client_sizes=reference.client_sizes,
+        bias=reference.bias,
+        mask=None if predictions.mask is None else predictions.mask[order],
+        odds=None if predictions.odds is None else predictions.odds[order],
+        trust_weights=reference.trust_weights,
+        robust=reference.robust,
+    )
+    if reference.class_scales is not None:
+        # With an off-domain transfer set, all weights of a test sample would reach the cap.
+        view = apply_class_scales(view, reference.class_scales, np.inf)
+    return replace(view, prior_factors=reference.prior_factors)
 
 
 def method_ensembles(

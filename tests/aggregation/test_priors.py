@@ -17,9 +17,10 @@ from fedkd.aggregation.priors import (
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.methods import Requirements
-from fedkd.methods.aggregation import apply_aggregation_config, apply_same_aggregation
+from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.transport.ground_cost import LabelSpace
+from server.classification.round import apply_same_aggregation
 
 CORRECTED = AggregationConfig(prior_correction="mean-prediction", prior_strength=1.0)
 SPACE: LabelSpace = build_label_space(LabelsConfig(), ("a", "b", "c"))

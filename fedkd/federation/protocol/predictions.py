@@ -6,12 +6,11 @@ import hashlib
 import math
 import os
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, GenericArray, Int64Array
+from fedkd._utils.arrays import Float32Array, GenericArray
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.federation.protocol.encoding import decode
 
@@ -88,21 +87,21 @@ class PredictionFiles:
 
 @dataclass(frozen=True)
 class TeacherPredictions(Ensemble, PredictionFiles):
-    """The teachers' class probabilities, read from disk in chunks by distillation methods.
+    """The teachers' class probabilities, read from disk in chunks by distillation methods."""
 
-    Attributes:
-        fine_labels: True subclasses, shape (num_samples,), for oracle baselines in simulations.
-        label_sets: The ``groups`` of each client that has its own label set.
-    """
+    @property
+    def teacher_names(self) -> tuple[str, ...]:
+        """The names of the clients."""
+        return self.clients
 
-    fine_labels: Int64Array | None = None
-    label_sets: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    @property
+    def scratch_dir(self) -> Path:
+        """The predictions' directory, since the system's temporary one may be in memory."""
+        return self.folder
 
-    @cached_property
-    def groups(self) -> Int64Array | None:
-        """Label sets in the order of ``clients``, or None if all are the student's."""
-        rows = [self.label_sets.get(client, range(self.num_classes)) for client in self.clients]
-        return np.array(rows) if self.label_sets else None
+    def follow_up(self, teacher_index: int, name: str) -> GenericArray:
+        """Memory-map a teacher's embeddings or LELP pseudo-subclass probabilities."""
+        return self.read_follow_up(self.clients[teacher_index], name)
 
     def read(self, teacher_index: int, rows: slice) -> Float32Array:
         """Read and decode a teacher's probabilities, shape (chunk_size, num_classes)."""

@@ -8,8 +8,8 @@ from dataclasses import replace
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.errors import Notice, ScenarioError
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses.subclass.assignment import SubclassConfig, subclass_conditionals
 from fedkd.methods.subclass.query import FollowUpQuery
 
@@ -33,16 +33,16 @@ def tempered_subclasses(
     return softmax(scores.reshape(*scores.shape[:2], -1), temperature).reshape(scores.shape)
 
 
-def read_follow_ups(predictions: TeacherPredictions, query: FollowUpQuery) -> list[Float64Array]:
+def read_follow_ups(predictions: Ensemble, query: FollowUpQuery) -> list[Float64Array]:
     """Load each teacher's embeddings or LELP pseudo-subclass outputs, NaN for missing samples."""
     return [
-        np.asarray(predictions.read_follow_up(client, query.name), np.float64)
-        for client in predictions.clients
+        np.asarray(predictions.follow_up(index, query.name), np.float64)
+        for index in range(predictions.num_teachers)
     ]
 
 
 def split_embeddings(
-    predictions: TeacherPredictions,
+    predictions: Ensemble,
     query: FollowUpQuery,
     consensus: Float64Array,
     split: SubclassConfig,
@@ -52,10 +52,12 @@ def split_embeddings(
     The shape is (num_samples, num_teachers, num_classes, num_subclasses), with NaN if missing.
     """
     split = replace(split, null_projection=False)
-    shape = (predictions.num_samples, len(predictions.clients), predictions.num_classes)
+    shape = (predictions.num_samples, predictions.num_teachers, predictions.num_classes)
     result = np.full((*shape, split.subclasses), np.nan)
     replies = read_follow_ups(predictions, query)
-    for teacher, (client, embeddings) in enumerate(zip(predictions.clients, replies, strict=True)):
+    for teacher, (client, embeddings) in enumerate(
+        zip(predictions.teacher_names, replies, strict=True)
+    ):
         indices = np.flatnonzero(~np.isnan(embeddings).any(axis=1))
         if len(indices):
             no_head = np.zeros((predictions.num_classes, embeddings.shape[1]))
@@ -66,7 +68,7 @@ def split_embeddings(
 
 
 def oracle_subclasses(
-    predictions: TeacherPredictions, consensus: Float64Array
+    predictions: Ensemble, consensus: Float64Array
 ) -> tuple[Float64Array, tuple[str, ...]]:
     """Return true fine-grained labels as one-hot LELP pseudo-subclass targets, and a warning."""
     if predictions.fine_labels is None:
@@ -89,11 +91,11 @@ def oracle_subclasses(
 
 
 def missing_subclass_warnings(
-    predictions: TeacherPredictions, replies: Sequence[Float64Array]
+    predictions: Ensemble, replies: Sequence[Float64Array]
 ) -> tuple[str, ...]:
     """Return a warning per teacher and class with too few samples for LELP's pseudo-subclasses."""
     notes = []
-    for client, reply in zip(predictions.clients, replies, strict=True):
+    for client, reply in zip(predictions.teacher_names, replies, strict=True):
         counts = (np.nan_to_num(reply).max(axis=0) > 0).sum(axis=1)
         for label in np.flatnonzero((counts > 0) & (counts < reply.shape[2])):
             text = (
