@@ -125,6 +125,12 @@ def test_student_uses_only_the_text_column_of_a_dataframe_row():
     assert student.predict(row).labels == ("high",)
 
 
+def test_default_student_learns_from_three_dimensional_arrays():
+    images = np.kron(np.eye(3, 8)[Y].reshape(-1, 2, 4), np.full((4, 2), 255)).astype(np.uint8)
+    result = fedkd.distill([FRAME, FRAME], images, epochs=20)
+    assert (NAMES[Y] == result.predict(images).labels).mean() > 0.95
+
+
 @pytest.mark.parametrize("method", ["knot", "cross-entropy", "kd", "lelp"])
 @pytest.mark.parametrize("inputs", [TEXTS, X], ids=["bow", "mlp"])
 def test_student_learns_and_can_be_reloaded_as_a_teacher(method, inputs, tmp_path):

@@ -99,7 +99,7 @@ def _in_order(
                 value=sorted(positions),
                 suggestion=closest(unknown[0], missing) if unknown else None,
             )
-        return [by_name[name] for name in names]
+        positions = [by_name[name] for name in names]
     if len(positions) != len(names):
         raise ScenarioError(
             f"$key has {len(positions)} entries, but there are {len(names)} classes.",
@@ -107,6 +107,10 @@ def _in_order(
             value=list(positions),
             hint=f"Give one entry per class, in this order: {format_truncated(names)}.",
         )
+    for name, position in zip(names, positions, strict=True):
+        if not np.isfinite(np.asarray(position, float)).all():
+            message = f"$key must be finite, but it is $value for the class {name!r}."
+            raise ScenarioError(message, key=f"labels.{key}", value=np.ravel(position).tolist())
     return positions
 
 

@@ -110,7 +110,7 @@ def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
 
     def counting_fit(model, inputs, loss, settings, **options):
         # A teacher with a tiny validation set may continue for a fixed number of steps.
-        titles[str(options.get("progress"))] += settings.max_steps is None
+        titles[str(options.get("progress")), settings.max_steps] += 1
         return fit(model, inputs, loss, settings, **options)
 
     monkeypatch.setattr(trainer, "fit", counting_fit)
@@ -119,7 +119,8 @@ def test_sweep_over_students_trains_each_teacher_and_sends_each_prompt_once(
         scenario = tiny(tmp_path, {"clients.count": 5, "teacher.override": [endpoint]})
         file = write_scenario(tmp_path / "tiny.toml", scenario)
         run_cli("sweep", file, "--grid", "student.hidden_size=[0,4,8]")
-    assert [count for title, count in titles.items() if title.startswith("teacher")] == [1] * 4
+    fits = {key: count for key, count in titles.items() if key[0].startswith("teacher")}
+    assert len({title for title, _ in fits}) == 4 and set(fits.values()) == {1}
     assert computed(tmp_path)["students"] == 3
     assert "10/15 teachers" in "".join(capsys.readouterr())
     assert len(server.prompts) == len(set(server.prompts)) >= 60

@@ -136,6 +136,7 @@ NAN = float("nan")
         ("matrix", {}, {"key": "labels.matrix"}),
         ("ordinal", {"values": (0, 1)}, {"key": "labels.values", "value": [0, 1]}),
         ("ordinal", {"values": (0, 1, 2, 3)}, {"key": "labels.values", "value": [0, 1, 2, 3]}),
+        ("ordinal", {"values": (0, NAN, 1)}, {"key": "labels.values", "mentions": "joy"}),
         ("ordinal", {"values": (1, 1, 1)}, {"code": "zero_ground_cost"}),
     ],
 )
@@ -150,9 +151,10 @@ def test_rejects_missing_or_invalid_class_positions(geometry, positions, fields)
         ({"anger": (0.0,), "joy": (1.0,)}, ["anger", "joy"]),
         (((0.0,), (1.0,)), [(0.0,), (1.0,)]),
         (((0.0,), (1.0, 2.0), (1.0, 1.0)), [1, 2, 2]),
+        (((0.0,), (np.inf,), (1.0,)), [np.inf]),
     ],
 )
-def test_rejects_incomplete_or_ragged_coordinates(coordinates, value) -> None:
+def test_rejects_incomplete_ragged_or_infinite_coordinates(coordinates, value) -> None:
     with raises(ScenarioError, key="labels.coordinates", value=value):
         space(geometry="coordinates", coordinates=coordinates)
 

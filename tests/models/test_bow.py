@@ -91,7 +91,8 @@ def test_bow_predictions_are_independent_of_order_and_batch_size():
     trainer.fit(built, TEXTS, trainer.hard_label_loss(Y_TRUE), SHORT, seed=0)
     probs = trainer.predict_proba(built, TEXTS)
     order = np.random.default_rng(0).permutation(len(TEXTS))
-    assert np.array_equal(trainer.predict_proba(built, [TEXTS[i] for i in order], 3), probs[order])
+    shuffled = trainer.predict_proba(built, [TEXTS[i] for i in order], 3)
+    np.testing.assert_allclose(shuffled, probs[order], rtol=1e-5)  # kernels depend on the shape
 
 
 def test_tfidf_vectors_have_unit_or_zero_norm():

@@ -233,7 +233,10 @@ def test_guarantee_description_states_budget_only_for_dp_mechanisms():
 def test_privacy_disclaimers_depend_on_the_mechanism():
     config = PrivacyConfig(epsilon=3, mechanism={"name": "pate"})
     general, unprotected = disclaimers(None)
-    assert {general} < set(disclaimers(config))
+    lines = disclaimers(config)
+    assert general in lines and len(set(lines)) == 5  # also three about DP and one about records
+    mixed = PrivacyConfig(override=[{"clients": [0], "epsilon": 3, "mechanism": {"name": "pate"}}])
+    assert set(disclaimers(mixed)) == {*lines, unprotected}
     assert unprotected not in disclaimers(config)
 
 

@@ -28,22 +28,23 @@ class ReferenceClient:
 def fedmd(
     clients: Sequence[ReferenceClient],
     public: Tensor,
+    sent: Sequence[Tensor],
     *,
     seed: int,
-    rounds: int,
     epochs: int,
     lr: float,
 ) -> None:
     """In each round, train every client on the consensus and then on its private data.
 
-    Each training phase restores the weights with the lowest validation loss.
+    Each training phase restores the weights with the lowest validation loss. ``sent`` holds the
+    consensus that the run sent before each round. It must match ours up to float16 rounding, and is
+    then used instead, because the direction of that rounding can depend on the CPU.
     """
-    for round_index in range(1, rounds):
+    for round_index, consensus in enumerate(sent, start=1):
         with torch.no_grad():
             predictions = [torch.softmax(c.network(public).double(), 1).float() for c in clients]
         floored = [(probs + FLOOR) / (probs + FLOOR).sum(1, keepdim=True) for probs in predictions]
-        consensus = (sum(floored) / len(clients)).half().float()
-        consensus /= consensus.sum(1, keepdim=True)
+        torch.testing.assert_close(consensus, sum(floored) / len(clients), rtol=1e-3, atol=1e-7)
         for client in clients:
             round_seed = derive_seed(seed, client.name, round_index, "digest")
             teacher_seed = derive_seed(seed, client.name, 0, "teacher")

@@ -10,6 +10,7 @@ import torch
 from flwr.app import Context, Message
 
 from clients.app import app
+from clients.classification.codistillation import train_on_consensus
 from fedkd._utils.files import read_json
 from fedkd.app.report.page import write_report
 from fedkd.app.tasks.task_type import make_plan
@@ -133,12 +134,18 @@ def test_rounds_use_different_samples_and_clients(tmp_path):
     ]
 
 
-def test_rounds_match_reference_fedmd_implementation(tmp_path):
+def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
+    sent = {}
+
+    def record_consensus(client, samples, consensus):
+        sent[client.round] = torch.tensor(consensus)
+        return train_on_consensus(client, samples, consensus)
+
+    monkeypatch.setattr("clients.classification.client.train_on_consensus", record_consensus)
     settings = {"model": "mlp", "hidden_sizes": [8], "epochs": 3}
     scenario = small(
         tmp_path,
-        # With few samples, no consensus value lies on a float16 rounding boundary.
-        data={"source": "generated:digits", "transfer": {"from": "transfer", "max_samples": 100}},
+        data={"source": "generated:digits", "transfer": {"from": "transfer"}},
         labels={},
         clients={"count": 3},
         teacher=settings,
@@ -157,7 +164,7 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path):
         vectors = torch.from_numpy(teacher.embed(rows["inputs"]))
         clients.append(ReferenceClient(name, teacher.module, vectors, torch.tensor(rows["label"])))
     public = torch.from_numpy(teacher.embed(folder.public_inputs("transfer")))
-    fedmd(clients, public, seed=0, rounds=3, epochs=2, lr=0.005)
+    fedmd(clients, public, [sent[1], sent[2]], seed=0, epochs=2, lr=0.005)
     for index, client in enumerate(clients):
         actual = classifier.load_classifier(
             folder.client(index) / "rounds/2/teacher"

@@ -153,8 +153,7 @@ def test_secure_aggregate_is_correct_after_client_dropout(
     plain, tmp_path, reply_limits, num_dropped
 ):
     app = DropoutClients(reply_limits | {(0, "query.none"): 0})
-    chunk_size = 74 if any(reply_limits.values()) else 500
-    folder = run(ten_clients(tmp_path, chunk_size, privacy=SECURE), client_app=app)
+    folder = run(ten_clients(tmp_path, 64, privacy=SECURE), client_app=app)
     survivors = secagg_event(folder)["clients"]
     assert len(survivors) == 10 - num_dropped
     lost = {index for (index, kind) in reply_limits if kind != "query.secagg_unmask"}
@@ -244,11 +243,11 @@ def test_run_stops_below_reconstruction_threshold_and_resumes(plain, secure, tmp
     assert all(kind != "query.secagg_unmask" for _, kind in app.seen)
 
 
-def test_transient_faults_do_not_change_secure_aggregate(secure, tmp_path):
-    folder, *_ = secure
+def test_transient_faults_do_not_change_secure_aggregate(tmp_path):
+    folder = run(ten_clients(tmp_path / "healthy", 64, privacy=SECURE))
     faults = {"rate": 0.3, "seed": 3, "stages": ["predict"], "delay": 0.0}
     faults["kinds"] = ["drop", "crash-before", "crash-after", "corrupt", "nan", "oversize"]
-    settings = {"output_dir": str(tmp_path), "chunk_size": 500, "max_retries": 6, "backoff": 0}
+    settings = {"output_dir": str(tmp_path), "chunk_size": 64, "max_retries": 6, "backoff": 0}
     faulty = run(ten_clients(tmp_path, privacy=SECURE, faults=faults, run=settings))
     assert len(events(faulty, event="unusable reply")) > 20
     assert read_json(faulty.result)["hashes"] == read_json(folder.result)["hashes"]

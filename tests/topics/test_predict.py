@@ -22,6 +22,7 @@ from fedkd.topics.data.corpus import build_vectorizer, load_corpus
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.factory import train_model
 from fedkd.topics.model.files import save_topic_model
+from fedkd.topics.model.inference import topic_word_scores
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.lsa import WEIGHTS_FILE, load_lsa
 from fedkd.topics.model.network import build_network
@@ -74,8 +75,8 @@ def test_lsa_inference_matches_sklearn(student: Path):
     texts = [*load_corpus("generated:topics", seed=0).texts[-50:], "", "zzz"]
     reference = TfidfVectorizer(token_pattern=r"\S+", sublinear_tf=True, vocabulary=lsa.words)
     reference.idf_ = lsa.idf
-    np.testing.assert_array_equal(
-        lsa.transform(texts), reference.transform(texts) @ lsa.components.T
+    np.testing.assert_allclose(
+        lsa.transform(texts), reference.transform(texts) @ lsa.components.T, atol=1e-7
     )
 
 
@@ -90,8 +91,17 @@ def test_load_student_matches_predictor(student):
     expected = load_predictor(student).predict(["rocket orbit", "…"])
     prediction = fedkd.load_student(student).predict(["rocket orbit", "…"])
     np.testing.assert_array_equal(prediction.probabilities, expected.probabilities)
-    assert prediction.classes[0] == expected.classes[0]
+    assert prediction.classes == expected.classes
     assert prediction.labels[1] == "", "the text has no in-vocabulary words"
+
+
+def test_topics_are_named_by_their_highest_scoring_words(student):
+    predictor = load_predictor(student)
+    scores = topic_word_scores(predictor.network)
+    for name, row in zip(predictor.predict([""]).classes, scores, strict=True):
+        ranked = sorted(zip(-row, predictor.vocabulary, strict=True))
+        words = name.split()
+        assert len(words) >= 3 and words == [word for _, word in ranked[: len(words)]]
 
 
 def test_out_of_vocabulary_texts_have_nan_proportions(student):

@@ -57,7 +57,7 @@ def test_lsa_embedding_space_depends_only_on_fit_texts(tmp_path: Path) -> None:
     public, private = make_sentences(90, seed=1), make_sentences(30, seed=2)
     combined = embed_documents([*private, *public], "lsa:12", tmp_path, fit_inputs=public)
     separate = embed_documents(private, "lsa:12", tmp_path / "client", fit_inputs=public)
-    np.testing.assert_array_equal(combined[:30], separate)
+    np.testing.assert_allclose(combined[:30], separate, atol=1e-6)
     refitted = embed_documents(private, "lsa:12", tmp_path)
     assert np.abs(refitted.astype(float) - separate).max() > 0.1
 

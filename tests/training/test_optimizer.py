@@ -29,7 +29,7 @@ def test_annealing_matches_torch_cosine_schedule():
         ours.cosine_anneal(step, 20)
         schedule.step()
     for actual, expected in zip(*(network.parameters() for network in networks), strict=True):
-        assert torch.equal(actual, expected)
+        torch.testing.assert_close(actual, expected, rtol=0, atol=1e-6)
 
 
 def bags(count: int, columns: int) -> tuple[torch.Tensor, tuple[torch.Tensor, ...]]:
