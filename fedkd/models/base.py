@@ -38,7 +38,7 @@ this plugin as ``letters.py``::
 
         def featurize(self, texts):
             counts = [[text.lower().count(letter) for letter in self.alphabet] for text in texts]
-            return VectorInputs(np.array(counts, np.float32).reshape(len(inputs), -1))
+            return VectorInputs(np.array(counts, np.float32).reshape(len(texts), -1))
 
         def logits(self, inputs, indices):
             return self.module(inputs.batch(indices)["vectors"])

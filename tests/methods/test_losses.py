@@ -90,9 +90,9 @@ def test_knot_sum_and_mixture_losses_equal_the_linear_program(
     )
     mixture = np.einsum("t,trc->rc", size_weights(), probs)
     combined = linear_program(student_probs(indices), mixture, cost).mean()
-    assert loss_value(KNOT(objective="mixture"), predictions, indices) == pytest.approx(
-        combined, rel=1e-5
-    )
+    assert loss_value(
+        KNOT(objective="mixture", ce_weight=0), predictions, indices
+    ) == pytest.approx(combined, rel=1e-5)
 
 
 @pytest.mark.parametrize("objective", ["sum", "mixture", "barycenter"])

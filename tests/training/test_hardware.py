@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from fedkd._utils.files import read_json
-from fedkd._utils.runtime import RuntimeConfig
+from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import ModelError, QuorumError, ScenarioError
 from fedkd.models import runtime
@@ -58,7 +58,7 @@ def train(name, loss=LOSS, **settings):
 def test_only_large_models_use_several_threads(settings, variable, expected, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", variable)
     monkeypatch.setattr("joblib.cpu_count", lambda **_: 4)
-    with runtime.use_runtime(RuntimeConfig(**settings)), single_thread():
+    with use_runtime(RuntimeConfig(**settings)), single_thread():
         for width, threads in ((1000, expected), (100, 1)):
             with runtime.use_hardware(torch.nn.Linear(width, width, device="meta"), ""):
                 assert torch.get_num_threads() == threads
@@ -87,12 +87,12 @@ def test_check_refuses_an_unavailable_device(tmp_path, monkeypatch):
 
 def test_only_a_ray_process_without_reserved_gpus_falls_back_from_cuda(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    with runtime.use_runtime(small(tmp_path, run={"backend": "ray", "device": "cuda"}).run):
+    with use_runtime(small(tmp_path, run={"backend": "ray", "device": "cuda"}).run):
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-        assert runtime.default_device().type != "cuda"
+        assert default_device().type != "cuda"
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
         with raises(ScenarioError, key="run.device"):
-            runtime.default_device()
+            default_device()
 
 
 def test_device_is_hashed_and_recorded(tmp_path, completed_run):

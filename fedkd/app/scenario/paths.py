@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Literal
 
-from fedkd.data.catalog.recipes import load_catalog
 from fedkd.errors import ScenarioError
 
 Table = dict[str, Any]
@@ -87,6 +86,8 @@ def relative_path(path: str | Path, folder: Path) -> str:
 def _is_dataset_name(kind: PathKind, name: str) -> bool:
     if kind != "dataset":
         return False
+    from fedkd.data.catalog.recipes import load_catalog  # noqa: PLC0415 (slows down --help)
+
     return name.startswith(("generated:", "hub:")) or name in load_catalog()
 
 
