@@ -35,6 +35,11 @@ LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
 DEFAULT_STEP_CONFIG = StepConfig()
+RETRY_LR_SCALES = (0.1, 0.01)
+PROBE_LEARNING_RATE = 0.003
+# Training has ended too early if its last epoch lowered the validation loss by more than both.
+RELATIVE_LOSS_TOLERANCE = 0.02
+ABSOLUTE_LOSS_TOLERANCE = 0.01
 
 
 @dataclass(frozen=True)
@@ -90,29 +95,43 @@ def fit(
     inputs = as_inputs(classifier, samples)
     indices, val_indices = train_val_split(len(inputs), settings.validation_fraction, seed)
     if val_loss_fn is not None or settings.max_steps:
-        indices, val_indices = np.arange(len(inputs)), val_indices[:0]
+        indices = np.arange(len(inputs))
+        val_indices = np.empty(0, np.int64)
     if val_loss_fn is None or settings.max_steps:
         scored = indices if settings.max_steps else val_indices
         val_loss_fn = partial(mean_loss, classifier, inputs, loss, scored)
-    device, dropout_seed = _device(classifier.module), derive_seed(seed, "", 0, "dropout")
+    device = _device(classifier.module)
+    dropout_seed = derive_seed(seed, "", 0, "dropout")
     with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
-        probed = _fit_new_head(classifier, inputs, loss, settings, seed)
+        head_fitted = _fit_new_head(classifier, inputs, loss, settings, seed)
         loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
-        losses, best = loop.run(val_loss_fn, seed, progress)
-        for scale in (0.1, 0.01) if retry and not (best or probed) else ():
-            slower = settings.model_copy(update={"learning_rate": settings.learning_rate * scale})
-            more, epoch = replace(loop, settings=slower).run(val_loss_fn, seed, progress)
-            losses, best = losses[:best] + more, best + epoch  # continues from the best weights
+        losses, best_epoch = loop.run(val_loss_fn, seed, progress)
+        has_improved = best_epoch > 0 or head_fitted
+        if retry and not has_improved:
+            for scale in RETRY_LR_SCALES:
+                learning_rate = settings.learning_rate * scale
+                slower = settings.model_copy(update={"learning_rate": learning_rate})
+                more_losses, epoch = replace(loop, settings=slower).run(val_loss_fn, seed, progress)
+                # Each attempt continues from the best weights, so it repeats their loss first.
+                losses = losses[:best_epoch] + more_losses
+                best_epoch += epoch
     classifier.module.eval()
     warnings: tuple[str, ...] = ()
     if np.array_equal(indices, val_indices):
         message = f"With only {len(indices)} samples, early stopping uses the training set."
         warnings = (Notice(message, code="no_validation_set"),)
-    gain = losses[-2] - losses[-1] if best == len(losses) - 1 and not settings.max_steps else 0
-    if gain > max(0.02 * abs(losses[-2]), 0.01):
+    if not settings.max_steps and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
-    return History(tuple(losses), best, len(indices), len(val_indices), warnings, probed)
+    return History(tuple(losses), best_epoch, len(indices), len(val_indices), warnings, head_fitted)
+
+
+def _is_still_improving(losses: Sequence[float], best_epoch: int) -> bool:
+    """Tell whether the last epoch was the best one, by a clear margin."""
+    if best_epoch != len(losses) - 1:
+        return False
+    tolerance = max(RELATIVE_LOSS_TOLERANCE * abs(losses[-2]), ABSOLUTE_LOSS_TOLERANCE)
+    return losses[-2] - losses[-1] > tolerance
 
 
 def _fit_new_head(
@@ -120,17 +139,21 @@ def _fit_new_head(
 ) -> bool:
     """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022)."""
     inner = getattr(classifier, "inner", classifier)
-    if not (layer := output_layer(inner.module)) or not vars(layer).get("needs_probe"):
+    is_wrapped = inner is not classifier
+    layer = output_layer(inner.module)
+    if layer is None or not vars(layer).get("needs_probe"):
         return False
     features = layer_inputs(inner, inputs, layer)
     probe: Any = LinearProbe(layer, torch.from_numpy(features))
     probe.eval_batch_size = inner.eval_batch_size
-    wrapped = probe if inner is classifier else replace(classifier, inner=probe)
-    split = settings.validation_fraction  # with the seed, this holds out the same samples
-    config = EncoderModel(name="", learning_rate=0.003, validation_fraction=split)
-    history = fit(wrapped, VectorInputs(features), loss, config, seed=seed)
+    trainee = replace(classifier, inner=probe) if is_wrapped else probe
+    # The same validation fraction and seed hold out the same samples as fine-tuning does.
+    config = EncoderModel(
+        name="", learning_rate=PROBE_LEARNING_RATE, validation_fraction=settings.validation_fraction
+    )
+    history = fit(trainee, VectorInputs(features), loss, config, seed=seed)
     probe.copy_to(layer)
-    vars(layer)["needs_probe"] = wrapped is not probe  # a loss on hints alone ignores the head
+    vars(layer)["needs_probe"] = is_wrapped  # a loss on hints alone ignores the head
     return history.best_epoch > 0
 
 
@@ -158,16 +181,25 @@ class _TrainingLoop:
     indices: Int64Array
 
     def __post_init__(self) -> None:
-        settings, module = self.settings, self.classifier.module
+        settings = self.settings
+        config = settings.step_config
+        module = self.classifier.module
         precision = _option(self.classifier, "precision")
         for weight in module.parameters():
             if precision and weight.requires_grad:  # small updates vanish in half precision
                 weight.data = weight.data.float()
-        rate, config, scales = settings.learning_rate, settings.step_config, {}
-        if config.head_learning_rate and (head := output_layer(_option(self.classifier, "module"))):
-            scales = dict.fromkeys(head.parameters(), config.head_learning_rate / rate)
+        lr_scales = {}
+        if config.head_learning_rate:
+            head = output_layer(_unwrap(self.classifier).module)
+            if head is not None:
+                head_scale = config.head_learning_rate / settings.learning_rate
+                lr_scales = dict.fromkeys(head.parameters(), head_scale)
         self.optimizer = Optimizer(
-            module, rate, settings.weight_decay, scale_loss=precision == "float16", lr_scales=scales
+            module,
+            settings.learning_rate,
+            settings.weight_decay,
+            scale_loss=precision == "float16",
+            lr_scales=lr_scales,
         )
         self.epoch_steps = math.ceil(len(self.indices) / settings.batch_size)
         self.min_epochs = math.ceil(config.min_steps / self.epoch_steps)
@@ -177,19 +209,24 @@ class _TrainingLoop:
         self, evaluate: Callable[[], float], seed: int, title: str | None
     ) -> tuple[list[float], int]:
         """Train, and return the validation losses and the index of the kept weights' loss."""
-        settings, module, losses = self.settings, self.classifier.module, [evaluate()]
-        min_epochs = self.min_epochs
+        settings = self.settings
+        module = self.classifier.module
+        losses = [evaluate()]
         if not math.isfinite(losses[0]):
             message = "The loss is $value before training. Check the targets for NaN or infinity."
             raise ModelError(message, value=losses[0], code="non_finite_loss")
-        rng, lengths = make_rng(seed, "", 0, "batches"), self.inputs.lengths
+        rng = make_rng(seed, "", 0, "batches")
+        lengths = self.inputs.lengths
         checkpoint = Checkpoint((title, settings, seed, len(self.inputs)), module, self.optimizer)
         step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
             (0, losses, 0, copy_weights(module), rng.bit_generator.state)
         )
         with Progress(title, self.steps) as bar, self._replicate() as take_step:
             bar.advance(step)
-            while step < self.steps and len(losses) <= max(best + settings.patience, min_epochs):
+            while step < self.steps:
+                last_allowed_epoch = max(best + settings.patience, self.min_epochs)
+                if len(losses) > last_allowed_epoch:  # early stopping
+                    break
                 module.train()
                 status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
                 batches = training_batches(self.indices, lengths, settings.batch_size, rng)
@@ -200,7 +237,8 @@ class _TrainingLoop:
                 if not settings.max_steps or step == self.steps:
                     losses.append(evaluate())
                     if losses[-1] < losses[best] or settings.max_steps:
-                        best, weights = len(losses) - 1, copy_weights(module)
+                        best = len(losses) - 1
+                        weights = copy_weights(module)
                     elif not math.isfinite(losses[-1]):
                         break
                 checkpoint.save((step, losses, best, weights, rng.bit_generator.state))
@@ -208,19 +246,28 @@ class _TrainingLoop:
         return losses, best
 
     def _replicate(self) -> AbstractContextManager[Callable[..., None]]:
-        if (count := self.settings.step_config.num_devices) == 1:
+        num_devices = self.settings.step_config.num_devices
+        if num_devices == 1:
             return nullcontext(self.step)
         from fedkd.models.training.distributed import replicate  # noqa: PLC0415  # imports Accelerate
 
-        return replicate(self.step, self.classifier.module, count)
+        return replicate(self.step, self.classifier.module, num_devices)
 
     def step(self, index: int, batch: Int64Array, accelerator: Any = None) -> None:
         """Take the optimizer step ``index`` at its scheduled learning rate."""
-        settings, config = self.settings, self.settings.step_config
+        settings = self.settings
+        config = settings.step_config
         if config.warmup_ratio is not None and not settings.max_steps:
             self.optimizer.scale_lr(config.lr_scale(index, self.steps))
-        arguments = self.classifier, self.inputs, self.loss, batch, self.optimizer
-        training_step(*arguments, step_config=config, accelerator=accelerator)
+        training_step(
+            self.classifier,
+            self.inputs,
+            self.loss,
+            batch,
+            self.optimizer,
+            step_config=config,
+            accelerator=accelerator,
+        )
         if settings.cosine_decay or settings.max_steps:
             self.optimizer.cosine_anneal(index + 1, self.steps)
 
@@ -248,7 +295,11 @@ def evaluating(classifier: Classifier) -> Iterator[int]:
 
 
 def hard_label_loss(label: Int64Array) -> LossFunction:
-    """Build a cross-entropy loss for a dataset's labels, which must all be non-negative."""
+    """Build a cross-entropy loss for a dataset's class indices, shape (num_samples,).
+
+    Raises:
+        ModelError: If a label is negative, which marks an unlabeled sample.
+    """
     unknown = int((label < 0).sum())
     if unknown:
         message = "$value training samples have no label. Label or remove them."
@@ -260,7 +311,7 @@ def hard_label_loss(label: Int64Array) -> LossFunction:
 
 
 def reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:
-    """Adapt a loss on the transfer set to its subset at ``indices``."""
+    """Adapt a loss on the transfer set to its subset at ``indices``, shape (subset_size,)."""
     index = torch.from_numpy(indices)
     return lambda outputs, batch: loss(outputs, index[batch])
 
@@ -299,7 +350,14 @@ def validation_indices(num_samples: int, settings: TrainableModel, seed: int) ->
 def mean_loss(
     classifier: Classifier, inputs: ModelInputs, loss: LossFunction, indices: Int64Array
 ) -> float:
-    """Return the mean loss of the samples at ``indices``, in evaluation mode."""
+    """Return the mean loss of the samples at ``indices``, in evaluation mode.
+
+    Args:
+        classifier: The classifier to evaluate.
+        inputs: The featurized dataset.
+        loss: Maps logits and sample indices to the mean batch loss.
+        indices: At least one index into ``inputs``, shape (num_selected,).
+    """
     total = 0.0
     with evaluating(classifier) as size:
         for batch in eval_batches(indices, inputs.lengths, size):
@@ -321,7 +379,15 @@ def training_step(
 ) -> None:
     """Take one optimizer step on a batch.
 
-    With an ``accelerate.Accelerator``, its processes split the batch and sum their gradients.
+    Args:
+        classifier: The classifier to update in place.
+        inputs: The featurized dataset.
+        loss: Maps logits and sample indices to the mean batch loss.
+        indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        optimizer: The optimizer of the classifier's parameters.
+        step_config: Gradient accumulation, gradient clipping and the number of devices.
+        accelerator: An ``accelerate.Accelerator`` whose processes split the batch and sum their
+            gradients, or None for a single process.
     """
     optimizer.zero_grad()
     own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
@@ -339,7 +405,8 @@ def training_step(
 
 def autocast(classifier: Classifier) -> AbstractContextManager[object]:
     """Autocast to the model's precision, by default bfloat16 on GPUs that support it natively."""
-    device, precision = _device(classifier.module).type, _option(classifier, "precision")
+    device = _device(classifier.module).type
+    precision = _option(classifier, "precision")
     if precision is None and device == "cuda" and not current_runtime().deterministic:
         precision = "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else None
     if precision in (None, "float32"):
@@ -347,11 +414,16 @@ def autocast(classifier: Classifier) -> AbstractContextManager[object]:
     return torch.autocast(device, getattr(torch, precision))
 
 
-def _option(classifier: Classifier, name: str) -> Any:
-    """Return an optional attribute of a classifier, looking through its wrappers."""
+def _unwrap(classifier: Classifier) -> Classifier:
+    """Return the classifier inside any wrappers, which keep it in their ``inner`` field."""
     while hasattr(classifier, "inner"):
         classifier = classifier.inner
-    return getattr(classifier, name, None)
+    return classifier
+
+
+def _option(classifier: Classifier, name: str) -> Any:
+    """Return an attribute that the ``Classifier`` protocol does not require, or None."""
+    return getattr(_unwrap(classifier), name, None)
 
 
 def _device(module: torch.nn.Module) -> torch.device:
