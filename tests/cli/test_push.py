@@ -13,10 +13,14 @@ from threading import Thread
 import huggingface_hub.constants
 import pytest
 
-from fedkd.app.report.export.model_cards import write_model_cards
+from fedkd.app.experiment.results import find_student_dir
+from fedkd.app.report.export.model_cards import privacy_metadata, write_model_cards
 from fedkd.app.report.results import load_results
 from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError, FedkdError, ModelError
+from fedkd.federation.privacy.guarantee import Guarantee
+from fedkd.federation.privacy.ledger import LEDGER_FILE
+from fedkd.federation.privacy.ledger_comparison import ClientTotals
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import update_readme
 from tests.errors import raises, run_cli
@@ -97,7 +101,9 @@ def model(tmp_path: Path) -> Path:
 
 
 def write_student_card(model: Path) -> None:
-    update_readme(model, {"Training": "by knot", "Privacy": "none"}, {"license": "mit"})
+    guarantee = {"unit": "record", "epsilon": 1.0, "delta": 1e-5}
+    metadata = {"license": "mit", "differential_privacy": guarantee}
+    update_readme(model, {"Training": "by knot", "Privacy": "ε = 1"}, metadata)
 
 
 def test_push_uploads_model_files_privately_without_run_artifacts(hub: Hub, model: Path) -> None:
@@ -124,6 +130,40 @@ def test_push_warns_about_clients_without_a_privacy_guarantee(
     result = fedkd("push", "run", "hub:owner/moods", "--dry-run", cwd=tmp_path)
     names = ", ".join(sorted(load_results(run)[0].clients))
     assert names in result.stderr
+
+
+@pytest.mark.parametrize("metadata", [None, {}, "private", {"unprotected_clients": []}])
+def test_push_warns_if_the_card_states_no_guarantee(model: Path, metadata: object) -> None:
+    write_student_card(model)
+    update_readme(model, {}, {"differential_privacy": metadata})
+    result = fedkd("push", "model", "hub:owner/reviews", "--dry-run", cwd=model.parent)
+    assert result.returncode == 0
+    assert "differential_privacy" in result.stderr
+
+
+def test_push_warns_if_the_ledgers_were_lost_since_the_last_report(
+    completed_run: RunDirectory, tmp_path: Path
+) -> None:
+    run = shutil.copytree(completed_run.root.parent, tmp_path / "run", symlinks=True)
+    results = load_results(run)
+    summary = task_from_results(run).load_metrics(run)
+    write_student_card(find_student_dir(run, None))
+    for ledger in run.rglob(LEDGER_FILE):
+        ledger.unlink()
+    write_model_cards(results, summary)
+    result = fedkd("push", "run", "hub:owner/moods", "--dry-run", cwd=tmp_path)
+    assert "differential_privacy" in result.stderr
+
+
+def test_privacy_metadata_covers_all_clients_of_a_large_federation() -> None:
+    def totals(client: str, guarantee: Guarantee) -> ClientTotals:
+        return ClientTotals(client, 1, 1, 10, 100, "", (), guarantee, guarantee, "")
+
+    clients = [totals(f"client-{i}", Guarantee("client", 1e-5, 1.0)) for i in range(40)]
+    weaker = totals("last", Guarantee("record", 1e-6, 3.0))
+    assert privacy_metadata([*clients, weaker]) == {"unit": "record", "epsilon": 3, "delta": 1e-5}
+    unprotected = totals("last", Guarantee())
+    assert privacy_metadata([*clients, unprotected]) == {"unprotected_clients": ["last"]}
 
 
 def test_push_rejects_non_student_models_and_invalid_targets(hub: Hub, model: Path) -> None:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from huggingface_hub import ModelCard
 
 HUB_PREFIX = "hub:"
+_MAX_NAMES = 5
 
 
 def push(
@@ -44,13 +45,8 @@ def push(
     config = (student / "fedkd.json").read_text(encoding="utf-8")
     for local_path in re.findall(r'"((?:/|~|[A-Z]:\\)[^"]+)"', config):
         typer.echo(f"warning  fedkd.json refers to {local_path}, which is not uploaded.", err=True)
-    if unprotected := _unprotected(card.text):
-        names = f"{', '.join(unprotected[:5])}{', …' if len(unprotected) > 5 else ''}"
-        typer.echo(
-            f"warning  No differential privacy guarantee covers {names}, so the student may leak "
-            "their private data. Run `fedkd audit` to estimate the leakage.",
-            err=True,
-        )
+    if warning := _privacy_warning(card):
+        typer.echo(f"warning  {warning}", err=True)
     if not dry_run:
         typer.echo(f"model    {_upload(files, name, private=not public)}")
 
@@ -72,11 +68,27 @@ def _read_card(student: Path) -> ModelCard:
     return card
 
 
-def _unprotected(text: str) -> list[str]:
-    """Return the clients that a model card lists as having no privacy guarantee."""
-    from fedkd.federation.privacy.guarantee import UNPROTECTED
+def _privacy_warning(card: ModelCard) -> str | None:
+    """Return a warning unless the card's metadata states a guarantee that covers every client."""
+    from fedkd.app.report.export.model_cards import PRIVACY_KEY
 
-    return re.findall(rf"^\| (.+?) \|.*\| {UNPROTECTED} \|$", text, re.MULTILINE)
+    privacy = card.data.get(PRIVACY_KEY)
+    if not isinstance(privacy, dict):
+        privacy = {}
+    if unprotected := privacy.get("unprotected_clients"):
+        names = ", ".join(unprotected[:_MAX_NAMES])
+        if len(unprotected) > _MAX_NAMES:
+            names += ", …"
+        return (
+            f"No differential privacy guarantee covers {names}, so the student may leak their "
+            "private data. Run `fedkd audit` to estimate the leakage."
+        )
+    if privacy.get("epsilon") is None:
+        return (
+            f"The model card has no `{PRIVACY_KEY}` metadata, so assume that the student may leak "
+            "private data. Run `fedkd report` on the run to add it from the privacy ledger."
+        )
+    return None
 
 
 def _files(student: Path) -> dict[str, Path]:

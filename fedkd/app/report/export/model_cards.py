@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,12 +17,14 @@ from fedkd.app.report.results import SeedResult
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.errors import LedgerError
-from fedkd.federation.privacy.guarantee import UNPROTECTED
-from fedkd.federation.privacy.ledger_comparison import compare_ledgers
+from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_guarantee
+from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.models.serialization import README_FILE, update_readme
 
 HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
+PRIVACY_KEY = "differential_privacy"  # In the card's front matter, where `fedkd push` reads it.
+_MAX_NAMED_CLIENTS = 30
 
 
 def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
@@ -34,7 +37,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         if not result.folder.scenario.is_file():
             continue
         scenario = tomllib.loads(result.folder.scenario.read_text(encoding="utf-8"))
-        if not (students := dict(_students(result, scenario))):
+        students = dict(_students(result, scenario))
+        if not students:
             continue
         try:
             totals = compare_ledgers(result.folder.root).totals
@@ -44,7 +48,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         render = partial(render_template, "model_card.md.jinja", result=result, index=index)
         for key, tables in students.items():
             metrics = by_method.get(key, {})
-            lead = federated_headline([result]) * (key == result.client_evaluation.get("method"))
+            is_evaluated_by_clients = key == result.client_evaluation.get("method")
+            lead = federated_headline([result]) if is_evaluated_by_clients else ()
             values: dict[str, dict[str, Any]] = {
                 "Data": {"sources": sources},
                 "Training": {"method": key, "settings": tomli_w.dumps(_strip_directories(tables))},
@@ -53,16 +58,34 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             }
             sections = {name: render(section=name, **values[name]).strip() for name in values}
             metadata = card_metadata(result, sources, metrics, index)
+            # None removes a guarantee that the ledger no longer supports.
+            metadata[PRIVACY_KEY] = privacy_metadata(totals) if totals else None
             update_readme(result.folder.student(key), sections, metadata)
+
+
+def privacy_metadata(totals: Sequence[ClientTotals]) -> dict[str, Any]:
+    """Return the privacy guarantee of a student, as model card metadata.
+
+    Args:
+        totals: Ledger summary of each client.
+
+    Returns:
+        The ``unit``, ``epsilon`` and ``delta`` that hold for every client. If there is no such
+        guarantee, ``unprotected_clients`` instead, which names up to 30 clients that have none.
+    """
+    unprotected = [total.client for total in totals if total.guarantee.unit is None]
+    if unprotected:
+        return {"unprotected_clients": unprotected[:_MAX_NAMED_CLIENTS]}
+    return asdict(weakest_guarantee(total.guarantee for total in totals))
 
 
 def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the names of a scenario's data sources, with local directories removed."""
     data = scenario["data"]
-    sources = (data.get("source"), (data.get("transfer") or {}).get("source"))
-    listed = [
-        source for names in sources for source in (names if isinstance(names, list) else [names])
-    ]
+    transfer = data.get("transfer") or {}
+    listed = []
+    for source in (data.get("source"), transfer.get("source")):
+        listed += source if isinstance(source, list) else [source]
     return tuple(dict.fromkeys(_strip_directories(str(source)) for source in listed if source))
 
 
@@ -75,19 +98,25 @@ def card_metadata(
     """Build the Hugging Face Hub metadata of a model card: datasets and evaluation results.
 
     Args:
+        result: Results of the seed that trained the student.
         data: Names of the data sources.
         stats: The student's metrics, by title.
         seed: Index of this student's seed in the per-seed values.
     """
     metrics = [
-        {"type": name, "value": value}
+        {"type": name, "value": stats[title].values[seed]}
         for title, name in HUB_METRIC_TYPES.items()
-        if title in stats and (value := stats[title].values[seed]) is not None
+        if title in stats and stats[title].values[seed] is not None
     ]
     dataset = {"name": data[0], "type": data[0].removeprefix(HUB_PREFIX)}
     index = {"name": result.scenario, "results": [{"dataset": dataset, "metrics": metrics}]}
     hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]
-    return ({"datasets": hosted} if hosted else {}) | ({"model-index": [index]} if metrics else {})
+    metadata: dict[str, Any] = {}
+    if hosted:
+        metadata["datasets"] = hosted
+    if metrics:
+        metadata["model-index"] = [index]
+    return metadata
 
 
 def _students(result: SeedResult, scenario: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
