@@ -50,7 +50,8 @@ def sample_challenge_set(
         private: The client's private samples.
         held_out: Samples that no teacher was trained on.
         public: The transfer set.
-        unseen: Indices of the teacher's validation samples, which are also excluded.
+        unseen: Indices of the teacher's validation samples in ``private``, shape (num_unseen,).
+            These are also excluded.
         max_samples: Maximum number of members.
         seed: Seed of the run.
         client: Client name, which selects the random stream.
@@ -101,7 +102,7 @@ def sample_few_shot_challenge(
     Args:
         private: The client's private samples.
         public: The transfer set.
-        examples: Indices of the few-shot examples in ``private``.
+        examples: Indices of the few-shot examples in ``private``, shape (num_examples,).
         max_samples: Maximum number of non-members, although each member gets at least one.
         seed: Seed of the run.
         client: Client name, which selects the random stream.

@@ -31,11 +31,13 @@ class EpsilonBounds:
 
 def used_mechanisms(entries: Iterable[Mapping[str, Any]]) -> dict[str, Mechanism]:
     """Return each client's privacy mechanism from ledger entries, skipping unregistered ones."""
-    return {
-        str(entry["client"]): MECHANISMS.parse({"name": name, **entry["parameters"]}, "mechanism")
-        for entry in entries
-        if entry["kind"] == "probabilities" and MECHANISMS.find(name := str(entry["mechanism"]))
-    }
+    mechanisms = {}
+    for entry in entries:
+        name = str(entry["mechanism"])
+        if entry["kind"] == "probabilities" and MECHANISMS.find(name):
+            settings = {"name": name, **entry["parameters"]}
+            mechanisms[str(entry["client"])] = MECHANISMS.parse(settings, "mechanism")
+    return mechanisms
 
 
 def compare_epsilons(

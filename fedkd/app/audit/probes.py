@@ -60,14 +60,15 @@ def collect_attack_inputs(
         client_dirs: Directories of the clients whose training samples are known, by name.
         predictions: Released predictions, from which the shadow models are distilled.
         student: Configuration of the shadow models.
-        few_shot: Indices of each prompted teacher's few-shot examples. These teachers are slow,
-            so they are only queried on the challenge set of their client.
+        few_shot: Indices of each prompted teacher's few-shot examples, shape (num_examples,).
+            These teachers are slow, so they are only queried on the challenge set of their client.
         max_samples: Maximum number of members per challenge set.
         seed: Seed of the run.
         num_classes: Number of classes.
         secure_aggregation: Whether the attacker sees only the aggregate of all clients.
     """
-    transfer, probe = folder.public_inputs("transfer"), import_app_module(PROBE_MODULE)
+    transfer = folder.public_inputs("transfer")
+    probe = import_app_module(PROBE_MODULE)
     private = {c: Samples.of(**load_dataset(p / "private.jsonl")) for c, p in client_dirs.items()}
     sizes = list(map(len, private.values()))
     sets = {}
@@ -96,29 +97,39 @@ def collect_attack_inputs(
     shadows = {}
     with Progress("training shadow models", len(attacked), stage=True) as progress:
         for client in attacked:
-            seen, name = predictions[client], AGGREGATE_NAME if secure_aggregation else client
-            public, candidates = transfer[seen.indices], sets[client].inputs
+            seen = predictions[client]
+            name = AGGREGATE_NAME if secure_aggregation else client
+            public = transfer[seen.indices]
+            candidates = sets[client].inputs
             shadows[client] = shadow_predictions(
                 student, public, seen.probs, candidates, seed=seed, client=name
             )
             progress.advance(postfix=client)
-    inputs, means = {}, [probe.probe_odds(path, transfer).mean() for path in client_dirs.values()]
+    inputs = {}
+    means = [probe.probe_odds(path, transfer).mean() for path in client_dirs.values()]
     for index, (client, challenge) in enumerate(sets.items()):
         queried = [i for i, other in enumerate(client_dirs) if i == index or other not in few_shot]
-        probs, target = teacher_probs[queried, spans[index]], queried.index(index)
+        probs = teacher_probs[queried, spans[index]]
+        target = queried.index(index)
         # This approximates the clients' instance weights, which also have per-class scales.
         weights = np.array([sizes[i] * odds[i, spans[index]] / means[i] for i in queried])
         total = weights.sum(axis=0)
+        if secure_aggregation:
+            target_probs = np.einsum("kn,knc->nc", weights / total, probs)
+            other_probs = probs[:0]
+            visible_odds = total
+        else:
+            target_probs = probs[target]
+            other_probs = np.delete(probs, target, axis=0)
+            visible_odds = odds[index, spans[index]]
         inputs[client] = AttackInputs(
             num_members=len(challenge.members),
             label=challenge.label,
-            target_probs=np.einsum("kn,knc->nc", weights / total, probs)
-            if secure_aggregation
-            else probs[target],
-            other_probs=probs[:0] if secure_aggregation else np.delete(probs, target, axis=0),
+            target_probs=target_probs,
+            other_probs=other_probs,
             shadow_probs=shadows.get(client, probs[:0]),
             pooled=client not in few_shot,
-            odds=total if secure_aggregation else odds[index, spans[index]],
+            odds=visible_odds,
         )
     return inputs
 

@@ -119,7 +119,8 @@ def audit_run(
     Raises:
         DataError: If no seed has completed.
     """
-    results, folders = [], find_seeds(run)
+    results = []
+    folders = find_seeds(run)
     for folder in folders:
         log(str(folder.root))
         result = audit_seed(folder, max_samples, num_seeds=len(folders))
@@ -156,10 +157,12 @@ def audit_seed(
         message = "Only classification runs can be audited, but $value is a topic modeling run."
         raise DataError(message, key="run", value=str(folder.root))
     scenario = load_scenario(folder.scenario)
-    seed, guarantees = int(read_json(folder.result)["seed"]), guarantees_by_client(entries)
+    seed = int(read_json(folder.result)["seed"])
+    guarantees = guarantees_by_client(entries)
     if (privacy := scenario.privacy) and uses_prototypes(privacy):
         results = audit_class_sums(entries, seed, num_seeds)
-        bounds, secure = compare_epsilons(results, guarantees), privacy.secure_aggregation
+        bounds = compare_epsilons(results, guarantees)
+        secure = privacy.secure_aggregation
         return AuditResult(seed, secure, {}, {}, results, {}, bounds, (CANARY_NOTE,))
     if not scenario.data.has_test_set:
         message = "An audit needs private data and a labeled test set, but $value has no test set."
@@ -171,7 +174,8 @@ def audit_seed(
         for client, info in manifest["clients"].items()
         if info.get("label_counts")
     }
-    clients, num_classes = list(manifest["clients"]), len(manifest["class_names"])
+    clients = list(manifest["clients"])
+    num_classes = len(manifest["class_names"])
     predictions, aggregated = read_predictions(folder, clients, num_classes)
     notes = [Notice(_AGGREGATE_NOTE, code="aggregate_only")] if aggregated else []
     if not predictions:
@@ -259,7 +263,15 @@ def attack_embeddings(
 ) -> dict[str, dict[str, float | str]]:
     """Run the nearest-neighbor attack on each client that released embeddings.
 
-    The attack is skipped if the methods' ``splits`` project the embeddings differently.
+    Args:
+        folder: Run directory of one seed.
+        clients: Names of all clients, in the order of their directories.
+        splits: Subclass settings of the methods that requested embeddings. The attack is skipped
+            if they project the embeddings differently.
+        seed: Seed of the run.
+
+    Returns:
+        By client, the metrics of :func:`compare_embeddings`, or the ``reason`` for having none.
     """
     spaces = {split.null_projection: split for split in splits}
     metrics: dict[str, dict[str, float | str]] = {}

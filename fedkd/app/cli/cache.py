@@ -34,18 +34,25 @@ def cache(
         message = f"$key must be one of {', '.join(_STAGES)}, but it is $value."
         raise FedkdError(message, key="--stage", value=stage, suggestion=closest(stage, _STAGES))
     pattern = "[0-9a-f]" * 32 + ".[sz]*[ep]"  # .zip or .sqlite, and never a user's own file
-    root = folder or (os.environ.get(CACHE_VARIABLE) and shared_cache_dir("")) or Path("runs")
+    root = folder
+    if root is None and os.environ.get(CACHE_VARIABLE):
+        root = shared_cache_dir("")
+    root = root or Path("runs")
     caches = root, root / ".cache", *root.glob("*/.cache")  # each output URL has its own
-    rows, cutoff = [], time.time() - older_than * 86400
-    for name in [stage] if stage else _STAGES:
+    rows = []
+    cutoff = time.time() - older_than * 86400
+    stages = [stage] if stage else _STAGES
+    for name in stages:
         found = ((file, file.stat()) for path in caches for file in path.glob(f"{name}/{pattern}"))
-        if entries := {file: stat for file, stat in found if stat.st_mtime <= cutoff}:
+        entries = {file: stat for file, stat in found if stat.st_mtime <= cutoff}
+        if entries:
             used = time.localtime(max(stat.st_mtime for stat in entries.values()))
             size = format_bytes(sum(stat.st_size for stat in entries.values()))
             rows.append([name, str(len(entries)), size, time.strftime("%F %R", used)])
-        for file in entries if prune else ():
-            with file_lock(file.with_suffix(".lock")):
-                file.unlink(missing_ok=True)
+        if prune:
+            for file in entries:
+                with file_lock(file.with_suffix(".lock")):
+                    file.unlink(missing_ok=True)
     typer.echo(f"{'Deleted from' if prune else 'Entries in'} {root}:{'' if rows else ' none'}")
     if rows:
         print_table(["stage", "entries", "size", "last used"], rows, left=1)

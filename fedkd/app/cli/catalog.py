@@ -31,13 +31,15 @@ def scenarios() -> None:
     """List the bundled scenarios. Run one with `fedkd run NAME`."""
     from fedkd.app.scenario.load import example_scenarios, load_scenario
 
-    group, width = "", max(map(len, example_scenarios()))
+    group = ""
+    width = max(map(len, example_scenarios()))
     for file in sorted(example_scenarios().values()):
         if group != file.parent.name:
             group = file.parent.name
             typer.secho(f"{group.upper():<{width}}  {'DATA':>8}", bold=True)
         scenario = load_scenario(file)
-        source, server = scenario.data.source, scenario.server
+        source = scenario.data.source
+        server = scenario.server
         sources = [source] if isinstance(source, str) else source
         size = _download_size(*sources, scenario.data.transfer.source, server and server.source)
         title = file.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")

@@ -41,7 +41,8 @@ def _compare(run_folders: list[Path], output: Path | None, latex: Path | None) -
     from fedkd.app.report.formatting import join_words, shorten
 
     runs = load_runs(run_folders)
-    students, settings = compare_runs(runs), compare_settings(runs)
+    students = compare_runs(runs)
+    settings = compare_settings(runs)
     folders = {run.name: run.results[0].folder.root.parent for run in runs}
     for run in runs:
         typer.echo(f"{run.name}  {folders[run.name]}, seeds {join_words(run.metrics.seeds)}")

@@ -143,7 +143,8 @@ def check(folder: Folder) -> None:
 @app.command()
 def serve(folder: Folder) -> None:
     """Run the server or client in the foreground: in a shell, under systemd or in a container."""
-    server = deploy.settings.is_server(folder := folder.resolve())
+    folder = folder.resolve()
+    server = deploy.settings.is_server(folder)
     with deploy.daemon.service_process(folder):
         if server:
             deploy.server.ServerService(folder).run()

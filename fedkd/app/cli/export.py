@@ -74,7 +74,8 @@ def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> st
         raise DataError(message, key="folder", value=str(run_folder), hint=hint)
     with open_results(run_folder) as (task, folder):
         if is_running(folder):
-            message, hint = "The run $value is still in progress.", "Wait for it to finish."
+            message = "The run $value is still in progress."
+            hint = "Wait for it to finish."
             raise DataError(message, key="run", value=str(run_folder), hint=hint)
         metrics = task.load_metrics(folder)
         records = student_records(folder, metrics) if to in TRACKERS else ()

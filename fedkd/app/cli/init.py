@@ -176,7 +176,8 @@ def _ask_roles(columns: Columns, inferred: ColumnRoles) -> ColumnRoles:
     default = _NO_COLUMN if inferred.text == "" else inferred.text
     choices = [*columns, _NO_COLUMN]
     if inferred.input_type == "pair":
-        choices.append(default := ",".join(inferred.features))
+        default = ",".join(inferred.features)
+        choices.append(default)
     text = _ask_column(f"Text column, or {_NO_COLUMN} for a table", choices, default)
     label = _ask_column("Label column", columns, inferred.label)
     question = f"Column that assigns samples to clients, or {_NO_COLUMN}"

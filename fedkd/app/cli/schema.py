@@ -101,7 +101,8 @@ def _tables(model: type[BaseModel], prefix: str) -> Iterator[tuple[str, list[str
 def json_schema() -> dict[str, Any]:
     """Return the scenario's JSON Schema, which TOML editors load through ``#:schema FILE``."""
     schema = Scenario.model_json_schema(by_alias=True)
-    tables, models = schema["$defs"], _models(trainable=True)
+    tables = schema["$defs"]
+    models = _models(trainable=True)
     tables["MethodSpec"] = _tagged_union(schema, tables["MethodSpec"], "name", _methods())
     tables["MechanismSpec"] = _tagged_union(schema, tables["MechanismSpec"], "name", _mechanisms())
     tables["ModelSpec"] = _tagged_union(schema, tables["ModelSpec"], "model", models)

@@ -89,7 +89,15 @@ class InlineGrid(Grid):
         group_id: str,
         ttl: float | None = None,
     ) -> Message:
-        """Create a message addressed to one node."""
+        """Create a message addressed to one node.
+
+        Args:
+            content: Records to send.
+            message_type: Selects the ClientApp's handler, such as ``query.send_student``.
+            dst_node_id: ID of the receiving node.
+            group_id: Flower's label for related messages, such as those of one round.
+            ttl: Time to live in seconds, or None for Flower's default.
+        """
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> Iterable[int]:
@@ -120,7 +128,8 @@ class InlineGrid(Grid):
                 self._num_sent += 1
                 set_message_id(message, f"message-{self._num_sent}")
                 message.content = self._transmit("down", message)
-                node, kind = message.metadata.dst_node_id, message.metadata.message_type
+                node = message.metadata.dst_node_id
+                kind = message.metadata.message_type
                 context = self._contexts[node]
                 folder = Path(str(context.run_config["run-folder"])) if options else None
                 extra = options(node - _FIRST_NODE, kind) if options else {}
@@ -147,7 +156,16 @@ def handle_message(
 ) -> Message | None:
     """Run the ClientApp and return its reply, or None if it idled for more than ``timeout``.
 
-    Exceptions become error replies. In a worker, ``folder`` is its path of the run directory.
+    Args:
+        message: The server's request.
+        context: The node's Flower context.
+        app: The ClientApp, or None to load the installed one in this process.
+        timeout: Longest allowed period without activity, in seconds.
+        folder: A worker's own path of the run directory, or None to use the one in ``context``.
+
+    Returns:
+        The reply, or None after a timeout. An exception becomes an error reply that has only the
+        name of its type.
     """
     if folder is not None:
         config = {**context.run_config, "run-folder": str(folder)}

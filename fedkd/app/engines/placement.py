@@ -57,12 +57,21 @@ def detect_resources() -> MachineResources:
 def ray_request(
     run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, has_gpus: bool
 ) -> dict[str, Demand]:
-    """Return a task's demand for "CPU", "GPU" and "memory", each from the most specific table."""
-    kind, devices = model.get("model", "bow"), model.get("num_devices", 1)
-    on_gpu = not getattr(MODELS.find(kind), "cpu_only", False) and (
-        run.device == "cuda" or (run.device == "auto" and has_gpus)
-    )
-    defaults = {"CPU": max(devices, run.threads or 1), "GPU": devices * on_gpu, "memory": 0}
+    """Return a task's demand for "CPU", "GPU" and "memory", each from the most specific table.
+
+    Args:
+        run: The scenario's ``[run]`` table.
+        role: Whether the task runs a teacher or a student.
+        model: Type and settings of the model that the task runs.
+        has_gpus: Whether the cluster has GPUs, which ``run.device = "auto"`` then uses.
+    """
+    kind = model.get("model", "bow")
+    devices = model.get("num_devices", 1)
+    model_class = MODELS.find(kind)
+    is_cpu_only = model_class is not None and model_class.cpu_only
+    wants_gpu = run.device == "cuda" or (run.device == "auto" and has_gpus)
+    num_gpus = devices if wants_gpu and not is_cpu_only else 0
+    defaults = {"CPU": max(devices, run.threads or 1), "GPU": num_gpus, "memory": 0}
     tables = {
         "run.resources": run.resources,
         f"run.resources.{role}": getattr(run.resources, role),
@@ -80,13 +89,25 @@ def ray_request(
 def client_task_options(
     scenario: Scenario, folder: RunDirectory, names: Sequence[str], index: int, message_type: str
 ) -> dict[str, Any]:
-    """Return the ``Task`` options for a request to a simulated client."""
-    name, state = f"seed {folder.root.name}, {names[index]}", folder.client(index)
-    role, model = "teacher", scenario.teacher.for_client(index, names[index]).settings
+    """Return the ``Task`` options for a request to a simulated client.
+
+    Args:
+        scenario: The running scenario.
+        folder: Run directory of one seed.
+        names: Names of all clients.
+        index: Position of the receiving client in ``names``.
+        message_type: Flower's type of the request, which tells whether the client runs its teacher
+            or the student.
+    """
+    name = f"seed {folder.root.name}, {names[index]}"
+    state = folder.client(index)
+    role = "teacher"
+    model = scenario.teacher.for_client(index, names[index]).settings
     if scenario.topics:
         model = TOPIC_MODEL
     elif message_type == "query.send_student":
-        role, model = "student", scenario.student.settings
+        role = "student"
+        model = scenario.student.settings
     key = repr((name, model, hash_directory(state, "private.jsonl", POLICY_FILE)))
     if model["model"] == "endpoint":  # All clients and seeds share its cached responses.
         key = repr((model.get("url"), model.get("name")))
@@ -138,12 +159,16 @@ def plan_placement(scenario: Scenario, machine: MachineResources | None = None) 
         ScenarioError: If a model requires more resources than the machine has.
         EngineError: If the address of the Ray cluster is malformed.
     """
-    run, machine = scenario.run, machine or detect_resources()
+    run = scenario.run
+    machine = machine or detect_resources()
     for kind in run.resources.models:
-        if kind not in (kinds := [*MODELS.names(), TOPIC_MODEL["model"]]):
-            key, guess = "run.resources.models", closest(kind, kinds)
+        kinds = [*MODELS.names(), TOPIC_MODEL["model"]]
+        if kind not in kinds:
             raise ScenarioError(
-                "Unknown model $value in $key.", key=key, value=kind, suggestion=guess
+                "Unknown model $value in $key.",
+                key="run.resources.models",
+                value=kind,
+                suggestion=closest(kind, kinds),
             )
     if run.backend == "remote":
         return "one machine per client"

@@ -72,7 +72,8 @@ class RayEngine:
         queue = sorted(enumerate(tasks), key=lambda item: (relative_cost(item[1].model), -item[0]))
         running: dict[Any, _Submitted] = {}
         results: dict[int, Any] = {}
-        next_index, last_check = 0, time.monotonic()
+        next_index = 0
+        last_check = time.monotonic()
         try:
             while queue or running:
                 self._submit(queue, running)
@@ -215,7 +216,8 @@ class RayEngine:
 @contextmanager
 def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator[None]:
     """Run the tasks of the enclosed block on Ray. Nested blocks share one connection."""
-    if isinstance(outer := ENGINE.get(), RayEngine):
+    outer = ENGINE.get()
+    if isinstance(outer, RayEngine):
         with use_engine(replace(outer, config=config, plugins=plugins)):
             yield
         return
@@ -225,7 +227,8 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
             "`run.output_dir` to an absolute path or a URL to keep them."
         )
     with connect(config.resources.address):
-        node, session = ray.get_runtime_context().get_node_id(), uuid.uuid4().hex
+        node = ray.get_runtime_context().get_node_id()
+        session = uuid.uuid4().hex
         service = _on_node(DriverService, node, max_concurrency=64).remote()
         driver = ray_worker.DriverInfo(session, node, service, code_hash(), Path.cwd(), Path.home())
         engine = RayEngine(config, plugins, driver, any("GPU" in n for n in _live_nodes().values()))

@@ -46,12 +46,14 @@ class _PathPickler(cloudpickle.Pickler):
     def reducer_override(self, value: object) -> Any:
         if not isinstance(value, Path):
             return super().reducer_override(value)  # type: ignore[no-untyped-call]  # untyped in Ray
-        path = mirror.to_driver(value) if (mirror := MIRROR.get()) else value
+        mirror = MIRROR.get()
+        path = mirror.to_driver(value) if mirror else value
         return _load_path, (str(path),)
 
 
 def _load_path(path: str) -> Path:
-    return mirror.to_local(Path(path)) if (mirror := MIRROR.get()) else Path(path)
+    mirror = MIRROR.get()
+    return mirror.to_local(Path(path)) if mirror else Path(path)
 
 
 def serialize(value: object) -> bytes:
@@ -64,7 +66,14 @@ def serialize(value: object) -> bytes:
 def execute(
     driver: DriverInfo, plugins: tuple[str, ...], task_id: str, payload: bytes
 ) -> tuple[str, bytes | FedkdError]:
-    """Run a serialized task. Return this node's ID and the serialized result or a user error."""
+    """Run a serialized task. Return this node's ID and the serialized result or a user error.
+
+    Args:
+        driver: The submitting process, which serves the task's files and receives its heartbeats.
+        plugins: Plugin files to import before the task is unpickled.
+        task_id: Identifies the task in its heartbeats.
+        payload: The pickled task and the driver's cache setting.
+    """
     tune_gc()
     node = ray.get_runtime_context().get_node_id()
     try:

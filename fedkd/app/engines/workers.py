@@ -29,7 +29,8 @@ class WorkerPool:
     """A process pool that, unlike :mod:`multiprocessing`, does not reimport the user's script."""
 
     def __init__(self, count: int, plugins: Sequence[str]) -> None:
-        self._count, self._plugins = count, plugins
+        self._count = count
+        self._plugins = plugins
         self._workers = [self._start(index) for index in range(count)]
         self._idle: SimpleQueue[int] = SimpleQueue()
         for index in range(count):
@@ -102,7 +103,8 @@ def _await_result(pipe: Connection, task: Task[Any]) -> list[Any]:
             kind, *values = pipe.recv()
             if kind == "result":
                 return list(values)
-            (progress, idle), silence = values, 0.0
+            progress, idle = values
+            silence = 0.0
             log_status(task.name, progress)
     raise TimeoutError
 

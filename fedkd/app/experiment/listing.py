@@ -69,7 +69,7 @@ def list_runs(folder: Path) -> tuple[RunInfo, ...]:
             hint="By default, `fedkd run` writes to runs/ in its working directory.",
         )
     candidates = {seed.root.parent for seed in started_seeds(folder) if seed.root != folder}
-    runs = [run for path in candidates if (run := read_run(path)) is not None]
+    runs = [run for run in map(read_run, candidates) if run is not None]
     return tuple(sorted(runs, key=lambda run: (_last_start_time(run), run.folder)))
 
 
@@ -87,7 +87,9 @@ def read_run(folder: Path) -> RunInfo | None:
     }
     finished = sorted(seed for seed in seeds if RunDirectory(folder / str(seed)).done)
     missing = sorted((wanted_seeds | set(seeds)) - set(finished))
-    state: RunState = "running" if is_running(folder) else "stopped" if missing else "done"
+    state: RunState = "stopped" if missing else "done"
+    if is_running(folder):
+        state = "running"
     scenario = next(filter(None, scenarios), {})
     name = str(scenario.get("name", folder.parent.name))
     settings = flatten_settings(scenario)

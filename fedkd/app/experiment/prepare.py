@@ -50,7 +50,14 @@ def prepare_run(scenario: Scenario, seed: int) -> RunDirectory:
 def write_federation(
     scenario: Scenario, seed: int, federation: Federation, folder: RunDirectory
 ) -> None:
-    """Write the directory of every simulated client, then the server's files."""
+    """Write the directory of every simulated client, then the server's files.
+
+    Args:
+        scenario: The scenario to simulate.
+        seed: Seed of the run.
+        federation: The clients' datasets and the transfer set, as partitioned for this seed.
+        folder: Run directory of this seed.
+    """
     names = [client.name for client in federation.clients]
     attacks = attacks_by_client(scenario.adversary, names)
     label_sets = resolve_label_sets(scenario.labels, federation, names)
@@ -102,8 +109,14 @@ def write_server_files(
 ) -> None:
     """Write the public datasets, their labels and the manifest, for a simulation or a deployment.
 
-    The test set is the concatenation of ``tests``. ``truth`` holds further per-sample annotations;
-    ``clients`` and ``inputs`` go into the :class:`~fedkd.federation.run_directory.Manifest`.
+    Args:
+        folder: Run directory of one seed.
+        data: The transfer set and the description of the classes.
+        tests: Labeled splits, whose concatenation is the test set.
+        truth: Further annotations to store with the labels, by name, such as the client of each
+            test sample. Each has shape (num_samples,) of the set that it annotates.
+        clients: Teacher type and, in a simulation, dataset statistics of each client.
+        inputs: Hash of each input file, or None in a deployment.
     """
     write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
     write_dataset(folder.public / "test.jsonl", concat_inputs(split.inputs for split in tests))
@@ -130,8 +143,17 @@ def build_client_config(
 ) -> ClientConfig:
     """Build a client's configuration for one seed of a scenario.
 
-    ``public_dir`` is the directory of the public datasets, relative to the client's directory.
-    A ``deployed`` client draws unpredictable noise.
+    Args:
+        scenario: The scenario to run.
+        seed: Seed of the run.
+        name: Name of the client.
+        class_names: Class names, in the order of the released probabilities.
+        teacher: The client's teacher model.
+        public_dir: Directory of the public datasets, relative to the client's directory.
+        plugins: Plugin files that the client imports.
+        num_augmented: Number of augmented samples at the end of the transfer set.
+        deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
+            scenario's hardware settings.
     """
     run = scenario.run
     return ClientConfig(
@@ -167,7 +189,12 @@ def with_attack(
 ) -> ClientConfig:
     """Add an attack (None for an honest client) to a client's configuration.
 
-    The ground cost is added too if the attack needs it.
+    Args:
+        config: The client's configuration.
+        attack: The attack to simulate, or None.
+        labels_config: The scenario's ``[labels]`` table. Its ground cost is added too if the attack
+            needs it.
+        source: The dataset, whose classes define that ground cost.
     """
     config = replace(config, adversary=attack)
     if not needs_ground_cost(config):

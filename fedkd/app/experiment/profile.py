@@ -28,12 +28,15 @@ from fedkd.errors import DataError
 Columns = Mapping[str, Sequence[Any]]
 
 _PATTERNS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-_NAMES, _TABLE, _SCALES = _PATTERNS["columns"], _PATTERNS["table"], _PATTERNS["scales"]
+_NAMES = _PATTERNS["columns"]
+_TABLE = _PATTERNS["table"]
+_SCALES = _PATTERNS["scales"]
 _DOMAINS = [f"{name}( name| id)?" for name in _NAMES["domain"]]
 _AMOUNT = re.compile(r"(\d+)[\s_-]+([^\W\d]+?)s?")  # "1 star", "2 stars"
 _WORD_START = re.compile(r"(?<!\S)[^\W\d]|[\u0e00-\u0eff\u3040-\u9fff]")  # Thai, CJK: no spaces
 _MAX_LEVELS = 11  # a scale from 0 to 10
-_MAX_CLASSES, _MAX_GUESSED_CLASSES = 200, 30
+_MAX_CLASSES = 200
+_MAX_GUESSED_CLASSES = 30
 _MAX_DOMAINS = 20
 _SENTENCE_LENGTH = 6  # in words
 
@@ -86,7 +89,8 @@ def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequ
     """
     from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
 
-    files, origin = source.files[split][:1], source.spec
+    files = source.files[split][:1]
+    origin = source.spec
     if files[0].suffix.lower() == NPZ_SUFFIX:
         return {"label": ()}  # The reader knows the roles of the arrays.
     columns = dict(read_files(files, origin, AllColumns()).values)
@@ -307,7 +311,8 @@ def infer_label_order(column: str, names: Sequence[str]) -> dict[str, Decimal] |
             return values
         are_indices = set(values.values()) == set(range(len(names))) or len(names) > _MAX_LEVELS
         return {} if are_indices or _matches(column, _NAMES["nominal"]) else None
-    amounts = {name: match for name in names if (match := _AMOUNT.fullmatch(name.lower()))}
+    matches = {name: _AMOUNT.fullmatch(name.lower()) for name in names}
+    amounts = {name: match for name, match in matches.items() if match}
     if len(amounts) == len(names) and len({match[2] for match in amounts.values()}) == 1:
         return {name: Decimal(match[1]) for name, match in amounts.items()}
     for levels in _SCALES["levels"]:

@@ -80,7 +80,9 @@ def _merge(source: ScenarioLike, overrides: Mapping[str, Any]) -> Table:
     values: Table = {"name": "run", "method": [{"name": "knot"}]}
     folder = Path()
     if isinstance(source, str | Path):
-        folder, values, source = Path(source).parent, read_values(source)[0], {}
+        folder = Path(source).parent
+        values = read_values(source)[0]
+        source = {}
     elif isinstance(source, Scenario):
         source = unresolve_paths(_copy(source), source.run.input_dir)
     for key, value in (*_copy(source).items(), *_copy(overrides).items()):
@@ -121,10 +123,12 @@ def _expand_shorthands(values: Table) -> None:
             raise ArgumentTypeError("$key cannot be an nn.Module here.", key=key, hint=hint)
         if isinstance(model, str):
             values[key] = {"model": model}
-    if hasattr(values.get("teacher"), "get_params") and not hasattr(values["teacher"], "classes_"):
-        values["teacher"] = {"estimator": values["teacher"]}  # not fitted yet
-    teacher = getattr(values.get("teacher"), "predict_proba", values.get("teacher"))
-    if callable(teacher):
+    teacher = values.get("teacher")
+    if _is_estimator(teacher) and not _is_fitted(teacher):
+        values["teacher"] = {"estimator": teacher}
+    elif teacher is not None and hasattr(teacher, "predict_proba"):
+        values["teacher"] = {"function": teacher.predict_proba}
+    elif callable(teacher):
         values["teacher"] = {"function": teacher}
     elif isinstance(teacher, list):
         hint = "Use {'override': [{'clients': [0], 'function': f}, ...]} for per-client teachers."
@@ -155,7 +159,7 @@ def _bind_teachers(values: Table, session: Session) -> bool:
     """Replace teacher functions with references, and return whether any teacher is a function."""
     common = _table(values, "teacher") if "teacher" in values else {}
     for table in (common, *common.get("override", ())):
-        if "estimator" in table and hasattr(table["estimator"], "get_params"):
+        if "estimator" in table and _is_estimator(table["estimator"]):
             table.update(_estimator_table(table["estimator"], table.get("params", {})))
     tables = [t for t in (common, *common.get("override", ())) if "function" in t]
     for index, table in enumerate(tables):
@@ -169,9 +173,19 @@ def _bind_teachers(values: Table, session: Session) -> bool:
     return bool(tables)
 
 
+def _is_estimator(value: object) -> bool:
+    """Return whether a value follows scikit-learn's estimator API, which needs no base class."""
+    return hasattr(value, "get_params")
+
+
+def _is_fitted(classifier: object) -> bool:
+    return hasattr(classifier, "classes_")
+
+
 def _estimator_table(estimator: Any, overrides: Table) -> Table:
     """Describe a scikit-learn estimator by its name and the arguments that are not defaults."""
-    kind, given = type(estimator), _copy(estimator.get_params(deep=False))
+    kind = type(estimator)
+    given = _copy(estimator.get_params(deep=False))
     if kind in ESTIMATORS.values():
         params = {key: given[key] for key, v in kind().get_params().items() if given[key] != v}
         if all(isinstance(value, str | float | int | list) for value in params.values()):
@@ -199,14 +213,16 @@ def _bind_methods(values: Table, session: Session) -> None:
 
 
 def _bind_partitioner(values: Table, session: Session) -> None:
-    clients, data = _table(values, "clients"), _table(values, "data")
+    clients = _table(values, "clients")
+    data = _table(values, "data")
     partitioner = clients.get("partition")
     if not hasattr(partitioner, "load_partition"):
         return
     # Partitioners have no public accessors that work before a dataset is assigned.
     if count := getattr(partitioner, "_num_partitions", None):
         clients.setdefault("count", count)
-    column, columns = getattr(partitioner, "_partition_by", None), _columns(data)
+    column = getattr(partitioner, "_partition_by", None)
+    columns = _columns(data)
     if column not in (None, *columns.values()):
         data.setdefault("domain_column", column)
     session.partition = partial(apply_partitioner, partitioner, _columns(data))
@@ -216,18 +232,23 @@ def _bind_partitioner(values: Table, session: Session) -> None:
 def _columns(data: Table) -> dict[str, str]:
     """Return the names of the columns that a scenario reads, by role."""
     dialogue = ("dialogue", "turn") if data.get("context_turns") else ()
-    roles = ("text", *(("label", "domain") if data.get("labeled", True) else ()), *dialogue)
+    labels = ("label", "domain") if data.get("labeled", True) else ()
     defaults = {key: field.default for key, field in DataConfig.model_fields.items()}
-    return {role: name for role in roles if (name := (defaults | data)[f"{role}_column"])}
+    settings = defaults | data
+    names = {role: settings[f"{role}_column"] for role in ("text", *labels, *dialogue)}
+    return {role: name for role, name in names.items() if name}
 
 
 def _save_frames(values: Table) -> dict[str, str]:
     """Replace in-memory datasets with paths, and return the scenario key of each saved file."""
-    data, clients = _table(values, "data"), _table(values, "clients")
+    data = _table(values, "data")
+    clients = _table(values, "clients")
     output_dir = str(_table(values, "run").get("output_dir", ExecutionConfig().output_dir))
     check_output_dir(output_dir)
-    columns, transfer = _columns(data), _table(data, "transfer")
-    inputs, kind = data.get("input_columns", ()), data.get("input_type") or "text"
+    columns = _columns(data)
+    transfer = _table(data, "transfer")
+    inputs = data.get("input_columns", ())
+    kind = data.get("input_type") or "text"
     saved = [*columns.values(), *inputs] if inputs or kind == "text" else None
     writer = FrameWriter(local_output_dir(output_dir).resolve() / ".data", saved)
     if not data.get("labeled", True):
@@ -253,7 +274,8 @@ def _save_frames(values: Table) -> dict[str, str]:
 
 def _check_backend(run: ExecutionConfig, session: Session) -> None:
     """Reject in-memory teachers, methods or partitions that would run in another process."""
-    in_workers, deployed = run.num_workers > 1, run.backend == "remote"
+    in_workers = run.num_workers > 1
+    deployed = run.backend == "remote"
     for key, unavailable in (
         ("teacher.function", session.functions and (in_workers or run.backend != "inline")),
         ("method", session.classes and (in_workers or deployed)),

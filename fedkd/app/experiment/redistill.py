@@ -44,9 +44,11 @@ def redistill_run(
     sources: Sequence[RunDirectory], scenario: Scenario, exclude: Collection[str]
 ) -> RunResults:
     """Write a new run for ``scenario`` from the releases in ``sources``, which are only read."""
-    original, excluded = load_scenario(sources[0].scenario), sorted(set(exclude))
+    original = load_scenario(sources[0].scenario)
+    excluded = sorted(set(exclude))
     _check_request(original, scenario, excluded, list(sources[0].read_manifest().clients))
-    origin, output_dir = sources[0].root.resolve().parent, scenario.run.output_dir
+    origin = sources[0].root.resolve().parent
+    output_dir = scenario.run.output_dir
     is_elsewhere = original.folder().parents[1].resolve() != origin.parents[1]
     if output_dir == original.run.output_dir and is_elsewhere:  # moved, or a relative path
         output_dir = str(origin.parents[1])
@@ -62,10 +64,12 @@ def redistill_run(
         "clients": scenario.clients.model_copy(update={"evaluate_student": False}),
         "baseline": (),
     }
-    scenario, task = scenario.model_copy(update=changes), get_task(scenario)
+    task = get_task(scenario)
+    scenario = scenario.model_copy(update=changes)
     task.check(scenario, deployed=original.run.backend == "remote")
     check_execution(scenario.run)
-    base, folders = scenario.folder(), [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
+    base = scenario.folder()
+    folders = [RunDirectory(scenario.folder(s)) for s in scenario.seeds]
     with ExitStack() as stack, lock_run_directory(base), use_runtime(scenario.run):
         stack.callback(_remove_if_empty, base, base.parent)
         stack.enter_context(start_workers(scenario, scenario.run.num_workers))

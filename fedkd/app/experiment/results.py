@@ -89,14 +89,30 @@ class RunResults:
 def predict_arguments(
     run: Path, arguments: Sequence[str], method: str | None = None, text: str | None = None
 ) -> list[str]:
-    """Format a student's predictions for data files, or for one value per input column."""
+    """Format a student's predictions for data files, or for one value per input column.
+
+    Args:
+        run: A run directory or a saved student.
+        arguments: Paths of data files and literal values, in any order.
+        method: Name of the method whose student predicts, or None for the default student.
+        text: Name of the files' text column, if it differs from the student's.
+
+    Returns:
+        The lines to print.
+
+    Raises:
+        DataError: If a file is invalid, or the values do not fill the student's input columns.
+    """
     student = find_student_dir(run, method)
-    task, spec, parts = task_from_student(student), InputSpec.load(student), list[Inputs]()
+    task = task_from_student(student)
+    spec = InputSpec.load(student)
+    parts: list[Inputs] = []
     kind = get_input_type(spec.input_type)
     names = spec.columns or kind.default_columns(["x"])
     inputs = () if kind is Texts else spec.columns
     columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
-    for is_file, (*group,) in groupby(arguments, _is_data_file):
+    for is_file, consecutive in groupby(arguments, _is_data_file):
+        group = list(consecutive)
         if is_file:
             with rescope_error_key("data.text_column", "--text"):
                 tables = [read_table(Path(file), file, columns)[0] for file in group]

@@ -33,18 +33,24 @@ def describe_reuse(folders: Iterable[RunDirectory]) -> str:
 
 def add_cache_forecast(plan: Plan) -> Plan:
     """Count the cached stages of the first unfinished seed by running it until one is missing."""
-    scenario, cache = plan.scenario, shared_cache_dir(plan.scenario.folder().parents[1])
+    scenario = plan.scenario
+    cache = shared_cache_dir(plan.scenario.folder().parents[1])
     if cache is None or scenario.run.backend == "remote":
         return plan
     seeds = [seed for seed in scenario.seeds if not RunDirectory(scenario.folder(seed)).done]
-    reused, text = Counter[str](), "nothing to reuse" if seeds else "all seeds are complete"
+    reused: Counter[str] = Counter()
+    text = "nothing to reuse"
     has_images = parse_model(scenario.student, "student").input_types == ("image",)
     size = plan.num_transfer + sum(client.num_samples for client in plan.clients)
-    if seeds and has_images and size > MAX_FORECAST_IMAGES:
+    if not seeds:
+        text = "all seeds are complete"
+    elif has_images and size > MAX_FORECAST_IMAGES:
         text = f"not searched for more than {MAX_FORECAST_IMAGES:,} images"
-    elif seeds and scenario.clients.count > MAX_FORECAST_CLIENTS:
+    elif scenario.clients.count > MAX_FORECAST_CLIENTS:
         text = f"not searched for more than {MAX_FORECAST_CLIENTS} clients"
-    elif seeds and any(cache.glob("*/*.zip")) and (reused := _dry_run(scenario, seeds[0], cache)):
+    elif any(cache.glob("*/*.zip")):
+        reused = _dry_run(scenario, seeds[0], cache)
+    if reused:
         counts = ", ".join(f"{stage}: {reused[stage]}" for stage in _STAGES if reused[stage])
         text = f"seed {seeds[0]} reuses at least these stages ({counts})"
     return replace(plan, data=(("cache", f"{cache}: {text}"), *plan.data), cached=dict(reused))

@@ -74,7 +74,8 @@ def run_scenario(
 
 def pending_seeds(scenario: Scenario) -> list[int]:
     """Return the seeds that lack their students or any requested baselines."""
-    task, baselines = get_task(scenario), scenario.run.baselines
+    task = get_task(scenario)
+    baselines = scenario.run.baselines
     folders = {seed: RunDirectory(scenario.folder(seed)) for seed in scenario.seeds}
     return [
         seed

@@ -29,7 +29,12 @@ def scaffold_scenario(
 ) -> str:
     """Return a commented TOML scenario for one dataset, or for one dataset per client.
 
-    ``sources`` are relative to the scenario file. ``order`` has the positions of ordinal classes.
+    Args:
+        name: Name of the scenario.
+        sources: Dataset names, or paths relative to the scenario file.
+        profile: Columns, classes and size of the data.
+        order: Position of each class if the classes are ordinal, and otherwise empty.
+        num_clients: Number of clients, or None to derive it from the data.
     """
     by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
     return render_template(
@@ -52,7 +57,14 @@ def scaffold_scenario(
 
 
 def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers: list[str]) -> str:
-    """Return a TOML scenario that distills pretrained models or files of their predictions."""
+    """Return a TOML scenario that distills pretrained models or files of their predictions.
+
+    Args:
+        name: Name of the scenario.
+        sources: Unlabeled datasets, as names or as paths relative to the scenario file.
+        text_column: Name of their text column.
+        teachers: One pretrained model or file of predictions per client.
+    """
     return render_template(
         "unlabeled.toml.jinja",
         schema_file=SCHEMA_FILE,

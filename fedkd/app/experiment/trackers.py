@@ -97,7 +97,8 @@ def write_mlflow(records: Sequence[StudentRecord], folder: Path) -> str:
         if client.search_runs([experiment], f"run_name = '{record.name}'"):
             continue  # Already exported, and runs are deterministic.
         run = client.create_run(experiment, run_name=record.name).info.run_id
-        entities, now = mlflow.entities, int(1000 * time.time())
+        entities = mlflow.entities
+        now = int(1000 * time.time())
         losses = enumerate(record.losses)
         client.log_batch(
             run,

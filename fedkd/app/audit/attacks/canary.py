@@ -31,7 +31,8 @@ def audit_class_sums(
         noise = entry["event"]["noise"] if entry["event"] else parameters["noise_multiplier"]
         setting = (entry["mechanism"], noise, parameters.get("num_honest", 1), entry["delta"])
         settings[setting] = entry["client"]
-    results, count = {}, num_seeds * len(settings)
+    results = {}
+    count = num_seeds * len(settings)
     for (name, noise, num_honest, delta), client in settings.items():
         mechanism = MECHANISMS.parse({"name": name, "noise_multiplier": noise}, "")
         assert isinstance(mechanism, Prototypes)
@@ -46,7 +47,8 @@ def canary_scores(mechanism: Prototypes, num_honest: int, key: NoiseKey) -> Floa
 
     The attacker chose the projection, and has subtracted all but ``num_honest`` shares of noise.
     """
-    client_level, hostile = mechanism.unit == "client", Projection(np.zeros(1), np.array([[1e9]]))
+    client_level = mechanism.unit == "client"
+    hostile = Projection(np.zeros(1), np.array([[1e9]]))
     features = np.ones((100 if client_level else 1, 1))
     labels = np.zeros(len(features), np.int64)
     (canary,) = class_sums(features, labels, 1, hostile, client_level=client_level)

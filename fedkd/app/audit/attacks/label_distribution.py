@@ -65,7 +65,7 @@ def invert_mechanism(mechanism: Mechanism | None, probs: Float64Array) -> Float6
 
 
 def normalize_counts(counts: Float64Array) -> Float64Array:
-    """Normalize counts to sum to 1. All-zero counts give the uniform distribution."""
+    """Normalize counts of shape (num_classes,). All-zero counts give the uniform distribution."""
     counts = np.asarray(counts, np.float64)
     total = counts.sum()
     return counts / total if total > 0 else np.full(len(counts), 1 / len(counts))
@@ -81,6 +81,12 @@ def median_distribution(distributions: Float64Array) -> Float64Array:
 
     Between consecutive order statistics the objective has the same slope for every class, so the
     interpolated point that sums to 1 is optimal.
+
+    Args:
+        distributions: Class distributions, shape (num_clients, num_classes).
+
+    Returns:
+        A distribution of shape (num_classes,).
     """
     ordered = np.sort(distributions, axis=0)
     sums = ordered.sum(axis=1)
@@ -88,12 +94,18 @@ def median_distribution(distributions: Float64Array) -> Float64Array:
 
 
 def total_variation(truth: Float64Array, estimate: Float64Array) -> float:
-    """Return the total variation distance ½ Σ |truth − estimate|."""
+    """Return the total variation distance ½ Σ |truth − estimate|.
+
+    ``truth`` and ``estimate`` are distributions of shape (num_classes,).
+    """
     return float(np.abs(truth - estimate).sum() / 2)
 
 
 def kl_divergence(truth: Float64Array, estimate: Float64Array) -> float:
-    """Return KL(truth ‖ estimate) in nats, after smoothing the estimate by 1e-6."""
+    """Return KL(truth ‖ estimate) in nats, after smoothing the estimate by 1e-6.
+
+    ``truth`` and ``estimate`` are distributions of shape (num_classes,).
+    """
     floored = normalize_counts(estimate + PROB_FLOOR)
     present = truth > 0
     return float((truth[present] * np.log(truth[present] / floored[present])).sum())

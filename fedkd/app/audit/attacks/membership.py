@@ -20,6 +20,13 @@ def confidence_scores(target: Float64Array, label: Int64Array) -> Float64Array:
 
     Uses the logit scaling ln p_y − ln Σ_{c≠y} p_c of Carlini et al. (2022). Summing the other
     classes is more precise than 1 − p_y for float16 predictions.
+
+    Args:
+        target: The attacked client's predictions, shape (num_samples, num_classes).
+        label: True labels, shape (num_samples,).
+
+    Returns:
+        Membership scores, shape (num_samples,).
     """
     probs = np.asarray(target, np.float64)
     correct = probs[np.arange(len(probs)), label]

@@ -125,7 +125,12 @@ def evaluate_attack(
 
 
 def auc(members: Float64Array, nonmembers: Float64Array) -> float:
-    """Return the ROC AUC: P(a member outscores a non-member) + ½ P(tie)."""
+    """Return the ROC AUC: P(a member outscores a non-member) + ½ P(tie).
+
+    Args:
+        members: Attack scores of training samples, shape (num_members,).
+        nonmembers: Attack scores of other samples, shape (num_nonmembers,).
+    """
     ranks = rankdata(np.concatenate([members, nonmembers]))
     m, n = len(members), len(nonmembers)
     return float((ranks[:m].sum() - m * (m + 1) / 2) / (m * n))
@@ -153,7 +158,16 @@ def auc_interval(area: float, num_members: int, num_nonmembers: int) -> tuple[fl
 def clopper_pearson(
     successes: Int64Array | int, trials: int, confidence: float = CONFIDENCE
 ) -> tuple[Float64Array, Float64Array]:
-    """Return the exact two-sided binomial confidence interval (Clopper and Pearson, 1934)."""
+    """Return the exact two-sided binomial confidence interval (Clopper and Pearson, 1934).
+
+    Args:
+        successes: Numbers of successes, shape (num_counts,), or a single number.
+        trials: Number of trials behind each count.
+        confidence: Confidence level of the interval.
+
+    Returns:
+        The lower and the upper bounds on the success probability, each of shape (num_counts,).
+    """
     count = np.atleast_1d(np.asarray(successes, np.float64))
     tail = (1 - confidence) / 2
     low = np.where(count > 0, beta.ppf(tail, np.maximum(count, 1), trials - count + 1), 0.0)
@@ -163,7 +177,13 @@ def clopper_pearson(
 
 
 def tpr_at_fpr(members: Float64Array, nonmembers: Float64Array, fpr: float) -> TprAtFpr:
-    """Return the highest true-positive rate whose false-positive rate is at most ``fpr``."""
+    """Return the highest true-positive rate whose false-positive rate is at most ``fpr``.
+
+    Args:
+        members: Attack scores of training samples, shape (num_members,).
+        nonmembers: Attack scores of other samples, shape (num_nonmembers,).
+        fpr: Largest allowed false-positive rate, from 0 to 1.
+    """
     allowed = min(math.floor(fpr * len(nonmembers) + 1e-9), len(nonmembers) - 1)
     threshold = np.sort(nonmembers)[::-1][allowed]
     hits = int((members > threshold).sum())
