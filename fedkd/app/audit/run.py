@@ -159,7 +159,8 @@ def audit_seed(
     scenario = load_scenario(folder.scenario)
     seed = int(read_json(folder.result)["seed"])
     guarantees = guarantees_by_client(entries)
-    if (privacy := scenario.privacy) and uses_prototypes(privacy):
+    privacy = scenario.privacy
+    if privacy and uses_prototypes(privacy):
         results = audit_class_sums(entries, seed, num_seeds)
         bounds = compare_epsilons(results, guarantees)
         secure = privacy.secure_aggregation

@@ -77,7 +77,8 @@ class AccessControl:
             await JSONResponse(body, status)(scope, receive, send)
 
     def _authorize(self, scope: Scope, headers: Headers) -> None:
-        path, reads = scope["path"], scope.get("method") in ("GET", "HEAD")
+        path = scope["path"]
+        reads = scope.get("method") in ("GET", "HEAD")
         if (reads and path == "/health") or (path.startswith(RUNTIME_PREFIX) and _is_local(scope)):
             return  # Flower authenticates the executor with a separate secret.
         if path.startswith((FLEET_PREFIX, MEMBER_PATH)):
@@ -146,14 +147,17 @@ class LongPolling:
         seconds = 0 if chunks[-1].get("more_body") else min(_requested_wait(scope), max_wait)
         if seen == self._pushes[path] and seconds and await self._wait(path, receive, seconds):
             return  # A message pulled for a disconnected caller would be lost.
-        pushes, status, size = self._pushes[path], 0, 0
+        pushes = self._pushes[path]
+        status = 0
+        size = 0
 
         async def replay() -> Message:
             return chunks.pop(0) if chunks else await receive()
 
         async def record_response(message: Message) -> None:
             nonlocal status, size
-            status, size = message.get("status", status), size + len(message.get("body", b""))
+            status = message.get("status", status)
+            size += len(message.get("body", b""))
             await send(message)
 
         await self.app(scope, replay, record_response)

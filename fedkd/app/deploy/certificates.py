@@ -21,7 +21,9 @@ from fedkd._utils.files import write_secret, write_text
 from fedkd.errors import DeployError, Notice
 from fedkd.federation.protocol.signatures import public_key
 
-CA_VALIDITY_DAYS, SERVER_VALIDITY_DAYS, EXPIRY_WARNING_DAYS = 1825, 397, 30
+CA_VALIDITY_DAYS = 1825
+SERVER_VALIDITY_DAYS = 397
+EXPIRY_WARNING_DAYS = 30
 # Processes on the server's machine connect through these names.
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _CLOCK_SKEW = timedelta(hours=1)
@@ -41,7 +43,14 @@ def make_server_certificate(
     hosts: Sequence[str],
     days: int = SERVER_VALIDITY_DAYS,
 ) -> None:
-    """Write ``server.key`` (mode 0600) and a ``server.crt`` valid for ``hosts`` and loopback."""
+    """Write ``server.key`` (mode 0600) and a ``server.crt`` valid for ``hosts`` and loopback.
+
+    Args:
+        folder: Server directory.
+        authority: Private key of the deployment's CA, which signs the certificate.
+        hosts: Host names and IP addresses by which the clients reach the server.
+        days: Validity period in days.
+    """
     names = [_general_name(host) for host in dict.fromkeys((*hosts, *LOOPBACK))]
     key = _generate_key(folder / "server.key", serialization.PrivateFormat.PKCS8)
     subject = x509.SubjectAlternativeName(names)
@@ -112,7 +121,8 @@ def check_expiry(folder: Path) -> list[Notice]:
             continue
         certificate = read_certificate(folder / name)
         hint = f"Run `fedkd deploy renew` on the CA directory and copy the new {name} here."
-        days, end = days_until_expiry(certificate), _expiry(certificate)
+        days = days_until_expiry(certificate)
+        end = _expiry(certificate)
         if days < 0:
             message = f"The certificate {folder / name} expired on {end}."
             raise DeployError(message, code="certificate_expired", hint=hint)

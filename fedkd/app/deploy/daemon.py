@@ -21,9 +21,11 @@ from fedkd._utils.processes import is_alive, terminate_tree
 from fedkd.app.deploy.certificates import check_expiry
 from fedkd.errors import DeployError
 
-LOG_FILE, STATUS_FILE = "logs/fedkd.log", "status.json"
+LOG_FILE = "logs/fedkd.log"
+STATUS_FILE = "status.json"
 LOG_TIME_FORMAT = "%Y-%m-%dT%H:%M:%S%z"
-MAX_LOG_BYTES, NUM_OLD_LOGS = 10_000_000, 5
+MAX_LOG_BYTES = 10_000_000
+NUM_OLD_LOGS = 5
 SERVE_COMMAND = (sys.executable, "-P", "-m", "fedkd", "deploy", "serve")
 
 
@@ -43,7 +45,8 @@ def service_process(folder: Path) -> Iterator[None]:
         try:
             stack.enter_context(file_lock(folder / ".service.lock", wait=False))
         except BlockingIOError as error:
-            message, hint = "A service is running in $value.", "Stop it with `fedkd deploy down`."
+            message = "A service is running in $value."
+            hint = "Stop it with `fedkd deploy down`."
             raise DeployError(message, key="DIR", value=str(folder), hint=hint) from error
         yield
 
@@ -68,7 +71,8 @@ def up(folder: Path, timeout: float = 180) -> bool:
     """
     if find_process(folder):
         return False
-    (log := folder / LOG_FILE).parent.mkdir(exist_ok=True)
+    log = folder / LOG_FILE
+    log.parent.mkdir(exist_ok=True)
     (folder / STATUS_FILE).unlink(missing_ok=True)
     with log.open("ab") as file:
         command = [*SERVE_COMMAND, str(folder.resolve())]
@@ -77,7 +81,10 @@ def up(folder: Path, timeout: float = 180) -> bool:
         )
     deadline = time.monotonic() + timeout
     try:
-        while not (status := read_json_or_none(folder / STATUS_FILE) or {}).get("ready"):
+        while True:
+            status = read_json_or_none(folder / STATUS_FILE) or {}
+            if status.get("ready"):
+                break
             if status.get("error") or child.poll() is not None or time.monotonic() > deadline:
                 tail = log.read_text("utf-8", errors="replace").splitlines()[-5:]
                 message = "\n  ".join([f"The service did not start. From {log}:", *tail])
@@ -100,7 +107,8 @@ def rotate_log(file: Path) -> None:
     """Move a full log to ``FILE.1``. It is truncated in place, since processes have it open."""
     if file.is_file() and file.stat().st_size > MAX_LOG_BYTES:
         for index in range(NUM_OLD_LOGS - 1, 0, -1):
-            if (old := Path(f"{file}.{index}")).is_file():
+            old = Path(f"{file}.{index}")
+            if old.is_file():
                 old.replace(f"{file}.{index + 1}")
         shutil.copy(file, f"{file}.1")
         os.truncate(file, 0)

@@ -31,7 +31,8 @@ from fedkd.models.spec import ModelSpec
 
 def enroll_clients(root: Path, sizes: Mapping[str, int], *, topics: bool = False) -> list[Path]:
     """Enroll clients of these sizes with ``root/server``, and return their new directories."""
-    server, folders = root / "server", [root / "clients" / name for name in sizes]
+    server = root / "server"
+    folders = [root / "clients" / name for name in sizes]
     for folder in folders:
         file = enrollment.invite(server, folder.name)
         fingerprint = enrollment.Invitation.read(file).fingerprint
@@ -43,12 +44,22 @@ def enroll_clients(root: Path, sizes: Mapping[str, int], *, topics: bool = False
 
 
 def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: int) -> None:
-    """Give a deployed client the data, model and consents of client ``index`` of a simulation."""
-    settings, source = read_client_settings(folder), run.client(index).resolve()
+    """Give a deployed client the data, model and consents of client ``index`` of a simulation.
+
+    Args:
+        folder: Directory of an enrolled client. Its settings and policy files are overwritten.
+        scenario: The simulated scenario, which defines the client's teacher and consents.
+        run: The simulation's prepared run directory, whose data files the client will read.
+        index: Position of the simulated client.
+    """
+    settings = read_client_settings(folder)
+    source = run.client(index).resolve()
     data: dict[str, object] = {}
     for key, file in (("path", source / "private.jsonl"), ("test", source / "test.jsonl")):
         if size := count_rows(file):
-            data |= {key: str(file)} | ({"num_samples": size} if key == "path" else {})
+            data[key] = str(file)
+            if key == "path":
+                data["num_samples"] = size
     if not scenario.topics:
         data["class_names"] = read_json(run.manifest)["class_names"]
     model = (scenario.topics or scenario).teacher.for_client(index, settings.name)
@@ -66,7 +77,8 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
 
 def run_demo(root: Path, file: Path, log: LogFunction) -> Path:
     """Deploy a scenario's simulated clients in ``root``, run one seed and return the report."""
-    scenario, server = read_scenario(file, [f"run.output_dir={root / 'data'}"]), root / "server"
+    scenario = read_scenario(file, [f"run.output_dir={root / 'data'}"])
+    server = root / "server"
     scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1], "baseline": ()})
     get_task(scenario).check(scenario, deployed=True)
     with socket.create_server(("127.0.0.1", 0)) as unused:

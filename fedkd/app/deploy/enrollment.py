@@ -52,7 +52,8 @@ from fedkd.federation.protocol.signatures import (
     verify_signature,
 )
 
-APPLICATION_FILE, _NEW_KEY_FILE = "application.json", "new-node.key"
+APPLICATION_FILE = "application.json"
+_NEW_KEY_FILE = "new-node.key"
 
 
 class Invitation(Document):
@@ -70,7 +71,8 @@ class Invitation(Document):
         check_protocol(self.protocol)
         split_address(self.server)
         if self.expires < datetime.now(UTC):
-            message, date = "The invitation expired at $value.", f"{self.expires:%F %R %Z}"
+            message = "The invitation expired at $value."
+            date = f"{self.expires:%F %R %Z}"
             hint = "The coordinator can issue a new one with `fedkd deploy invite`."
             raise DeployError(message, key="expires", value=date, hint=hint)
 
@@ -121,14 +123,16 @@ def invite(folder: Path, name: str, days: float = 7) -> Path:
     if not re.fullmatch(CLIENT_NAME_PATTERN, name):
         hint = "Use at most 100 letters, digits and the characters -_.+, as in clinic-1."
         raise DeployError("Invalid client name $value.", key="NAME", value=name, hint=hint)
-    Invitation(
+    invitation = Invitation(
         protocol=PROTOCOL_VERSION,
         name=name,
         server=join_address(settings.host, settings.port),
         ca=(folder / "ca.crt").read_text("ascii"),
         expires=datetime.now(UTC) + timedelta(days=days),
         nonce=secrets.token_hex(16),
-    ).write(file := _invitation_file(folder, name))
+    )
+    file = _invitation_file(folder, name)
+    invitation.write(file)
     return file
 
 
@@ -179,7 +183,8 @@ def admit(folder: Path, file: Path, num_samples: int) -> Roster:
             application, or if its key or name is taken.
     """
     application = Application.read(file)
-    name, key = application.name, application.key
+    name = application.name
+    key = application.key
     with _edit_roster(folder) as members:
         current = next((m for m in members if m.name == name and not m.retired), None)
         member = Member(name=name, key=key, num_samples=num_samples, admitted=datetime.now(UTC))
@@ -201,7 +206,8 @@ def admit(folder: Path, file: Path, num_samples: int) -> Roster:
 def remove(folder: Path, name: str) -> Roster:
     """Retire a client's key and invitation. A running server rejects the key at once."""
     with _edit_roster(folder) as members:
-        if name not in (names := read_roster(folder).active):
+        names = read_roster(folder).active
+        if name not in names:
             message = "The roster has no client named $value."
             raise DeployError(message, key="NAME", value=name, suggestion=closest(name, names))
         members[:] = _retire(members, name)
@@ -216,9 +222,11 @@ def trust(folder: Path, file: Path, fingerprint: str) -> Roster:
         DeployError: If the fingerprint differs, or the roster lacks this client's key or rewrites
             the history of the installed roster.
     """
-    name, roster = read_client_settings(folder).name, Roster.read(file, fingerprint)
+    name = read_client_settings(folder).name
+    roster = Roster.read(file, fingerprint)
     files = filter(Path.is_file, (folder / NODE_KEY_FILE, folder / _NEW_KEY_FILE))
-    keys, member = {public_key(key): key for key in files}, roster.active.get(name)
+    keys = {public_key(key): key for key in files}
+    member = roster.active.get(name)
     if member is None or member.key not in keys:
         message = "The roster does not list this machine's key for $value."
         hint = f"Ask the coordinator to admit {APPLICATION_FILE}. Tell the other clients."
@@ -269,7 +277,8 @@ def _retire(members: list[Member], name: str) -> list[Member]:
 def _edit_roster(folder: Path) -> Iterator[list[Member]]:
     read_server_settings(folder)  # A client's roster only changes through `trust`.
     with file_lock(folder / ".roster.lock"):
-        yield (members := list(read_roster(folder).members))
+        members = list(read_roster(folder).members)
+        yield members
         Roster(members=tuple(members)).write(folder / ROSTER_FILE)
 
 

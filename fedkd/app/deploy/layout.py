@@ -41,7 +41,8 @@ def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
             raise DeployError(f"A job limits $key to {limit:,}, got $value.", key=key, value=value)
     get_task(scenario).check(scenario, deployed=True)
     if scenario.clients.count != len(clients):
-        message, hint = f"$key is $value, but the roster has {len(clients)} clients.", "Update it."
+        message = f"$key is $value, but the roster has {len(clients)} clients."
+        hint = "Update it."
         raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
     scenario.check_clients(clients)
     overrides = () if scenario.privacy is None else scenario.privacy.override
@@ -62,7 +63,8 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
     Raises:
         FedkdError: If the scenario cannot be deployed, or its data or student is invalid.
     """
-    folder, roster = folder.resolve(), read_roster(folder)
+    roster = read_roster(folder)
+    folder = folder.resolve()
     clients = tuple(roster.active)
     check_deployable(scenario, clients)
     scenario = _with_deployed_defaults(scenario)
@@ -77,7 +79,8 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
     job = Job(submitted=submitted, scenario=values, clients=clients, public=public)
     job_dir = (folder / WORK_DIR / job.runs[scenario.seeds[0]]).parent
     for seed, setup in setups.items():
-        run_dir, sets = RunDirectory(job_dir / str(seed)), setup.public
+        run_dir = RunDirectory(job_dir / str(seed))
+        sets = setup.public
         with contextlib.chdir(folder):
             warnings = setup.prepare(run_dir)
         write_scenario(run_dir, scenario)

@@ -36,8 +36,10 @@ from fedkd.federation.protocol.signatures import NODE_KEY_FILE, read_private_key
 
 logger = logging.getLogger(__name__)
 
-HEARTBEAT_SECONDS, MAX_OPEN_JOBS = 2.0, 100
-APPROVED, PENDING = "approved", "not approved"
+HEARTBEAT_SECONDS = 2.0
+MAX_OPEN_JOBS = 100
+APPROVED = "approved"
+PENDING = "not approved"
 # The standing policy is applied to open jobs again whenever one of these files changes.
 _APPROVAL_INPUTS = ("policy.toml", "client.toml", ROSTER_FILE, f"{STATE_DIR}/data-version.json")
 JobId = Annotated[str, Field(pattern="^[0-9a-f]{16}$")]
@@ -62,7 +64,8 @@ class ClientService:
     """Sends heartbeats, downloads jobs and handles requests, each in a thread of its own."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.settings = folder, read_client_settings(folder)
+        self.folder = folder
+        self.settings = read_client_settings(folder)
         split_address(self.settings.server)
         if not (folder / ROSTER_FILE).is_file():
             hint = "Compare its fingerprint with the other clients and run `fedkd deploy trust`."
@@ -76,7 +79,8 @@ class ClientService:
             self.settings.max_message_mb * 10**6,
         )
         self.worker = Worker(folder / STATE_DIR)
-        self._state, self._server = Heartbeat(), HeartbeatReply()
+        self._state = Heartbeat()
+        self._server = HeartbeatReply()
         self._inputs: list[str | None] = []
 
     def run(self) -> None:
@@ -90,12 +94,14 @@ class ClientService:
 
     def send_heartbeat(self) -> None:
         """Report to the server and publish the outcome in the status file."""
-        status, body = self.monitor.status, self._state.model_dump()
+        status = self.monitor.status
+        body = self._state.model_dump()
         try:
             status.roster = read_roster(self.folder).fingerprint
             response = self.connection.http.post(MEMBER_PATH, json=body, timeout=10)
             self._server = HeartbeatReply(**raise_for_refusal(response).json())
-            self.connection.node.node_id, error = self._server.node, None
+            self.connection.node.node_id = self._server.node
+            error = None
         except httpx.TransportError as cause:
             error = diagnose(self.settings.server, cause)
         except DeployError as cause:
@@ -122,7 +128,8 @@ class ClientService:
                 logger.info("job %s: %s", job, jobs[job])
         if self.monitor.status.ready and read_json_or_none(self.folder / OPEN_JOBS_FILE) != [*jobs]:
             write_json(self.folder / OPEN_JOBS_FILE, [*jobs])
-        self._state.jobs, self._inputs = jobs, inputs
+        self._state.jobs = jobs
+        self._inputs = inputs
 
     def _download(self, job: str) -> str:
         try:
@@ -141,7 +148,8 @@ class ClientService:
         if not self.monitor.status.ready:
             time.sleep(0.1)
         elif received := self.connection.receive():
-            self._state.busy, start = True, time.monotonic()
+            self._state.busy = True
+            start = time.monotonic()
             try:
                 reply = self._reply(*received)
             finally:

@@ -12,12 +12,17 @@ from fedkd._utils.logs import printable
 from fedkd.app.deploy.settings import join_address
 from fedkd.errors import DeployError
 
-_OUTSIDE_VALIDITY, _WRONG_HOST = {9, 10}, {62, 64}  # OpenSSL verification codes.
+# OpenSSL verification codes.
+_OUTSIDE_VALIDITY = {9, 10}
+_WRONG_HOST = {62, 64}
 
 
 def diagnose(address: str, error: BaseException) -> DeployError:
     """Explain a failed request by its root cause. The code is ``unreachable`` for an outage."""
-    while not isinstance(error, OSError) and (cause := error.__cause__ or error.__context__):
+    while not isinstance(error, OSError):
+        cause = error.__cause__ or error.__context__
+        if cause is None:
+            break
         error = cause
     message = f"Cannot reach the server $value ({error})."
     code, hint = "unreachable", "Check that it is running and that its port is open."
@@ -51,7 +56,8 @@ def check_port_free(host: str, port: int) -> None:
     try:
         socket.create_server((host, port), family=family).close()
     except OSError as error:
-        message, address = "The port $value is in use.", join_address(host, port)
+        message = "The port $value is in use."
+        address = join_address(host, port)
         hint = "Stop the process that uses it, or change the port."
         raise DeployError(message, key="port", value=address, hint=hint) from error
 

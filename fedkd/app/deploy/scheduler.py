@@ -36,8 +36,10 @@ class Scheduler:
     """The jobs of a server directory. ``stop_runs`` discards the messages of a job that ended."""
 
     def __init__(self, folder: Path, stop_runs: Callable[[], None]) -> None:
-        self.folder, self._stop_runs = folder, stop_runs
-        self._queue, self._started = folder / STATE_DIR / "queue", datetime.now(UTC)
+        self.folder = folder
+        self._stop_runs = stop_runs
+        self._queue = folder / STATE_DIR / "queue"
+        self._started = datetime.now(UTC)
         jobs = (JobStatus(**read_json(file)) for file in self._queue.glob("*.json"))
         self.jobs = {job.id: job for job in sorted(jobs, key=lambda job: job.submitted)}
         self._running: tuple[JobStatus, ForkedCall[None], set[str]] | None = None
@@ -56,7 +58,9 @@ class Scheduler:
             self._running = None
             self._stop_runs()
         if job.id not in self.jobs or (job.state, job.detail) != (state, detail):
-            job.state, job.detail, self.jobs[job.id] = state, detail, job
+            job.state = state
+            job.detail = detail
+            self.jobs[job.id] = job
             logger.info("job %s %s  %s", job.id, state, detail)
             write_text(self._queue / f"{job.id}.json", job.model_dump_json())
         return job
@@ -119,7 +123,8 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
     if not Path(values.get("run", {}).get("input_dir", "")).is_dir():
         del values["run"]["input_dir"]  # It was submitted from another machine.
     resolve_plugins(resolve_paths(values, folder, strict=False), False)
-    if not (clients := list(read_roster(folder).active)):
+    clients = list(read_roster(folder).active)
+    if not clients:
         hint = "Enroll them with `fedkd deploy invite`."
         raise DeployError("The roster has no clients.", code="no_clients", hint=hint)
     scenario = parse_scenario(values)
@@ -139,7 +144,8 @@ def run_job(folder: Path, runs: list[str]) -> None:
     """Run the installed ServerApp in each of a job's unfinished run directories."""
     settings = read_server_settings(folder)
     for name in runs:
-        if (run := RunDirectory(folder / name)).done:
+        run = RunDirectory(folder / name)
+        if run.done:
             continue
         read_roster(folder).write_keys(run.root / "nodes")
         seed = int(run.root.name)

@@ -31,7 +31,8 @@ class ServerService:
     """The server of a deployment directory. ``app`` is its ASGI application."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.settings = folder, read_server_settings(folder)
+        self.folder = folder
+        self.settings = read_server_settings(folder)
         self.link = SuperLink(folder)
         self.link.self_test()
         self.monitor = Monitor(folder, self.settings)
@@ -50,7 +51,8 @@ class ServerService:
         api.delete(JOBS_PATH + "/{job}")(self._cancel)
         api.mount("", LongPolling(self.link.app))
         token = (folder / TOKEN_FILE).read_text("ascii").strip()
-        max_bytes, counts = self.settings.max_message_mb * 10**6, self.monitor.status.requests
+        max_bytes = self.settings.max_message_mb * 10**6
+        counts = self.monitor.status.requests
         api.add_middleware(AccessControl, token, lambda: self._names, max_bytes, counts)
         self.app = api
         config = uvicorn.Config(
@@ -90,7 +92,8 @@ class ServerService:
                     for name, up in status.clients.items()
                 }
             )
-        status.ready, status.jobs = True, self._list()
+        status.jobs = self._list()
+        status.ready = True
         self.monitor.publish()
 
     def _load_roster(self) -> None:
@@ -101,11 +104,13 @@ class ServerService:
             if self._names.keys() - names.keys():  # A running job still uses the retired key.
                 for job in (job for job in self._list() if job.state == "running"):
                     self.scheduler.update(job, "waiting")
-            self._names, self.monitor.status.roster = names, roster.fingerprint
+            self._names = names
+            self.monitor.status.roster = roster.fingerprint
             logger.info("roster %s: %s", roster.fingerprint, ", ".join(roster.active))
 
     def _heartbeat(self, request: Request, heartbeat: Heartbeat) -> HeartbeatReply:
-        self._heartbeats[request.user], node = heartbeat, self._nodes[request.user]
+        node = self._nodes[request.user]
+        self._heartbeats[request.user] = heartbeat
         self.link.heartbeat(node)
         jobs = self._open_jobs(request.user)
         return HeartbeatReply(node=node, roster=self.monitor.status.roster, jobs=jobs)

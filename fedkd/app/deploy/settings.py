@@ -16,8 +16,10 @@ from fedkd.errors import DeployError
 from fedkd.federation.client_settings import ClientSettings, Port, ServiceSettings
 
 # Increase it when machines with the old and the new code can no longer work together.
-PROTOCOL_VERSION, PROTOCOL_HEADER = 2, "fedkd-protocol"
-JOBS_PATH, MEMBER_PATH = "/fedkd/jobs", "/fedkd/member"  # For submitters and for clients.
+PROTOCOL_VERSION = 2
+PROTOCOL_HEADER = "fedkd-protocol"
+JOBS_PATH = "/fedkd/jobs"  # For submitters.
+MEMBER_PATH = "/fedkd/member"  # For clients.
 SERVER_FILE = "server.toml"
 CLIENT_FILE = "client.toml"
 STATE_DIR = "state"  # Jobs, teachers and ledgers.

@@ -40,7 +40,8 @@ from fedkd.errors import DeployError
 from fedkd.federation.client_settings import ServiceSettings
 
 JobState = Literal["waiting", "running", "completed", "failed", "canceled"]
-_STALE_SECONDS, _HOUSEKEEPING_SECONDS = 90, 30
+_STALE_SECONDS = 90
+_HOUSEKEEPING_SECONDS = 30
 
 
 class JobStatus(BaseModel):
@@ -106,7 +107,8 @@ class Monitor:
     """Publishes a running service's :class:`Status` and watches its disk use."""
 
     def __init__(self, folder: Path, settings: ServiceSettings) -> None:
-        self.folder, self._settings = folder, settings
+        self.folder = folder
+        self._settings = settings
         self.status = Status(pid=os.getpid(), command=psutil.Process().cmdline())
         self.routes = [Route("/health", self._health), Route("/metrics", self._metrics)]
         self._measured = 0.0
@@ -153,7 +155,8 @@ class Monitor:
         return JSONResponse({"ready": ready}, 200 if ready else 503)
 
     def _metrics(self, request: Request) -> Response:
-        status, registry = self.status, CollectorRegistry()
+        status = self.status
+        registry = CollectorRegistry()
         for name, text, value in (
             ("ready", "Whether the service is healthy.", _is_healthy(status)),
             ("disk_bytes", "Size of the state and results.", status.disk_bytes),
@@ -182,7 +185,8 @@ def read_status(folder: Path) -> Status:
     is_server(folder)  # Refuses any other directory.
     status = Status.model_validate(read_json_or_none(folder / STATUS_FILE) or {})
     if find_process(folder) is None:
-        status.pid, status.clients = None, {}
+        status.pid = None
+        status.clients = {}
     status.ready = status.pid is not None and _is_healthy(status)
     try:
         status.notes += [*check_expiry(folder), *_student_metrics(folder)]

@@ -26,7 +26,8 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import DeployError
 
-POLL_SECONDS, OUTAGE_SECONDS = 0.5, 600.0
+POLL_SECONDS = 0.5
+OUTAGE_SECONDS = 600.0
 
 
 @dataclass(frozen=True)
@@ -43,7 +44,8 @@ class JobClient:
     @classmethod
     def from_directory(cls, folder: Path) -> JobClient:
         """Use a server directory, or a copy of its server.toml, ca.crt and control.token."""
-        settings, is_local = read_server_settings(folder), (folder / "server.key").is_file()
+        settings = read_server_settings(folder)
+        is_local = (folder / "server.key").is_file()
         address = settings.local_address if is_local else join_address(settings.host, settings.port)
         return cls(address, folder / "ca.crt", folder / TOKEN_FILE)
 
@@ -61,10 +63,12 @@ class JobClient:
 
     def wait(self, job: str, log: LogFunction) -> JobStatus:
         """Log a job's progress, across server restarts, until it ends; raise if it fails."""
-        shown, last_seen = "", float("-inf")
+        shown = ""
+        last_seen = float("-inf")
         while True:
             try:
-                status, last_seen = JobStatus(**self._call("GET", f"/{job}")), time.monotonic()
+                status = JobStatus(**self._call("GET", f"/{job}"))
+                last_seen = time.monotonic()
                 if not status.is_open:
                     break
                 text = f"job {job} {status.state}  {status.detail}".strip()
@@ -73,7 +77,8 @@ class JobClient:
                     raise
                 text = f"Waiting for the server {self.server}."
             if text != shown:
-                log(shown := text)
+                log(text)
+                shown = text
             time.sleep(POLL_SECONDS)
         if status.state != "completed":
             message = f"Job $value ended as {status.state}. {status.detail}"
@@ -83,7 +88,8 @@ class JobClient:
 
     def _call(self, method: str, path: str, body: str | None = None) -> Any:
         split_address(self.server)
-        tls, token = tls_context(self.ca), (read_text_or_none(self.token) or "").strip()
+        tls = tls_context(self.ca)
+        token = (read_text_or_none(self.token) or "").strip()
         if not token.isalnum() or not token.isascii():
             message = "Cannot read a control token from $value."
             raise DeployError(message, key="--token", value=str(self.token))
@@ -104,8 +110,18 @@ def run_remote(
 ) -> tuple[PurePosixPath, ...]:
     """Submit a job with :class:`JobClient` and wait for it. Interrupting this call cancels it.
 
+    Args:
+        scenario: The scenario to run.
+        server: Address of the deployment's server, as ``HOST:PORT``.
+        ca: File with the deployment's CA certificate.
+        token: File with the control token.
+        log: Called with a line of text whenever the job's status changes.
+
     Returns:
         Each seed's run directory, relative to the server's deployment directory.
+
+    Raises:
+        DeployError: If the server is unreachable or refuses the job, or if the job fails.
     """
     client = JobClient(server, ca, token)
     job = client.submit(scenario).id

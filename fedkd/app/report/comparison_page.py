@@ -25,7 +25,8 @@ def describe_comparison(
 ) -> tuple[str, ...]:
     """Return sentences that name the students that differ significantly from the first run."""
     summary = runs[0].metrics
-    name, metric = summary.primary_metric, summary.titles[summary.primary_metric]
+    name = summary.primary_metric
+    metric = summary.titles[summary.primary_metric]
     compared = [student for student in students if name in student.differences]
     if not compared:
         text = (
@@ -97,6 +98,8 @@ def comparison_page(
     """Render the comparison with the first of ``runs`` as an HTML page.
 
     Args:
+        runs: The compared runs.
+        students: The students of all runs, with their differences from the first run.
         settings: One row per differing scenario key: the key, then its value in each run.
         folders: Directory of each run, by run name.
     """

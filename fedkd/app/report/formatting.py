@@ -34,7 +34,12 @@ def format_interval(
 ) -> str:
     """Format an interval as ``mean ± half-width``, only the mean for one seed, or a dash if None.
 
-    ``with_bootstrap`` appends the test-set bootstrap half-width in parentheses, if available.
+    Args:
+        interval: The mean over seeds and its confidence interval.
+        decimals: Number of decimal places.
+        signed: Whether to show the sign of a positive mean.
+        with_bootstrap: Whether to append the test-set bootstrap half-width in parentheses, if it is
+            available.
     """
     if interval is None:
         return DASH

@@ -55,6 +55,7 @@ def render_page(
     Args:
         template: Path of the content template, relative to ``templates/``.
         results: Per-seed results whose warnings, scenario and package versions are shown.
+        title: Title of the page, usually the scenario's name.
         lead: Opening sentences: the main result, followed by its caveats.
         leakage: Sentences on privacy guarantees and audited leakage.
         facts: (name, value) pairs shown below the opening sentences.
@@ -110,12 +111,14 @@ def _warnings(results: Sequence[SeedResult]) -> list[str]:
     for result in results:
         for warning in dict.fromkeys(result.warnings):
             seeds.setdefault(warning, []).append(result.seed)
-    return [
-        warning
-        if len(affected) == len(results)
-        else f"{warning} (seed{'s' if len(affected) > 1 else ''} {join_words(affected)})"
-        for warning, affected in seeds.items()
-    ]
+    lines = []
+    for warning, affected in seeds.items():
+        if len(affected) == len(results):
+            lines.append(warning)
+        else:
+            noun = "seeds" if len(affected) > 1 else "seed"
+            lines.append(f"{warning} ({noun} {join_words(affected)})")
+    return lines
 
 
 def _flatten(values: Any, prefix: str = "") -> list[tuple[str, str]]:

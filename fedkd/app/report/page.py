@@ -153,12 +153,11 @@ def _clients(summary: Summary) -> list[ScoreGroup]:
 
 def compare_with_controls(summary: Summary) -> list[ScoreGroup]:
     """Tabulate each method's difference from cross-entropy at the same prediction entropy."""
-    rows = tuple(
-        _score_row(row, row.metrics, _CONTROL_METRICS, control)
-        for row in summary.students
-        if (control := summary.row(CONTROL_PREFIX + row.name))
-    )
-    return [ScoreGroup("", rows)] if rows else []
+    rows = []
+    for row in summary.students:
+        if control := summary.row(CONTROL_PREFIX + row.name):
+            rows.append(_score_row(row, row.metrics, _CONTROL_METRICS, control))
+    return [ScoreGroup("", tuple(rows))] if rows else []
 
 
 def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:

@@ -131,7 +131,8 @@ def load_labels(results: Iterable[SeedResult]) -> LabelSpace | None:
     for result in results:
         values = read_json_or_none(result.folder.root / "labels.json")
         with suppress(KeyError, TypeError, ValueError):
-            names, points = tuple(map(str, values["names"])), values["coordinates"]
+            names = tuple(map(str, values["names"]))
+            points = values["coordinates"]
             cost = np.array(values["cost"], np.float64).reshape(len(names), len(names))
             coordinates = np.array(points, np.float64).reshape(len(names), -1) if points else None
             return LabelSpace(names, values["geometry"], cost, coordinates)

@@ -100,7 +100,8 @@ class Summary:
     def best(self) -> SummaryRow | None:
         """The method with the best mean of the primary metric."""
         metric = self.primary_metric
-        ranked = [(mean, row) for row in self.students if (mean := row.mean(metric)) is not None]
+        means = [(row.mean(metric), row) for row in self.students]
+        ranked = [(mean, row) for mean, row in means if mean is not None]
         choose = max if self.titles[self.primary_metric].higher_is_better else min
         return choose(ranked, key=lambda pair: pair[0])[1] if ranked else None
 
@@ -121,7 +122,8 @@ class Summary:
 
     def select_baselines(self, max_teachers: int) -> tuple[SummaryRow, ...]:
         """Return the baseline rows to display, with only the best teacher if there are too many."""
-        teachers, metric = self.teachers, self.primary_metric
+        teachers = self.teachers
+        metric = self.primary_metric
         others = [row for row in self.baselines if not row.name.startswith(TEACHER_PREFIX)]
         if len(teachers) > max_teachers:
             teachers = [max(teachers, key=lambda row: row.mean(metric) or 0.0)]
@@ -143,7 +145,14 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
 def summarize_metrics(
     results: Sequence[SeedResult], titles: Mapping[str, Metric], baseline: str, primary: str
 ) -> Summary:
-    """Aggregate the metrics in ``titles`` over seeds, and compare every model with ``baseline``."""
+    """Aggregate the metrics in ``titles`` over seeds, and compare every model with ``baseline``.
+
+    Args:
+        results: Results of each seed of one configuration; at least one.
+        titles: The metrics to aggregate, by their key in the results.
+        baseline: Name of the method from which the paired differences are taken.
+        primary: Key of the metric that ranks the methods.
+    """
     methods = _group_by_name([result.methods for result in results])
     baselines = _group_by_name(align_teachers(results))
     baseline_metrics = _aggregate(methods.get(baseline) or [{}] * len(results), titles)
@@ -206,7 +215,8 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
     stats: dict[str, Any] = {}
     paired: dict[str, Any] = {}
     for group, rows in (("methods", summary.methods), ("baselines", summary.baselines)):
-        stats[group], paired[group] = {}, {}
+        stats[group] = {}
+        paired[group] = {}
         for row in rows:
             clients = {client: _metrics_to_dict(m) for client, m in row.clients.items()}
             stats[group][row.name] = _metrics_to_dict(row.metrics) | {"clients": clients}

@@ -45,9 +45,11 @@ def headline(summary: Summary) -> tuple[str, ...]:
     accuracy = student.metrics["accuracy"]
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
     value = format_interval(accuracy.interval)
-    text, gain = f"The {student.name} student has a test accuracy of {value} {seeds}", None
+    text = f"The {student.name} student has a test accuracy of {value} {seeds}"
+    gain = None
     local = local_baseline(summary)
-    if local and (difference := compare_to_baseline(accuracy, local.metrics["accuracy"])):
+    difference = compare_to_baseline(accuracy, local.metrics["accuracy"]) if local else None
+    if local and difference:
         gain = difference.interval.mean
         size = format_interval(replace(difference.interval, mean=abs(gain)))
         text += f", {size} {'below' if gain < 0 else 'above'} the {local.name} baseline"
@@ -62,7 +64,8 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
 
     They differ if the teachers have other architectures, add noise or learn from each other.
     """
-    if (row := summary.row("local-only")) or not summary.teachers:
+    row = summary.row("local-only")
+    if row or not summary.teachers:
         return row
     metrics = {}
     for name in summary.titles:
@@ -95,9 +98,11 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
         return ()
     names = []
     for name, influences in flagged.items():
-        seeds = f"in {len(influences)} of {len(results)} seeds"
-        influence = f"influence on the mean prediction {format_number(fmean(influences))}"
-        notes = [seeds] * (len(influences) < len(results)) + [influence] * any(influences)
+        notes = []
+        if len(influences) < len(results):
+            notes.append(f"in {len(influences)} of {len(results)} seeds")
+        if any(influences):
+            notes.append(f"influence on the mean prediction {format_number(fmean(influences))}")
         names.append(f"{name} ({'; '.join(notes)})" if notes else name)
     if len(names) > _MAX_NAMES:
         names = [*names[:_MAX_NAMES], f"{len(names) - _MAX_NAMES} more"]
@@ -108,14 +113,25 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
     return (Notice(text, code="outlier_clients", clients=list(flagged)),)
 
 
+def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[dict[str, float]]]:
+    """Return a baseline's per-round accuracy and traffic, for each seed that recorded rounds."""
+    histories = [result.baselines.get(name, {}).get("rounds") for result in results]
+    return [history for history in histories if history]
+
+
 def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[str]]:
     """Tabulate the scores and total traffic of the students and the main baselines."""
-    local, rows = local_baseline(summary), []
+    local = local_baseline(summary)
+    rows = []
     shared = np.mean([(len(r.rounds) or 1, *r.training_bytes) for r in results], axis=0)
     for row in filter(None, (local, *summary.students, *map(summary.row, _REFERENCES))):
-        cost = shared if row.is_method else np.zeros(3) if row is local else None
-        if seeds := [h for r in results if (h := r.baselines.get(row.name, {}).get("rounds"))]:
+        cost = None  # rounds, uploaded bytes and downloaded bytes
+        if seeds := baseline_histories(results, row.name):
             cost = np.mean([(len(h), h[-1]["up"], h[-1]["down"]) for h in seeds], axis=0)
+        elif row.is_method:
+            cost = shared
+        elif row is local:
+            cost = np.zeros(3)
         scores = (format_interval(row.metrics[name].interval) for name in ("accuracy", "macro_f1"))
         traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
         rows.append([row.name, *scores, *traffic])

@@ -155,7 +155,8 @@ def add_error_locations(path: str | Path, overrides: Sequence[str] = ()) -> Iter
 
 def resolve_plugins(values: dict[str, Any], import_plugins: bool) -> None:
     """Import the ``plugins`` files before validating the tables that refer to their classes."""
-    files, run = values.get("plugins"), values.get("run")
+    files = values.get("plugins")
+    run = values.get("run")
     if not isinstance(files, list) or not all(isinstance(file, str) for file in files):
         return  # not set, or invalid and reported by validation
     if import_plugins and not (isinstance(run, dict) and run.get("backend") == "remote"):
@@ -189,7 +190,17 @@ def parse_scenario(
     text: str = "",
     overrides: Sequence[str] = (),
 ) -> Scenario:
-    """Validate a dictionary as a :class:`Scenario`. See :func:`validate_file` for the arguments."""
+    """Validate a dictionary as a :class:`Scenario`.
+
+    Args:
+        values: The scenario's tables, with any overrides applied.
+        origin: The file name to show in errors.
+        text: The TOML source, used to find line numbers.
+        overrides: The applied ``key=value`` overrides, whose errors are not blamed on the file.
+
+    Raises:
+        ScenarioError: If a key is unknown or missing, or a value is invalid.
+    """
     for location, value in _non_finite_values(values):
         error = ScenarioError(
             "$key must be finite, but it is $value.",
@@ -249,9 +260,11 @@ def _merge_value(table: dict[str, Any], key: str, value: Any) -> None:
 def _find_parent(node: Any, key: str, override: str) -> tuple[Any, Any]:
     """Return the table or list that holds a dotted key, and the name or index in it."""
     part, dot, rest = key.partition(".")
-    prefix, is_list = f"Cannot apply $key $value because `{part}` is not", isinstance(node, list)
+    prefix = f"Cannot apply $key $value because `{part}` is not"
+    is_list = isinstance(node, list)
     if is_list and not (part.isdecimal() and int(part) < len(node)):
-        message, hint = f"{prefix} a list index below {len(node)}.", "Example: method.0.name=knot."
+        message = f"{prefix} a list index below {len(node)}."
+        hint = "Example: method.0.name=knot."
         raise ScenarioError(message, key="--set", value=override, hint=hint)
     if not dot:
         return node, int(part) if is_list else part

@@ -39,13 +39,19 @@ def resolve_paths(
         is_override: Whether a key's value is relative to the working directory instead.
         strict: Whether to raise ``ScenarioError`` if a path only exists in the working directory.
     """
-    run, cwd = values.get("run", {}), Path.cwd()
-    if not isinstance(run, dict) or not isinstance(given := run.get("input_dir") or "", str):
+    run = values.get("run", {})
+    cwd = Path.cwd()
+    if not isinstance(run, dict):
         return values  # reported by validation
-    folder = cwd if given and is_override(["run", "input_dir"]) else folder
+    given = run.get("input_dir") or ""
+    if not isinstance(given, str):
+        return values  # likewise
+    if given and is_override(["run", "input_dir"]):
+        folder = cwd
     base = (folder / Path(given).expanduser()).resolve()
     for kind, location, parent, key in _find_paths(values):
-        path, root = parent[key], cwd if is_override(location) else base
+        path = parent[key]
+        root = cwd if is_override(location) else base
         if path.startswith(f"{base}/./"):  # resolved before
             values["run"] = run | {"input_dir": str(base)}
         if not path.strip() or path.startswith(("/", "~")) or _is_dataset_name(kind, path):
@@ -70,14 +76,16 @@ def resolve_paths(
 
 def unresolve_paths(values: Table, input_dir: str | None) -> Table:
     """Undo :func:`resolve_paths` in place, and return the scenario."""
-    for _, _, parent, key in _find_paths(values) if input_dir else ():
-        parent[key] = parent[key].removeprefix(f"{input_dir}/./")
+    if input_dir:
+        for _, _, parent, key in _find_paths(values):
+            parent[key] = parent[key].removeprefix(f"{input_dir}/./")
     return values
 
 
 def relative_path(path: str | Path, folder: Path) -> str:
     """Make ``path`` relative to the scenario directory. Absolute paths are unchanged."""
-    file, folder = Path(path), folder.resolve()
+    file = Path(path)
+    folder = folder.resolve()
     if not file.is_absolute() and folder != Path.cwd():
         file = Path(os.path.relpath(file.parent.resolve() / file.name, folder))
     return f"./{file}" if _is_dataset_name("dataset", str(file)) else str(file)
@@ -101,7 +109,9 @@ def _find_paths(values: Table) -> Iterator[tuple[PathKind, list[str], Any, str |
 
 
 def _match(node: Any, first: str, *rest: str) -> Iterator[tuple[list[str], Any, str | int]]:
-    keys = node if isinstance(node, dict) else range(len(node)) if isinstance(node, list) else ()
+    if not isinstance(node, dict | list):
+        return
+    keys = list(node) if isinstance(node, dict) else list(range(len(node)))
     for key in [key for key in keys if first in ("*", key)]:
         if rest:
             yield from (([str(key), *path], p, k) for path, p, k in _match(node[key], *rest))

@@ -15,7 +15,8 @@ from pydantic_core import PydanticUndefined
 
 from fedkd._utils.validation import nested_config_type
 
-WIDTH, COLUMN = 80, 30
+WIDTH = 80
+COLUMN = 30
 
 
 def format_schema(model: type[BaseModel], prefix: str = "") -> Iterator[str]:

@@ -66,7 +66,8 @@ def _facts(results: SweepResults) -> list[tuple[str, str]]:
 
 
 def _row(results: SweepResults, index: int) -> list[str]:
-    trial, result = results.trials[index].trial, results.trials[index].result
+    trial = results.trials[index].trial
+    result = results.trials[index].result
     page = trial.scenario.folder() / "report.html"
     name = str(index + 1)
     if page.is_file():
@@ -106,20 +107,24 @@ def _marks(results: SweepResults, indices: Sequence[int]) -> tuple[Mark, ...]:
     """Return a chart point for the best of these sweep trials, with each trial's mean as a dot."""
     if not indices:
         return ()
-    best, objective = indices[0], results.objective
+    best = indices[0]
+    objective = results.objective
     interval = results.get_stats(best, objective).interval
-    means = tuple(m for index in indices if (m := results.mean(index, objective)) is not None)
+    scores = [results.mean(index, objective) for index in indices]
+    means = tuple(score for score in scores if score is not None)
     assert interval is not None  # Ranked trials always have the objective.
     text = f"{format_interval(interval)}, {results.trials[best].trial.name}"
     color = "blue" if best == results.ranking[0] else "grey"
-    if (bounds := interval.bounds) and results.objective_is_fraction:
+    bounds = interval.bounds
+    if bounds and results.objective_is_fraction:
         bounds = max(bounds[0], 0.0), min(bounds[1], 1.0)
     return (Mark(interval.mean, color, text, bounds, means if len(means) > 1 else ()),)
 
 
 def _draw_parameters(results: SweepResults, keys: Sequence[str]) -> SvgFigure:
     """Plot the objective against each of the given numeric parameters."""
-    titles, objective = short_keys(results.keys), results.metrics[results.objective]
+    titles = short_keys(results.keys)
+    objective = results.metrics[results.objective]
     panels = []
     for key in keys:
         xs = {n: float(results.trials[n].trial.params[key]) for n in results.ranking}
@@ -140,11 +145,11 @@ def _draw_pareto_front(results: SweepResults) -> SvgFigure:
         _, *costs = results.metrics.values()
         names = join_words(metric.noun or metric.title for metric in costs)
         return SvgFigure(f"There is no trade-off to show: the trials do not differ in {names}.")
-    points = [
-        _point(results, index, x, index in results.pareto_front)
-        for index in results.ranking
-        if (x := results.mean(index, results.cost_metric)) is not None
-    ]
+    points = []
+    for index in results.ranking:
+        x = results.mean(index, results.cost_metric)
+        if x is not None:
+            points.append(_point(results, index, x, index in results.pareto_front))
     return SvgFigure(
         "Trials are numbered as in the table below. Filled points are Pareto-optimal.",
         draw_scatter("frontier", points, cost.heading, score.heading),

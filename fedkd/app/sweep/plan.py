@@ -70,6 +70,7 @@ def plan_sweep(
     """Load a scenario's sweep and validate its trials.
 
     Args:
+        file: Path of the scenario file, or the name of a bundled scenario.
         overrides: Scenario overrides of the form ``key=value``.
         grid: Additional grid axes of the form ``key=[value, ...]``.
         workers: Number of trials to run in parallel. Overrides ``run.num_workers``.
@@ -114,7 +115,12 @@ def check_sweep(
 ) -> SweepPlan:
     """Validate the trials of a sweep and return its plan.
 
-    A grid with more than ``max_runs`` trials is validated one value at a time, not exhaustively.
+    Args:
+        source: The scenario file and overrides from which each trial is built.
+        scenario: The scenario before any trial's parameters are applied.
+        settings: Its ``[sweep]`` table.
+        max_runs: A grid with more trials than this is validated one value at a time, not
+            exhaustively. None means no limit.
 
     Raises:
         FedkdError: If the sweep or any of its trials is invalid.

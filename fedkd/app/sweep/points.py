@@ -34,7 +34,8 @@ class Trial:
     @property
     def overrides(self) -> tuple[str, ...]:
         """The parameters as ``key=value`` arguments for ``fedkd run --set``."""
-        params, base = dict(self.params), self.scenario.run.input_dir
+        params = dict(self.params)
+        base = self.scenario.run.input_dir
         if base is not None:  # unlike [sweep], overrides are relative to the working directory
             for key, value in flatten_keys(self.scenario.model_dump(mode="json", by_alias=True)):
                 if f"{base}/./" in str(value) and is_overridden(key.split("."), list(self.params)):
@@ -75,7 +76,8 @@ class SweepFile:
         Raises:
             ScenarioError: If any trial is invalid. Each distinct error is reported once.
         """
-        trials, errors = [], dict[str, tuple[FedkdError, list[str]]]()
+        trials = []
+        errors: dict[str, tuple[FedkdError, list[str]]] = {}
         for values in settings:
             try:
                 with add_error_locations(self.file, [*self.overrides, *values]):
@@ -128,7 +130,7 @@ def describe_size(settings: SweepConfig, num_seeds: int) -> str:
     """Describe the size of a sweep, such as ``6 trials × 3 seeds = 18 runs``."""
     total = count_trials(settings)
     trials, seeds, runs = (
-        f"{count:,} {word}{'s' * (count > 1)}"
+        f"{count:,} {word}{'s' if count > 1 else ''}"
         for count, word in ((total, "trial"), (num_seeds, "seed"), (total * num_seeds, "run"))
     )
     at_most = "at most " if settings.space and settings.prune and num_seeds > 1 else ""

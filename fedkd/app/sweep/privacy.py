@@ -69,7 +69,8 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
     has_accuracy = not first.topics and first.data.has_test_set
     if not has_accuracy or all(other.privacy == first.privacy for other in scenarios.values()):
         return None
-    points, rows = {}, []
+    points = {}
+    rows = []
     for number, scenario in scenarios.items():
         seeds = [load_results(scenario.folder(seed))[0] for seed in results.seeds]
         point = privacy_utility(seeds, results.method)
@@ -77,10 +78,11 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
         points[f"{number} {mechanism}"] = point
         rows.append([str(number), mechanism_label(mechanism), *point.cells()])
     audited = any(point.metrics["member_auc"] for point in points.values())
+    costs = ("epsilon", "member_auc") if audited else ("epsilon",)
     panels = [
         _draw_panel(points, cost, score)
         for score in ("accuracy", "semantic_distance")
-        for cost in (("epsilon", "member_auc") if audited else ("epsilon",))
+        for cost in costs
     ]
     caption = "Filled circles: record-level DP. Squares: client-level DP. Hollow: no guarantee."
     return {
@@ -93,8 +95,13 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
 
 def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> str:
     overflow = "no guarantee" if cost == "epsilon" else ""
-    marks = [
-        Point(
+    marks = []
+    for name, point in points.items():
+        x = point.metrics[cost]
+        y = point.metrics[score]
+        if not y or not (x or overflow):
+            continue
+        mark = Point(
             name,
             x.mean if x else None,
             y.mean,
@@ -105,9 +112,7 @@ def _draw_panel(points: Mapping[str, PrivacyUtility], cost: str, score: str) -> 
             x_bounds=x.bounds if x else None,
             y_bounds=y.bounds,
         )
-        for name, point in points.items()
-        if (y := point.metrics[score]) and ((x := point.metrics[cost]) or overflow)
-    ]
+        marks.append(mark)
     titles = METRIC_TITLES[cost], METRIC_TITLES[score]
     return draw_scatter(f"privacy-{cost}-{score}", marks, *titles, overflow_label=overflow)
 

@@ -66,7 +66,8 @@ class SweepResults:
 
     def varies(self, name: str) -> bool:
         """Return whether the relative range of a metric across trials exceeds the tolerance."""
-        values = [v for n in self.ranking if (v := self.mean(n, name)) is not None]
+        means = [self.mean(index, name) for index in self.ranking]
+        values = [mean for mean in means if mean is not None]
         return bool(values) and max(values) - min(values) > TIE_TOLERANCE * max(map(abs, values))
 
     @property
@@ -167,7 +168,8 @@ class SweepResults:
         }
 
     def _trial_to_dict(self, entry: EvaluatedTrial) -> dict[str, Any]:
-        scenario, result = entry.trial.scenario, entry.result
+        scenario = entry.trial.scenario
+        result = entry.result
         return {
             "params": dict(entry.trial.params),
             "config_hash": scenario.config_hash,

@@ -38,11 +38,13 @@ def _search(plan: SweepPlan, progress: Progress) -> list[EvaluatedTrial]:
     from fedkd.app.sweep.search import run_search  # noqa: PLC0415  # Optuna is optional
 
     evaluated: dict[int, EvaluatedTrial] = {}
-    seeds, (objective, *_) = plan.scenario.seeds, plan.metrics
+    seeds = plan.scenario.seeds
+    objective = next(iter(plan.metrics))
 
     def evaluate(params: Mapping[int, TrialParams], count: int) -> dict[int, float | None]:
         trials = [plan.source.make_trial(p).with_seeds(seeds[:count]) for p in params.values()]
-        scores, method = {}, plan.settings.method_index
+        scores = {}
+        method = plan.settings.method_index
         for number, outcome in zip(params, _run_trials(plan, trials, progress), strict=True):
             evaluated[number] = outcome
             values = [outcome.result.score(seed, method, objective) for seed in seeds[:count]]

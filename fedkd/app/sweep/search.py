@@ -27,7 +27,16 @@ Evaluate = Callable[[Mapping[int, TrialParams], int], Mapping[int, float | None]
 def run_search(
     settings: SweepConfig, seeds: Sequence[int], evaluate: Evaluate, folder: Path, *, maximize: bool
 ) -> None:
-    """Sample and evaluate ``sweep.space`` in batches, recording ``study.db`` in ``folder``."""
+    """Sample and evaluate ``sweep.space`` in batches.
+
+    Args:
+        settings: The scenario's ``[sweep]`` table.
+        seeds: Seeds of the scenario. The first one also seeds the sampler.
+        evaluate: Takes parameters by trial number and a count ``n``, and returns each trial's mean
+            objective over the first ``n`` seeds, or None if it has none.
+        folder: Directory of Optuna's ``study.db``, which is replaced.
+        maximize: Whether a higher objective is better.
+    """
     optuna.logging.set_verbosity(optuna.logging.WARNING)
     folder.mkdir(exist_ok=True)
     file = folder / "study.db"
@@ -39,7 +48,8 @@ def run_search(
         pruner=optuna.pruners.MedianPruner(n_startup_trials=settings.parallel_trials),
     )
     for start in range(0, settings.num_trials, settings.parallel_trials):
-        trials, params = {}, {}
+        trials = {}
+        params = {}
         for number in range(start, min(start + settings.parallel_trials, settings.num_trials)):
             study.sampler = _sampler(settings, derive_seed(seeds[0], "", number, "sweep") % 2**32)
             trial = trials[number] = study.ask()

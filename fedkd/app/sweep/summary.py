@@ -39,7 +39,8 @@ def describe_best(results: SweepResults) -> str:
 
 def describe_ties(results: SweepResults) -> str:
     """Describe whether the other trials are significantly worse than the best one."""
-    others, tied = len(results.ranking) - 1, len(results.tied_with_best)
+    others = len(results.ranking) - 1
+    tied = len(results.tied_with_best)
     if len(results.seeds) == 1:
         return "Significance cannot be tested with one seed."
     if not others:

@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import compress
 from pathlib import Path
 
 import httpx
@@ -77,7 +76,14 @@ class _Pending:
 
 
 class LongPollingGrid(HttpGrid):
-    """A Flower grid that saves HTTP requests by batching messages and long-polling for replies."""
+    """A Flower grid that saves HTTP requests by batching messages and long-polling for replies.
+
+    Args:
+        server: Address of the SuperLink, as ``HOST:PORT``.
+        ca: The CA certificate to trust, in PEM format.
+        token: The token that Flower issued for the ServerApp's task.
+        max_reply_bytes: Maps the content of a request to the maximum size of its reply in bytes.
+    """
 
     max_training_seconds = 12 * 3600.0
 
@@ -100,7 +106,8 @@ class LongPollingGrid(HttpGrid):
         client that reconnects in time receives its request again. A malformed or incomplete reply
         does not affect the other replies.
         """
-        sent, start = list(messages), time.monotonic()
+        sent = list(messages)
+        start = time.monotonic()
         for message in sent:
             message.metadata.ttl = max(self.max_training_seconds, timeout or 0)
         self._send(sent)
@@ -165,7 +172,8 @@ class LongPollingGrid(HttpGrid):
 
     def _read(self, incoming: IncomingMessage, request: Message) -> Message | None:
         """Return the reply, an error message if it is invalid, or None if it is incomplete."""
-        client, run = self._runtime_client, request.metadata.run_id
+        client = self._runtime_client
+        run = request.metadata.run_id
         try:
             reply = incoming.read(make_pull_object_fn_protobuf(client.PullObject, self.node, run))
             if reply is None:
@@ -173,8 +181,12 @@ class LongPollingGrid(HttpGrid):
             if reply.metadata.reply_to_message_id != request.metadata.message_id:
                 raise ValueError("The reply belongs to a different request.")
             # The request's chunks were kept until now, in case it had to be delivered again.
-            is_chunked = content_bytes(request.content) > MAX_INLINE_BYTES
-            for message in compress((request, reply), (is_chunked, not incoming.is_inline)):
+            chunked = []
+            if content_bytes(request.content) > MAX_INLINE_BYTES:
+                chunked.append(request)
+            if not incoming.is_inline:
+                chunked.append(reply)
+            for message in chunked:
                 key = message.metadata.message_id
                 client.ConfirmMessageReceived(
                     ConfirmMessageReceivedRequest(node=self.node, run_id=run, message_object_id=key)
@@ -217,7 +229,8 @@ def open_run(
         max_reply_bytes: Maps the content of a request to the maximum size of its reply in bytes.
         bundle: App bundle. Only stock SuperNodes use it, in benchmarks.
     """
-    ca, secret = (folder / "ca.crt").read_bytes(), (folder / "executor.secret").read_bytes()
+    ca = (folder / "ca.crt").read_bytes()
+    secret = (folder / "executor.secret").read_bytes()
     bundle = bundle or empty_bundle(config)
     fab = Fab(hash_str=hashlib.sha256(bundle).hexdigest(), content=bundle)
     with ControlHttpClient.from_server_address(server, False, ca, []) as control:

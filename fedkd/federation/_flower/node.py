@@ -35,7 +35,8 @@ from fedkd.federation._flower.chunking import IncomingMessage, OutgoingMessage, 
 T = TypeVar("T")
 RunConfig = dict[str, bool | float | int | str]
 CLIENT_POLL_SECONDS = 20.0
-MIN_BACKOFF, MAX_BACKOFF = 0.05, 1.0
+MIN_BACKOFF = 0.05
+MAX_BACKOFF = 1.0
 
 
 def backoff(since: float) -> None:
@@ -77,8 +78,10 @@ class ClientConnection:
         max_bytes: int,
     ) -> None:
         self.node = Node()  # The server assigns a new ID whenever it restarts.
-        self._key, self._max_bytes = key, max_bytes
-        url, tls = f"https://{server}", ssl.create_default_context(cafile=ca)
+        self._key = key
+        self._max_bytes = max_bytes
+        url = f"https://{server}"
+        tls = ssl.create_default_context(cafile=ca)
         self._client = FleetHttpClient(url, verify=tls, interceptors=[LongPollInterceptor()])
         self._client.close()
         # Flower's HTTP client would follow redirects and read responses of any size.
@@ -96,7 +99,8 @@ class ClientConnection:
         response = self._client.PullMessages(PullMessagesRequest(node=self.node))
         if not response.messages_list:
             return None
-        header, start = response.messages_list[0], time.monotonic()
+        header = response.messages_list[0]
+        start = time.monotonic()
         incoming = IncomingMessage(header, response.message_object_trees[0], self._max_bytes)
         run = header.metadata.run_id
         pull = make_pull_object_fn_protobuf(self._client.PullObject, self.node, run)

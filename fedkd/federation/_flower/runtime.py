@@ -9,7 +9,9 @@ __all__ = ["Run", "set_identity", "set_message_id"]
 
 def set_identity(node_id: int, run_id: int = 1, task_id: int = 1) -> None:
     """Set the sender of new messages in this process; ``Message()`` requires one."""
-    TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = task_id, run_id, node_id
+    TaskIdentity.task_id = task_id
+    TaskIdentity.run_id = run_id
+    TaskIdentity.node_id = node_id
 
 
 def set_message_id(message: Message, message_id: str) -> None:

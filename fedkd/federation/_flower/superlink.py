@@ -39,8 +39,10 @@ from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 from fedkd.errors import DeployError
 from fedkd.federation._flower.chunking import FRAMING_BYTES, MAX_INLINE_BYTES
 
-FLEET_PREFIX, RUNTIME_PREFIX = "/v1/fleet/", "/v1/runtime/"
-NODE_KEY, RUN_TOKEN = FLEET_HTTP_PUBLIC_KEY_HEADER, TASK_TOKEN_HEADER
+FLEET_PREFIX = "/v1/fleet/"
+RUNTIME_PREFIX = "/v1/runtime/"
+NODE_KEY = FLEET_HTTP_PUBLIC_KEY_HEADER
+RUN_TOKEN = TASK_TOKEN_HEADER
 MAX_DELIVERIES = 10
 OFFLINE_SECONDS = 20
 _ONLY_REPLIES = "A node may only send replies under its own node ID."
@@ -132,7 +134,8 @@ class SuperLink:
         """Exercise each patch through Flower's routes; raise :class:`DeployError` if one fails."""
         private, public = asymmetric.generate_key_pairs()
         key = asymmetric.public_key_to_bytes(public)
-        node, passed = Node(node_id=self.set_keys([key])[key]), False
+        node = Node(node_id=self.set_keys([key])[key])
+        passed = False
         signer = NodeAuthHttpInterceptor(private, public)
         with FleetHttpClient("https://localhost", interceptors=[signer, self]) as client:
             try:
@@ -156,7 +159,8 @@ class SuperLink:
 def signing_key(headers: Mapping[str, str]) -> bytes | None:
     """Return the public key that signed a request's recent timestamp, as Flower's nodes do."""
     with suppress(KeyError, ValueError, TypeError):
-        key, timestamp = base64.b64decode(headers[NODE_KEY]), headers[constant.TIMESTAMP_HEADER]
+        key = base64.b64decode(headers[NODE_KEY])
+        timestamp = headers[constant.TIMESTAMP_HEADER]
         signature = base64.b64decode(headers[FLEET_HTTP_SIGNATURE_HEADER])
         age = (datetime.now(UTC) - datetime.fromisoformat(timestamp)).total_seconds()
         public = asymmetric.bytes_to_public_key(key)

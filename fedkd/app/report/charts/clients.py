@@ -20,7 +20,8 @@ from fedkd.app.report.results import SeedResult
 from fedkd.transport.ground_cost import LabelSpace
 
 MAX_CLIENTS = 40
-_MAX_IN_LEGEND, _MAX_IN_PANEL = 30, 12
+_MAX_IN_LEGEND = 30
+_MAX_IN_PANEL = 12
 
 
 def project_labels(labels: LabelSpace) -> tuple[Float64Array, str] | None:
@@ -81,7 +82,8 @@ def draw_labels(labels: LabelSpace | None) -> SvgFigure:
 
     many = len(labels.names) > _MAX_IN_PANEL
     hint = " Hover over a point to see its name." if many else ""
-    size = (2 * PANEL_SIZE if many else PANEL_SIZE, 1.5 if is_1d else 5.2 if many else 3.2)
+    width, height = (2 * PANEL_SIZE, 5.2) if many else (PANEL_SIZE, 3.2)
+    size = (width, 1.5 if is_1d else height)
     return SvgFigure(
         f"Label geometry ({labels.geometry}), plotted from {origin}.{hint}",
         draw_svg("geometry", "Label geometry", size, draw),
@@ -135,7 +137,8 @@ def draw_stage_times(results: Sequence[SeedResult]) -> BarChart:
 
 def _class_colors(labels: LabelSpace) -> list[str]:
     """Use a sequential colormap for ordinal or numerous classes, and a qualitative one if not."""
-    count, points = len(labels.names), labels.coordinates
+    count = len(labels.names)
+    points = labels.coordinates
     order = np.arange(count)
     if points is not None and points.shape[1] == 1:
         order = np.argsort(np.argsort(points[:, 0]))

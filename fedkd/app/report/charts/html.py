@@ -101,7 +101,8 @@ class StripChart:
         return [_scale([*self._values(column)], ticks) for column in range(len(self.columns))]
 
     def _values(self, column: int) -> Iterator[float]:
-        if self.reference_lines and (line := self.reference_lines[column]) is not None:
+        line = self.reference_lines[column] if self.reference_lines else None
+        if line is not None:
             yield line
         for row in self.rows:
             for mark in row.cells[column]:

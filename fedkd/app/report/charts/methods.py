@@ -39,7 +39,12 @@ def compare_methods(summary: Summary) -> StripChart:
 
 
 def _marks(row: SummaryRow, summary: Summary, metric: str) -> tuple[Mark, ...]:
-    style = "orange hollow" if row.is_control else "blue" if row in summary.methods else "grey"
+    if row.is_control:
+        style = "orange hollow"
+    elif row in summary.methods:
+        style = "blue"
+    else:
+        style = "grey"
     return interval_marks(row.metrics[metric], style)
 
 

@@ -73,6 +73,9 @@ def draw_scatter(
 
     Args:
         name: Prefix for element IDs, unique within the page.
+        points: The labeled points, with any error bars.
+        x_title: Title of the x axis.
+        y_title: Title of the y axis.
         log_x: Whether the x axis is logarithmic.
         overflow_label: Title of the area for points without ``x``. Implies ``log_x``.
     """

@@ -83,7 +83,7 @@ def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the names of a scenario's data sources, with local directories removed."""
     data = scenario["data"]
     transfer = data.get("transfer") or {}
-    listed = []
+    listed: list[str | None] = []
     for source in (data.get("source"), transfer.get("source")):
         listed += source if isinstance(source, list) else [source]
     return tuple(dict.fromkeys(_strip_directories(str(source)) for source in listed if source))

@@ -72,7 +72,8 @@ def audit_section(results: Sequence[SeedResult]) -> str:
     audits = [result.audit for result in results if "label_inference" in result.audit]
     if not audits:
         return ""
-    first, many = f"seed {audits[0]['seed']}", len(audits) > 1
+    first = f"seed {audits[0]['seed']}"
+    many = len(audits) > 1
     return render_template(
         "sections/audit.html",
         seeds=f"{len(audits)} of {len(results)} seeds" if many else first,
@@ -173,7 +174,8 @@ def _draw_membership(audits: Sequence[Audit]) -> StripChart:
             if runs := [seed[client][attack] for seed in seeds if attack in seed.get(client, {})]:
                 yield _mark([run["auc"] for run in runs], *style, (runs[0]["low"], runs[0]["high"]))
 
-    rows = tuple(StripRow(c, (cell,)) for c in _clients(seeds) if (cell := tuple(marks(c))))
+    cells = {client: tuple(marks(client)) for client in _clients(seeds)}
+    rows = tuple(StripRow(client, (cell,)) for client, cell in cells.items() if cell)
     return StripChart(
         ("AUC",),
         rows,
@@ -191,7 +193,8 @@ def _draw_roc(audit: Audit) -> SvgFigure | None:
         return None
 
     def draw(figure: Figure) -> None:
-        ax, limits = figure.subplots(), (min(0.1, *(fpr[0] for fpr, _ in curves.values())), 1)
+        ax = figure.subplots()
+        limits = (min(0.1, *(fpr[0] for fpr, _ in curves.values())), 1)
         for name, (fpr, tpr) in curves.items():
             ax.loglog(fpr, tpr, color=f"tab:{_ATTACKS[name][0]}", label=_ATTACKS[name][1])
         ax.plot(limits, limits, ls="--", lw=1, color=TEXT_COLOR, label="chance")

@@ -38,7 +38,8 @@ def client_evaluation_section(results: Sequence[SeedResult]) -> str:
     results = [result for result in results if result.client_evaluation]
     if not results:
         return ""
-    notes, total = [], len(results[0].clients)
+    notes = []
+    total = len(results[0].clients)
     reasons = {"withheld": "withheld their metrics", "absent": "did not evaluate the student"}
     for key, reason in reasons.items():
         clients = sorted({name for r in results for name in r.client_evaluation.get(key, ())})

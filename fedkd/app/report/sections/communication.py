@@ -12,14 +12,14 @@ from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import Summary
-from fedkd.app.report.summary_text import local_baseline
+from fedkd.app.report.summary_text import baseline_histories, local_baseline
 
 
 def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFigure | None:
     """Plot test accuracy against total traffic, averaged over seeds."""
     curves = {}
     for row in summary.baselines:
-        if seeds := [h for r in results if (h := r.baselines.get(row.name, {}).get("rounds"))]:
+        if seeds := baseline_histories(results, row.name):
             # A run that diverged keeps its last value.
             padded = [h + h[-1:] * (max(map(len, seeds)) - len(h)) for h in seeds]
             values = [[(r["accuracy"], r["up"], r["down"]) for r in h] for h in padded]
@@ -48,10 +48,12 @@ def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFi
         figure.legend(loc="outside lower center", ncols=3)
 
     title = "Test accuracy against communication"
-    notes = "".join(
-        f" {name} reaches {students[0]} in round {i + 1}, after {format_bytes(curve[i, 1:].sum())}."
-        for name, curve in curves.items()
-        for i in np.flatnonzero(curve[:, 0] >= accuracy[students[0]])[:1]
-    )
+    notes = ""
+    for name, curve in curves.items():
+        reached = np.flatnonzero(curve[:, 0] >= accuracy[students[0]])
+        if len(reached):
+            first = reached[0]
+            size = format_bytes(curve[first, 1:].sum())
+            notes += f" {name} reaches {students[0]} in round {first + 1}, after {size}."
     svg = draw_svg("communication", title, (2 * PANEL_SIZE, 4), draw)
     return SvgFigure(f"{title}.{notes}", svg)

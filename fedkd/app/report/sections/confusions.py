@@ -15,7 +15,9 @@ from fedkd.app.report.results import Predictions
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 from fedkd.transport.ground_cost import LabelSpace
 
-MAX_MATRIX_CLASSES, MAX_PAIRS, MAX_METHODS = 12, 20, 6
+MAX_MATRIX_CLASSES = 12
+MAX_PAIRS = 20
+MAX_METHODS = 6
 
 
 def confusion_section(predictions: Mapping[str, Predictions], labels: LabelSpace | None) -> str:

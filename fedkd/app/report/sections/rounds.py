@@ -29,9 +29,10 @@ def rounds_section(results: Sequence[SeedResult], metrics: Sequence[str] = ("acc
     if not rounds:
         return ""
     rows = list(_client_rows(results))
+    histories = {metric: _histories(rounds, metric) for metric in metrics}
     return render_template(
         "sections/rounds.html",
-        plots=[_draw_history(m, lines) for m in metrics if (lines := _histories(rounds, m))],
+        plots=[_draw_history(metric, lines) for metric, lines in histories.items() if lines],
         rounds=[_round_row(number, seeds) for number, seeds in enumerate(rounds, 1)],
         clients=[row[:-2] for row in rows],
         degraded=[name for name, *_, before, after in rows if after < before],

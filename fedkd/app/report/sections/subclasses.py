@@ -20,7 +20,8 @@ from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
 
-MAX_HEADS, MAX_CLASSES = 14, 4
+MAX_HEADS = 14
+MAX_CLASSES = 4
 _COLORS = colormaps["tab10"].colors  # type: ignore[attr-defined]  # only listed maps have it
 
 

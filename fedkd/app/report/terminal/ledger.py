@@ -45,7 +45,8 @@ def _row(total: ClientTotals) -> list[str]:
 def _print_caveats(totals: Sequence[ClientTotals]) -> None:
     notes = [f"metrics sent without noise: {', '.join(t.metric_names) or 'none'}" for t in totals]
     for total in totals:
-        if total.guarantee.unit is None and (partial := total.partial_guarantee).epsilon:
+        partial = total.partial_guarantee
+        if total.guarantee.unit is None and partial.epsilon:
             bound = f"epsilon {partial.epsilon:.4g} at delta {partial.delta:g} per {partial.unit}"
             notes.append(f"{total.client} has no guarantee: {bound} covers only some releases")
     print_notes(*dict.fromkeys(notes))
