@@ -30,6 +30,9 @@ class ServerConfig(BaseConfig):
     validation_fraction: Fraction = Field(
         0.25, description="Fraction of the server's labeled data held out as a validation set."
     )
+    model_path: str | None = Field(
+        None, description="Directory of a saved student to use as the server's pretrained model."
+    )
     use_as_teacher: bool = Field(True, description="Add the server-trained model as a teacher.")
     warm_start: bool = Field(
         True, description="Initialize students from the model trained on server data."

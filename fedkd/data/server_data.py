@@ -21,7 +21,7 @@ class ServerDataset:
     """The server's labeled samples.
 
     Attributes:
-        train: Training set of the server model.
+        train: Training set of the server model. Empty if that model is pretrained.
         validation: Validation set for model selection, which no model is trained on.
     """
 
@@ -98,7 +98,8 @@ def split_server_data(
     if missing:
         message = f"The server has no samples of these classes: {format_truncated(missing)}."
         warnings.append(Notice(message, code="server_missing_classes", classes=missing))
-    num_val = max(1, round(server.validation_fraction * len(samples)))
+    fraction = server.validation_fraction if server.model_path is None else 1
+    num_val = max(1, round(fraction * len(samples)))
     split = ServerDataset(
         samples.select(range(num_val, len(samples))), samples.select(range(num_val))
     )

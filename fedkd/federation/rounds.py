@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import make_rng
 from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
@@ -17,7 +17,7 @@ class RoundsConfig(BaseConfig):
 
     The aggregate sent to clients consists of soft labels for transfer samples or, for topic models,
     the first student's topics. Clients send the same kind of data as in one-shot distillation.
-    Topic models only use ``count`` and ``client_fraction``.
+    Topic models only use ``count``, ``clients_per_round`` and ``client_fraction``.
     """
 
     count: PositiveInt = Field(3, description="Communication rounds; 1 is one-shot.")
@@ -25,6 +25,10 @@ class RoundsConfig(BaseConfig):
         None,
         description="Number of new transfer samples queried in each round, as in DS-FL. By "
         "default, every round uses the whole transfer set.",
+    )
+    clients_per_round: Annotated[int, Field(ge=1, strict=True)] | None = Field(
+        None,
+        description="Number of clients sampled per round. An alternative to `client_fraction`.",
     )
     client_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
         None, description="Fraction of clients sampled per round. By default, all participate."
@@ -52,6 +56,13 @@ class RoundsConfig(BaseConfig):
         description="Regularization ρ that pulls personalized aggregation weights toward uniform.",
     )
 
+    @model_validator(mode="after")
+    def _check_client_sampling(self) -> Self:
+        if self.clients_per_round is not None and self.client_fraction is not None:
+            message = "$key cannot be combined with `clients_per_round`. Remove one of them."
+            raise ScenarioError(message, key="client_fraction", value=self.client_fraction)
+        return self
+
     @property
     def num_trainings(self) -> int:
         """Number of rounds in which a client trains on its private data."""
@@ -69,6 +80,8 @@ class RoundsConfig(BaseConfig):
 
     def num_sampled(self, num_clients: int) -> int:
         """Return the number of clients sampled per round."""
+        if self.clients_per_round is not None:
+            return min(self.clients_per_round, num_clients)
         return max(1, round((self.client_fraction or 1.0) * num_clients))
 
     def check_quorum(self, num_clients: int, quorum: int | None) -> None:
@@ -76,7 +89,8 @@ class RoundsConfig(BaseConfig):
         num_sampled = self.num_sampled(num_clients)
         if quorum is not None and quorum > num_sampled:
             message = f"$key is $value, but only {num_sampled} clients are sampled per round."
-            hint = "Lower it, or increase `rounds.client_fraction`."
+            key = "client_fraction" if self.clients_per_round is None else "clients_per_round"
+            hint = f"Lower it, or increase `rounds.{key}`."
             raise ScenarioError(message, key="clients.quorum", value=quorum, hint=hint)
 
     def sample_clients(self, names: Sequence[str], seed: int, round_index: int) -> frozenset[str]:

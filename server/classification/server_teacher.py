@@ -27,17 +27,17 @@ from .distill import StudentTrainer
 
 
 class ServerTeacher:
-    """A classifier trained on the server's labeled data, as the teacher ``server``."""
+    """A classifier trained on the server's labeled data or loaded, as the teacher ``server``."""
 
     def __init__(
         self, settings: ServerConfig, release: ReleaseConfig, trainer: StudentTrainer
     ) -> None:
         self.settings, self.release, self.trainer = settings, release, trainer
-        folder = trainer.folder.server
+        folder, path = trainer.folder.server, settings.model_path
         data = ServerDataset.read(folder)
         self.validation = data.validation
-        self.dataset = data.train
-        self.model_dir = folder / "model"
+        self.dataset = data.train if path is None else data.validation
+        self.model_dir = folder / "model" if path is None else Path(path)
         file = folder / "predictions.npz"
         name = f"seed {trainer.seed}, {SERVER_MODEL}"
         list(run_tasks([Task(self._prepare, (data, file), name, model=dict(trainer.model))]))
@@ -86,7 +86,7 @@ class ServerTeacher:
     def _prepare(self, data: ServerDataset, file: Path) -> None:
         self.trainer.folder.cache.run(
             "baselines",
-            [self.trainer.cache_inputs, data],
+            [self.trainer.cache_inputs, data, self.settings.model_path and self.model_dir],
             file.parent,
             ["model", file.name],
             lambda: write_arrays(file, self._train_and_predict(data)),
@@ -94,9 +94,10 @@ class ServerTeacher:
 
     @single_thread()
     def _train_and_predict(self, data: ServerDataset) -> dict[str, Float64Array]:
-        """Train the server's own classifier, and a baseline on all its labeled data."""
+        """Train or load the server's own classifier; train a baseline on all its labeled data."""
         trainer = self.trainer
-        self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
+        if self.settings.model_path is None:
+            self._train(data.train, SERVER_MODEL).save(self.model_dir, trainer.class_names)
         model = classifier.load_classifier(self.model_dir, trainer.folder.cache.root)
         pooled = concat_datasets([data.validation, data.train])
         baseline = self._train(pooled, SERVER_LABELS_BASELINE)

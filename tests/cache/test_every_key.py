@@ -118,7 +118,7 @@ VALUES: dict[str, Any] = {
 VALUES = {"*mechanism.name": "argmax", "method.0.name": "kd", "baseline.0.name": "fedavg"} | VALUES
 EXEMPT = {
     "no stage reads them": "sweep.* run.resources.* run.*put_dir run.backend run.num_workers",
-    "tested with their input files": "plugins *.model labels.matrix labels.encoder",
+    "tested with their input files": "plugins *.model *.model_path labels.matrix labels.encoder",
     "tested with an endpoint": "data.labeled",
     "they have no other valid value": "topics:method.0.name student.loss student.*classes",
 }
@@ -238,6 +238,7 @@ FILES = {
     "data.transfer.source": ("public.csv", write_data, {}),
     "server.source": ("server.csv", write_data, {}),
     "labels.matrix": ("cost.npy", write_matrix, KNOT | {"labels.geometry": "matrix"}),
+    "server.model_path": ("model", write_student, {"server.max_samples": 24}),
     "teacher.name": ("model", write_student, {"teacher": {"model": "frozen"}}),
     "student.name": ("bert", write_encoder, {"student": {"model": "transformer", "epochs": 1}}),
     "labels.encoder": ("bert", write_encoder, KNOT | {"labels.geometry": "embedding"}),

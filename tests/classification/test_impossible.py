@@ -113,7 +113,7 @@ def test_plan_only_warns_about_refusing_client_if_quorum_is_met() -> None:
 def test_single_round_ignores_client_and_sample_subsampling() -> None:
     """Noise calibrated to ``samples_per_round`` would exceed the budget on all samples."""
     default = plan(privacy=PATE)
-    rounds = {"count": 1, "samples_per_round": 4, "client_fraction": 0.1}
+    rounds = {"count": 1, "samples_per_round": 4, "clients_per_round": 1}
     planned = plan(privacy=PATE, rounds=rounds, clients={"count": 2, "quorum": 2})
     assert planned.releases == default.releases
     assert plan(rounds=rounds | {"samples_per_round": 4000}).num_transfer == default.num_transfer

@@ -153,6 +153,11 @@ def test_plan_warns_about_suspicious_data(
             {"key": "data.transfer.source", "value": "gone.csv"},
         ),
         (CLEAN, {"server": {"source": "gone.csv"}}, {"key": "server.source", "value": "gone.csv"}),
+        (
+            CLEAN,
+            {"server": {"model_path": "gone", "max_samples": 9}},
+            {"key": "server.model_path", "value": "gone"},
+        ),
         (CLEAN, {"student": {"model": "mlp"}}, {"code": "wrong_input_type"}),
         ({"train.csv": make_csv("a")}, {}, {"key": "data.label_column", "code": "too_few_classes"}),
         (

@@ -58,7 +58,7 @@ def test_settings_that_change_results_change_the_hash():
         {"teacher": {"override": [{"clients": [1], "epochs": 2}]}},
         {"method": [{"name": "knot", "weights": "bias"}]},
         {"privacy": {"mechanism": {"name": "argmax"}}},
-        {"rounds": {"client_fraction": 0.5}},
+        {"rounds": {"clients_per_round": 1}},
         {"rounds": {"client_fraction": 1.0}},
     ]
     assert len(set(map(hash_of, changes))) == len(changes)

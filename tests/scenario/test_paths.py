@@ -46,6 +46,7 @@ def write(changes=None):
         ("data.source", {"train": "x.py"}),
         ("data.transfer.source", "x.py"),
         ("server.source", "x.py"),
+        ("server.model_path", "x.py"),
         ("labels.matrix", "x.py"),
         ("labels.encoder", "x.py"),
         ("plugins", ["x.py"]),

@@ -157,6 +157,15 @@ def test_rejects_quorum_above_client_count(tmp_path):
         load_scenario(write(tmp_path, MINIMAL), ["clients.quorum=5"])
 
 
+def test_clients_per_round_and_client_fraction_are_mutually_exclusive(tmp_path):
+    file = write(tmp_path, MINIMAL)
+    count, fraction = "rounds.clients_per_round=2", "rounds.client_fraction=0.5"
+    assert load_scenario(file, [count]).rounds.clients_per_round == 2
+    assert load_scenario(file, [fraction]).rounds.client_fraction == 0.5
+    with raises(ScenarioError, key="rounds.client_fraction", value=0.5):
+        load_scenario(file, [count, fraction])
+
+
 @pytest.mark.parametrize(
     ("text", "key", "suggestion"),
     [

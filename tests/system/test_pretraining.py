@@ -56,6 +56,7 @@ def test_teacher_pretraining_supports_samples_per_round_if_only_clients_are_teac
 @pytest.mark.parametrize(
     ("changes", "key"),
     [
+        ({"server": SERVER | {"model_path": "student"}}, "server.pretrain_teachers"),
         (
             {"teacher": {"hidden_size": 8, "override": [{"clients": [1], "num_subclasses": 2}]}},
             "teacher.override.0.num_subclasses",

@@ -114,7 +114,7 @@ def test_rounds_use_different_samples_and_clients(tmp_path):
             {
                 "count": 2,
                 "samples_per_round": 70,
-                "client_fraction": 0.75,
+                "clients_per_round": 3,
                 "consensus": "personalized",
             },
         )

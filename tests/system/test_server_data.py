@@ -15,7 +15,6 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.server_data import ServerDataset
 from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.models.training.trainer import fit
 from tests.errors import events, raises
 from tests.system.small import Recorder, run, same_result, small, write_server_csv
 
@@ -123,17 +122,14 @@ def test_teacher_trained_on_the_server_sends_no_data_to_clients(pretrained, comp
         ).read_bytes() == expected.read_bytes()
 
 
-def test_student_is_warm_started_from_model_trained_on_server_data(tmp_path, monkeypatch):
+def test_student_is_warm_started_from_saved_model_trained_on_server_data(tmp_path):
     """With a negligible learning rate, the student must reproduce the server model exactly."""
     server: dict[str, Any] = {"max_samples": 200, "use_as_teacher": False, "calibrate": False}
     student = {"model": "bow", "epochs": 4}
-
-    def frozen_fit(model, inputs, loss, settings, **options):
-        frozen = settings.model_copy(update={"learning_rate": 1e-30})
-        return fit(model, inputs, loss, frozen, **options)
-
-    monkeypatch.setattr("server.classification.distill.fit", frozen_fit)
-    folder = run(small(tmp_path, server=server, student=student))
+    first = run(small(tmp_path / "one", server=server, student=student))
+    frozen = student | {"learning_rate": 1e-30}
+    server["model_path"] = str(first.server / "model")
+    folder = run(small(tmp_path / "two", server=server, student=frozen))
     with np.load(folder.predictions_file) as arrays:
         assert np.array_equal(arrays["probs/server-model"], arrays["probs/knot/mixture/size"])
     assert read_json(folder.result)["baselines"]["server-model"]["accuracy"] > 0.4
@@ -166,3 +162,18 @@ def test_best_validation_loss_is_at_most_initial_loss(pretrained):
 def test_plan_rejects_invalid_server_settings(tmp_path, tables, error, key):
     with raises(error, key=key):
         make_plan(small(tmp_path, **{"server": {"max_samples": 100}} | tables))
+
+
+def test_plan_rejects_server_checkpoint_with_wrong_architecture_or_classes(completed_run, tmp_path):
+    server = {"max_samples": 100, "model_path": str(completed_run.student("cross-entropy"))}
+    with raises(ModelError, key="server.model_path", code="model_type_mismatch"):
+        make_plan(small(tmp_path, server=server, student={"model": "transformer"}))
+    student = {"model": "bow", "hidden_size": 8}
+    make_plan(small(tmp_path, server=server, student=student))
+    clients = {"count": 4, "partition": {"by": "domain"}, "evaluate_student": True}
+    make_plan(small(tmp_path, server=server, clients=clients))
+    with raises(ModelError, key="server.model_path", code="architecture_mismatch"):
+        make_plan(small(tmp_path, server=server, clients=clients, student=student))
+    labels = {"keep": ["joy", "anger", "sadness"]}
+    with raises(ModelError, key="server.model_path", code="class_mismatch"):
+        make_plan(small(tmp_path, server=server, labels=labels))

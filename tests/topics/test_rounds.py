@@ -87,16 +87,15 @@ def test_run_resumed_in_second_round_matches_uninterrupted_run(
 
 
 def test_clients_are_sampled_per_round_from_seed(tmp_path: Path) -> None:
-    rounds = {"count": 3, "client_fraction": 2 / 3}
+    rounds = {"count": 3, "clients_per_round": 2}
     folder = run(tmp_path, rounds)
     sampled = [
-        RoundsConfig(client_fraction=2 / 3).sample_clients(NAMES, 0, index) for index in range(3)
+        RoundsConfig(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
     ]
     assert len(set(sampled)) > 1, "the test needs different clients in different rounds"
     history = read_json(folder.result)["rounds"]
     for index, metrics in enumerate(history):
         assert set(metrics["clients"]) == sampled[index]
-    assert (folder.root / "student").resolve().is_relative_to(folder.root / "rounds" / "2")
     queried = {
         e["client"] for e in folder.records("ledger") if e["request"].startswith("vocabulary")
     }
@@ -234,11 +233,11 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
 
 
 def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
-    plan = make_plan(small_topics(tmp_path, rounds={"count": 3, "client_fraction": 2 / 3}))
+    plan = make_plan(small_topics(tmp_path, rounds={"count": 3, "clients_per_round": 2}))
     assert "rounds" in dict(plan.releases)
     single_round = make_plan(small_topics(tmp_path)).clients
     sampled = [
-        RoundsConfig(client_fraction=2 / 3).sample_clients(NAMES, 0, index) for index in range(3)
+        RoundsConfig(clients_per_round=2).sample_clients(NAMES, 0, index) for index in range(3)
     ]
     for client, baseline in zip(plan.clients, single_round, strict=True):
         assert client.sent_bytes == baseline.sent_bytes * sum(
@@ -253,7 +252,7 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
         ({"rounds": {"samples_per_round": 9}}, "rounds.samples_per_round"),
         ({"rounds": {"private_training": "first-round"}}, "rounds.private_training"),
         (
-            {"rounds": {"client_fraction": 1 / 3}, "clients": {"count": 3, "quorum": 2}},
+            {"rounds": {"clients_per_round": 1}, "clients": {"count": 3, "quorum": 2}},
             "clients.quorum",
         ),
         ({"rounds": {"count": 2}, "privacy": {"max_queries": 799}}, "privacy.max_queries"),

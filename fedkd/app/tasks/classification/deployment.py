@@ -17,6 +17,7 @@ from fedkd.app.tasks.classification.policies import count_queries, restrict_poli
 from fedkd.app.tasks.classification.prepare import check_pretrained_teacher
 from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
+from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import check_classes, load_transfer_set
 from fedkd.data.corpus import load_corpus
@@ -173,8 +174,10 @@ class ClassifierServerSetup:
         methods = parse_methods(self.scenario.method)
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
         resolve_label_sets(self.scenario.labels, self.public, ())
-        public = self.public
-        if self.labeled is not None:
+        server, public = self.scenario.server, self.public
+        if server is not None and self.labeled is not None:
+            evaluate = self.scenario.clients.evaluate_student
+            check_server_model(server, student, public.class_names, (), client_evaluation=evaluate)
             self.labeled.write(folder.server)
         losses = measure_text_loss("student", student, public.transfer.text, public.test.text)
         return [note for note in losses if note.code]

@@ -172,12 +172,12 @@ def _describe_server(server: ServerConfig | None, data: ServerDataset | None) ->
     if server is None or data is None:
         return
     num_train, num_val = len(data.train), len(data.validation)
+    origin = f"loaded from {server.model_path}" if server.model_path else f"trained on {num_train}"
     roles = {"a teacher": server.use_as_teacher, "a warm start for students": server.warm_start}
     role = " and ".join(name for name, enabled in roles.items() if enabled) or "a baseline"
     yield (
         "server",
-        f"{num_train + num_val} labeled samples; the server model is trained on {num_train} "
-        f"and used as {role}"
+        f"{num_train + num_val} labeled samples; the server model is {origin} and used as {role}"
         + (f"; {num_val} are used for model selection" if server.select_on_validation else "")
         + (f"; {num_val} are used for calibration" if server.calibrate else ""),
     )

@@ -18,7 +18,7 @@ from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
 from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
-from fedkd.app.tasks.classification.server_model import check_server_name
+from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation
 from fedkd.config import client_key_path
@@ -77,10 +77,11 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     data, labels = scenario.data, scenario.labels
     files: dict[str, Path] = {}
     commits: dict[str, str] = {}
-    splits, others = {"train", "test", data.transfer.from_}, [data.transfer.source]
+    splits, others, saved = {"train", "test", data.transfer.from_}, [data.transfer.source], None
     if scenario.server is not None:
         splits.add(scenario.server.from_)
         others.append(scenario.server.source)
+        saved = scenario.server.model_path
     for source in resolve_sources(data.source):
         files |= source.input_files(splits)
         commits |= source.commit()
@@ -91,7 +92,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
             commits |= source.commit()
     models = (scenario.student, scenario.teacher, *scenario.teacher.override)
     locations = [model.settings.get(key) for model in models for key in ("name", "path")]
-    names = [labels.matrix, labels.encoder, *locations]
+    names = [labels.matrix, labels.encoder, *locations, saved]
     for function in filter(None, (model.settings.get("function") for model in models)):
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())
@@ -130,7 +131,11 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     federation = drop_unknown_classes(federation, label_sets)
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
-    check_server_name(scenario.server, names)
+    if scenario.server is not None:
+        evaluate = scenario.clients.evaluate_student
+        check_server_model(
+            scenario.server, student, federation.class_names, names, client_evaluation=evaluate
+        )
     num_classes, quorum = len(federation.class_names), scenario.clients.quorum or len(names)
     _check_last_layers(
         methods, scenario.teacher, names, student, num_classes=num_classes, quorum=quorum

@@ -49,8 +49,16 @@ def check_samples_per_round(rounds: RoundsConfig | None, num_transfer: int) -> N
 
 def check_pretraining(scenario: Scenario) -> None:
     """Raise :class:`ScenarioError` if teachers cannot be pretrained on the server's data."""
-    if scenario.server is not None and scenario.server.pretrain_teachers:
-        _check_extra_training(scenario, "teacher pretraining")
+    if scenario.server is None or not scenario.server.pretrain_teachers:
+        return
+    if scenario.server.model_path is not None:
+        raise ScenarioError(
+            "$key needs training data, but with `server.model_path` the server's data is only used "
+            "for validation. Remove one of the two keys.",
+            key="server.pretrain_teachers",
+            value=True,
+        )
+    _check_extra_training(scenario, "teacher pretraining")
 
 
 def _check_extra_training(scenario: Scenario, feature: str) -> None:

@@ -20,7 +20,7 @@ from fedkd.topics.config import TopicsConfig
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model import predict
 
-_ROUND_KEYS = {"count", "client_fraction"}
+_ROUND_KEYS = {"count", "clients_per_round", "client_fraction"}
 
 
 class TopicTask:
