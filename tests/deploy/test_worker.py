@@ -95,6 +95,23 @@ def test_unknown_request_returns_error_without_restarting_worker(
 
 
 @pytest.mark.slow
+def test_worker_restarts_only_on_memory_growth_after_first_reply(
+    worker_client: WorkerClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = [60.0]  # Percent of system memory, as after loading a large model.
+    monkeypatch.setattr(psutil.Process, "memory_percent", lambda _: usage[0])
+    worker_client.worker._expires = 0  # Start with a new process.
+    worker_client.send(make_request("query.describe"))
+    pid = worker_client.process.pid
+    usage[0] = 84.0
+    assert worker_client.send(make_request("query.describe")).has_content()
+    assert worker_client.process.pid == pid
+    usage[0] = 86.0
+    assert worker_client.send(make_request("query.describe")).has_content()
+    assert worker_client.process.pid != pid
+
+
+@pytest.mark.slow
 def test_worker_restarts_after_its_lifetime(worker_client: WorkerClient) -> None:
     pid = worker_client.process.pid
     worker_client.worker._expires = time.monotonic() - 1

@@ -15,6 +15,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Generic, TypeVar, cast
 
+import psutil
 from flwr.app import Context, Error, Message, RecordDict
 
 from fedkd._utils.logs import configure_logging
@@ -28,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 MAX_LIFETIME_SECONDS = 3600.0
+MAX_MEMORY_GROWTH = 0.25  # Fraction of system memory, measured from the first reply.
 _RAISED, _CRASHED = 2, 8  # Flower's error codes.
 
 
@@ -65,17 +67,20 @@ def _child(target: Callable[..., None], *args: object) -> None:
 class Worker:
     """A long-lived process that handles a client's requests and keeps its models in memory.
 
-    It is restarted before a request if it has died or is an hour old, which frees leaked memory.
+    To free leaked memory, it is restarted before a request if it is an hour old or has grown by a
+    quarter of system memory since its first reply. A model loaded for that reply does not count.
+    It is also restarted if it has died.
     """
 
     def __init__(self, data: Path) -> None:
         """Start the worker for the client's state directory ``data``."""
         self._data = str(data)
+        self._base_memory: float | None = None
         self._start()
 
     def handle(self, message: Message, node: int, config: RunConfig) -> Message:
         """Return the reply to a request, or an error message if the process dies."""
-        if not self._process.is_alive() or time.monotonic() > self._expires:
+        if self._needs_restart():
             self.stop()
             self._start()
         try:
@@ -85,6 +90,8 @@ class Worker:
             self.stop()  # Restart now, since a dead process briefly still appears to be alive.
             self._start()
             return Message(Error(_CRASHED, "the client's process died"), reply_to=message)
+        if self._base_memory is None:
+            self._base_memory = self._memory_fraction()
         return reply
 
     def stop(self) -> None:
@@ -96,6 +103,21 @@ class Worker:
     def _start(self) -> None:
         self._process, self._pipe = _fork("clients", handle_requests, self._data)
         self._expires = time.monotonic() + MAX_LIFETIME_SECONDS
+        self._base_memory = None
+
+    def _needs_restart(self) -> bool:
+        if not self._process.is_alive() or time.monotonic() > self._expires:
+            return True
+        if self._base_memory is None:
+            return False
+        return self._memory_fraction() - self._base_memory > MAX_MEMORY_GROWTH
+
+    def _memory_fraction(self) -> float:
+        """Return the worker's resident memory as a fraction of system memory, or 0 if it died."""
+        try:
+            return psutil.Process(self._process.pid).memory_percent() / 100
+        except psutil.Error:
+            return 0.0
 
 
 def handle_requests(pipe: Connection, data: str) -> None:
