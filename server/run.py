@@ -43,9 +43,10 @@ def _create_task(context: RunContext) -> ServerTask[Any]:
 
 
 def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[OutcomeT]:
-    """Run all rounds, unless exhausted privacy budgets end the run first."""
+    """Run all rounds, unless early stopping or exhausted privacy budgets end the run first."""
     rounds, dispatcher = context.rounds, context.dispatcher
     history: list[OutcomeT] = []
+    scores: list[float] = []
     for index in range(rounds.count):
         clients = rounds.sample_clients(context.clients, context.seed, index)
         quorum = min(context.quorum, len(clients))
@@ -59,4 +60,14 @@ def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[Outcome
             message = f"Stopped before round {index + 1}: privacy budgets are exhausted. {error}"
             folder.warn(Notice(message, code="rounds_out_of_budget", num_rounds=index))
             break
+        stopping = rounds.early_stopping
+        if stopping is not None and len(history) < rounds.count:
+            scores.append(task.score(history[-1]))
+            if stopping.should_stop(scores):
+                message = (
+                    f"Stopped early after {len(history)} of {rounds.count} rounds, because the "
+                    f"{stopping.metric!r} metric stopped improving."
+                )
+                folder.warn(Notice(message, code="early_stopping", num_rounds=len(history)))
+                break
     return history

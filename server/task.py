@@ -60,5 +60,8 @@ class ServerTask(Protocol[OutcomeT]):
             QuorumError: If too few clients reply.
         """
 
+    def score(self, outcome: OutcomeT) -> float:
+        """Return a round's early-stopping metric, without using test data. Higher is better."""
+
     def evaluate(self, history: Sequence[OutcomeT]) -> SeedResult:
         """Evaluate the last round's models, filling in only the task-specific result fields."""

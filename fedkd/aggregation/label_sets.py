@@ -23,6 +23,24 @@ def membership(groups: Int64Array) -> AnyArray:
     return np.asarray(groups[:, None] == np.unique(groups[groups >= 0]), np.float32)
 
 
+def merge_groups(probs: AnyArray, groups: Int64Array) -> AnyArray:
+    """Express probabilities in a teacher's label set, conditioned on the classes that it knows.
+
+    Args:
+        probs: Probabilities of the student classes, shape (..., num_classes).
+        groups: The label set, shape (num_classes,), with entries below ``num_classes``.
+
+    Returns:
+        Probabilities with the shape of ``probs``. Group g has its total in column g.
+
+    Example:
+        >>> merge_groups(np.array([0.1, 0.1, 0.6, 0.2]), np.array([0, 0, -1, 3])).round(2)
+        array([0.5, 0. , 0. , 0.5])
+    """
+    totals = (probs + _TINY) @ np.equal.outer(groups, np.arange(len(groups)))
+    return np.asarray(totals / totals.sum(axis=-1, keepdims=True), probs.dtype)
+
+
 def split_groups(
     probs: AnyArray, groups: Int64Array, reference: AnyArray | None = None
 ) -> AnyArray:

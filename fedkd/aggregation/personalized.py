@@ -9,6 +9,7 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.aggregation.chunks import read_teachers
 from fedkd.aggregation.ensemble import Ensemble
+from fedkd.aggregation.label_sets import merge_groups
 from fedkd.aggregation.means import mixture
 
 MAX_SAMPLES = 2000  # used to fit the mixture weights
@@ -36,6 +37,29 @@ def knowledge_coefficients(probs: Float64Array, uniformity: float) -> Float64Arr
         weights = weights * np.exp(-lr * (grad - grad.mean(axis=1, keepdims=True)))
         weights /= weights.sum(axis=1, keepdims=True)
     return weights
+
+
+def mean_agreement(predictions: Ensemble, ignored: range = range(0)) -> float:
+    """Return the fraction of teacher predictions whose top class is that of the teachers' mean.
+
+    A teacher with its own label set is compared with the mean in that label set.
+
+    Args:
+        predictions: The teachers' predictions. Missing ones do not count.
+        ignored: Indices of samples to leave out.
+    """
+    consensus = mixture(predictions, "uniform")
+    rows = slice(0, predictions.num_samples)
+    counted = predictions.read_mask(rows).astype(bool)
+    counted[:, ignored] = False
+    num_matches = 0
+    for index, probs in enumerate(read_teachers(predictions, rows)):
+        pair = np.stack([probs, consensus])
+        if predictions.groups is not None:
+            pair = merge_groups(pair, predictions.groups[index])
+        own_class, mean_class = pair.argmax(axis=2)
+        num_matches += int((own_class == mean_class)[counted[index]].sum())
+    return num_matches / max(1, int(counted.sum()))
 
 
 def read_predictions(predictions: Ensemble) -> Float64Array:

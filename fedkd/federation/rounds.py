@@ -12,12 +12,30 @@ from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
 from fedkd.errors import ScenarioError
 
 
+class EarlyStoppingConfig(BaseConfig):
+    """The criterion for stopping co-distillation before the last round. It uses no test data."""
+
+    metric: Literal["agreement", "server", "coherence"] = Field(
+        "agreement",
+        description="Metric to maximize: the teachers' agreement with their mean on the transfer "
+        "set, the first student's log-likelihood on the server's validation set (server), or its "
+        "topic coherence on the public documents.",
+    )
+    patience: PositiveInt = Field(1, description="Rounds without improvement before stopping.")
+
+    def should_stop(self, scores: Sequence[float]) -> bool:
+        """Return whether the last ``patience`` of the rounds' scores failed to beat the best."""
+        best_round = scores.index(max(scores))
+        return len(scores) - 1 - best_round >= self.patience
+
+
 class RoundsConfig(BaseConfig):
     """Co-distillation: each round, teachers train on their aggregated output and predict again.
 
     The aggregate sent to clients consists of soft labels for transfer samples or, for topic models,
     the first student's topics. Clients send the same kind of data as in one-shot distillation.
-    Topic models only use ``count``, ``clients_per_round`` and ``client_fraction``.
+    Topic models only use ``count``, ``clients_per_round``, ``client_fraction`` and
+    ``early_stopping``.
     """
 
     count: PositiveInt = Field(3, description="Communication rounds; 1 is one-shot.")
@@ -42,6 +60,9 @@ class RoundsConfig(BaseConfig):
         "every-round",
         description="Rounds in which teachers train on private data. With first-round and DP "
         "training, later rounds consume no additional privacy budget.",
+    )
+    early_stopping: EarlyStoppingConfig | None = Field(
+        None, description="Stop co-distillation when a metric no longer improves."
     )
     digest_epochs: PositiveInt = Field(
         5,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from fedkd.aggregation.personalized import mean_agreement
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, check_variation, compute_agreement_scores
 from fedkd.app.report.results import SeedResult
@@ -106,6 +107,14 @@ class ClassificationServer:
         test = self.teacher.add_predictions(replies.test, "test") if self.teacher else replies.test
         ensembles = method_ensembles(self.methods, test, views, self.method_spaces)
         return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)
+
+    def score(self, outcome: RoundOutcome) -> float:
+        """Return the early-stopping metric: teacher agreement or validation log-likelihood."""
+        stopping = self.context.rounds.early_stopping
+        if stopping is not None and stopping.metric == "server":
+            assert self.teacher is not None, "ensured by scenario validation"
+            return self.teacher.score_student(outcome.folder.student(self.methods[0].key))
+        return mean_agreement(outcome.replies.transfer, self.trainer.samples.held_out)
 
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""

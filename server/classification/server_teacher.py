@@ -19,6 +19,7 @@ from fedkd.data.server_data import ServerDataset
 from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
@@ -82,6 +83,13 @@ class ServerTeacher:
             class_counts=None if counts is None else np.insert(counts, index, 0, axis=0),
             mask=None if mask is None else np.insert(mask, index, True, axis=0),
         )
+
+    def score_student(self, student: Path) -> float:
+        """Return a saved student's mean log-likelihood on the server's validation set."""
+        with single_thread():
+            model = classifier.load_classifier(student, self.trainer.folder.cache.root)
+            probs = predict_proba(model, self.validation.inputs)
+        return -negative_log_likelihood(probs, self.validation.label)
 
     def _prepare(self, data: ServerDataset, file: Path) -> None:
         self.trainer.folder.cache.run(

@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.report.results import SeedResult
 from fedkd.errors import Notice
@@ -14,6 +16,8 @@ from fedkd.federation.topics.vocabulary import build_shared_vocabulary
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import distinct_queries, parse_topic_methods
+from fedkd.topics.metrics.diversity import top_words
+from fedkd.topics.metrics.evaluation import evaluate_topics
 from fedkd.topics.model.settings import student_settings
 
 from ..protocol import discover_clients
@@ -56,6 +60,14 @@ class TopicServer:
             trainer = self._trainer(draw.round_index, history, checkpoint)
         students = trainer.distill_all(self.methods)
         return TopicRound(folder, self.methods, trainer, checkpoint["teachers"], students)
+
+    def score(self, outcome: TopicRound) -> float:
+        """Return the NPMI of the first student's topics on the public documents."""
+        documents = outcome.trainer.documents
+        student = outcome.students[outcome.methods[0].key]
+        words = np.array(documents.vocabulary.words)[top_words(student.topics)]
+        npmi = evaluate_topics(documents.texts, words.tolist())[0]
+        return float(np.nan_to_num(npmi, nan=-1.0))
 
     def evaluate(self, history: Sequence[TopicRound]) -> SeedResult:
         """Evaluate the topics of students and teachers."""

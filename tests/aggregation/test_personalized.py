@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.aggregation.personalized import knowledge_coefficients, mix_predictions
+from fedkd.aggregation.personalized import knowledge_coefficients, mean_agreement, mix_predictions
 
 
 @pytest.fixture
@@ -44,3 +44,14 @@ def test_mix_predictions_computes_weighted_mean(probs, make_predictions):
     np.testing.assert_allclose(
         mix_predictions(predictions, weights), probs[:2].mean(axis=0), atol=1e-5
     )
+
+
+def test_mean_agreement_is_one_for_identical_teachers(probs, make_predictions):
+    assert mean_agreement(make_predictions(probs[[0, 0, 0]])) == 1
+    assert mean_agreement(make_predictions(probs)) < 0.9
+
+
+def test_mean_agreement_skips_ignored_samples(make_predictions):
+    predictions = make_predictions(np.eye(2)[[[0, 1], [0, 1], [0, 0]]])
+    assert mean_agreement(predictions) == pytest.approx(5 / 6)
+    assert mean_agreement(predictions, range(1, 2)) == 1

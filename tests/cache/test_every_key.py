@@ -67,6 +67,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "privacy.override.*": {"privacy.override": [{"clients": [0], "max_queries": 999}]},
     "faults.*": {"faults": {"rate": 0.1, "kinds": ["crash-after"]}, "run.max_retries": 9},
     "*.positions": {"labels.override": [{"clients": [0], "positions": {"low": 0, "high": 3}}]},
+    "*.early_stopping.metric": {"server": {"max_samples": 24, "use_as_teacher": False}},
     "topics.centralized": {"clients.count": 1},
     "privacy.mechanism.name": {"privacy.mechanism": None, "privacy.epsilon": None},
     "*.normalize_weights": {"method.0.objective": "sum"},

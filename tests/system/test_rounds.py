@@ -14,13 +14,16 @@ from clients.classification.codistillation import train_on_consensus
 from fedkd._utils.files import read_json
 from fedkd.app.report.page import write_report
 from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.server_data import ServerDataset
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.protocol.messages import parse_request
+from fedkd.federation.rounds import EarlyStoppingConfig
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
+from fedkd.models.training.trainer import predict_proba
 from tests.errors import events, raises
 from tests.system.rounds_loop import ReferenceClient, fedmd
 from tests.system.small import PowerCutError, power_cut, run, same_result, small
@@ -249,8 +252,46 @@ def test_late_client_joins_next_round(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("scores", "patience", "stops"),
+    [([1], 1, False), ([1, 1], 1, True), ([1, 3, 2], 2, False), ([1, 3, 2, 2.5], 2, True)],
+)
+def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
+    assert EarlyStoppingConfig(patience=patience).should_stop(scores) == stops
+
+
+@pytest.mark.slow
+def test_early_stopping_ends_rounds_when_agreement_plateaus(tmp_path):
+    stopping = {"metric": "agreement", "patience": 1}
+    folder = run(rounds_scenario(tmp_path, {"count": 9, "early_stopping": stopping}))
+    rounds = read_json(folder.result)["rounds"]
+    assert 1 < len(rounds) < 9
+    assert events(folder, code="early_stopping", num_rounds=len(rounds))
+
+
+@pytest.mark.slow
+def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_path):
+    rounds = {"count": 9, "early_stopping": {"metric": "server"}, "clients_per_round": 1}
+    folder = run(rounds_scenario(tmp_path, rounds, server={"max_samples": 100}))
+    validation = ServerDataset.read(folder.server).validation
+    losses = []
+    for index in range(len(read_json(folder.result)["rounds"])):
+        student = classifier.load_classifier(folder.at_round(index).student("cross-entropy"))
+        probs = predict_proba(student, validation.inputs)
+        losses.append(-np.log(probs[np.arange(len(probs)), validation.label]).mean())
+    assert (np.diff(losses[:-1]) < 0).all() and losses[-1] >= losses[-2]
+
+
+@pytest.mark.parametrize(
     ("changes", "error", "key"),
     [
+        *(
+            ({"rounds": rounds}, ScenarioError, "rounds.early_stopping.metric")
+            for rounds in (
+                {"early_stopping": {"metric": "server"}},
+                {"early_stopping": {"metric": "coherence"}},
+                {"early_stopping": {"metric": "agreement"}, "clients_per_round": 1},
+            )
+        ),
         ({"rounds": {"samples_per_round": 60}}, DataError, "rounds.samples_per_round"),
         (
             {"rounds": {"client_fraction": 0.5}, "clients": {"count": 4, "quorum": 3}},

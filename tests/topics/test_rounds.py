@@ -96,6 +96,7 @@ def test_clients_are_sampled_per_round_from_seed(tmp_path: Path) -> None:
     history = read_json(folder.result)["rounds"]
     for index, metrics in enumerate(history):
         assert set(metrics["clients"]) == sampled[index]
+    assert (folder.root / "student").resolve().is_relative_to(folder.root / "rounds" / "2")
     queried = {
         e["client"] for e in folder.records("ledger") if e["request"].startswith("vocabulary")
     }
@@ -232,6 +233,16 @@ def test_client_without_vocabulary_budget_stays_excluded_after_resume(tmp_path: 
     assert outcome(run_in("cut")) == outcome(uninterrupted)
 
 
+@pytest.mark.slow
+def test_rounds_stop_early_when_coherence_plateaus(tmp_path: Path) -> None:
+    folder = run(tmp_path, {"count": 9, "early_stopping": {"metric": "coherence"}})
+    rounds = read_json(folder.result)["rounds"]
+    assert 1 < len(rounds) < 9
+    assert events(folder, code="early_stopping", num_rounds=len(rounds))
+    last = folder.root / "rounds" / str(len(rounds) - 1)
+    assert (folder.root / "student").resolve().is_relative_to(last)
+
+
 def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
     plan = make_plan(small_topics(tmp_path, rounds={"count": 3, "clients_per_round": 2}))
     assert "rounds" in dict(plan.releases)
@@ -251,6 +262,15 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
         ({"rounds": {"consensus": "personalized"}}, "rounds.consensus"),
         ({"rounds": {"samples_per_round": 9}}, "rounds.samples_per_round"),
         ({"rounds": {"private_training": "first-round"}}, "rounds.private_training"),
+        ({"rounds": {"early_stopping": {}}}, "rounds.early_stopping.metric"),
+        (
+            {
+                "rounds": {"early_stopping": {"metric": "coherence"}},
+                "topics": {"centralized": True},
+                "clients": {"count": 1},
+            },
+            "rounds.early_stopping",
+        ),
         (
             {"rounds": {"clients_per_round": 1}, "clients": {"count": 3, "quorum": 2}},
             "clients.quorum",

@@ -25,6 +25,7 @@ def check_rounds(scenario: Scenario, methods: Sequence[Method]) -> None:
                 hint="Use a method that only needs class probabilities, such as 'cross-entropy'.",
             )
     _check_extra_training(scenario, "multiple rounds")
+    _check_early_stopping(scenario, rounds)
     if server is not None and rounds.samples_per_round is not None and server.use_as_teacher:
         message = "$key does not support a server teacher. Set `server.use_as_teacher = false`."
         raise ScenarioError(message, key="rounds.samples_per_round", value=rounds.samples_per_round)
@@ -59,6 +60,22 @@ def check_pretraining(scenario: Scenario) -> None:
             value=True,
         )
     _check_extra_training(scenario, "teacher pretraining")
+
+
+def _check_early_stopping(scenario: Scenario, rounds: RoundsConfig) -> None:
+    """Reject an early-stopping metric that the run cannot compute."""
+    if rounds.early_stopping is None:
+        return
+    metric = rounds.early_stopping.metric
+    if metric == "coherence":
+        message = "$key = $value only applies to topic models. Use 'agreement' or 'server'."
+    elif metric == "server" and scenario.server is None:
+        message = "$key = $value requires a [server] table. Add one, or use 'agreement'."
+    elif metric == "agreement" and rounds.num_sampled(scenario.clients.count) < 2:
+        message = "$key = $value needs two clients per round. Sample more, or use 'server'."
+    else:
+        return
+    raise ScenarioError(message, key="rounds.early_stopping.metric", value=metric)
 
 
 def _check_extra_training(scenario: Scenario, feature: str) -> None:

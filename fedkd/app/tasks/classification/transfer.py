@@ -83,7 +83,7 @@ def check_transfer(scenario: Scenario) -> None:
 
 def _conflicts(scenario: Scenario) -> dict[str, str]:
     """Map the keys of ``data.transfer`` that cannot be used to the reason."""
-    if scenario.rounds and scenario.rounds.samples_per_round:
+    if scenario.rounds and scenario.rounds.count > 1 and scenario.rounds.samples_per_round:
         return dict.fromkeys(("num_augmented", "num_selected"), "`rounds.samples_per_round`")
     if "predictions" in _teacher_models(scenario):
         return {"num_augmented": "a predictions file as a teacher"}

@@ -20,7 +20,7 @@ from fedkd.topics.config import TopicsConfig
 from fedkd.topics.method import parse_topic_methods
 from fedkd.topics.model import predict
 
-_ROUND_KEYS = {"count", "clients_per_round", "client_fraction"}
+_ROUND_KEYS = {"count", "clients_per_round", "client_fraction", "early_stopping"}
 
 
 class TopicTask:
@@ -92,12 +92,19 @@ def _unsupported(key: str, value: object, hint: str = "Remove it.") -> ScenarioE
 
 
 def _check_rounds(scenario: Scenario) -> None:
-    if (rounds := scenario.rounds) is None:
+    rounds = scenario.rounds
+    if rounds is None or rounds.count == 1:
         return
     for key in sorted(rounds.model_fields_set - _ROUND_KEYS):
         raise _unsupported(f"rounds.{key}", getattr(rounds, key))
-    if rounds.count > 1:  # A single round does not sample clients.
-        rounds.check_quorum(scenario.clients.count, scenario.clients.quorum)
+    rounds.check_quorum(scenario.clients.count, scenario.clients.quorum)
+    if (stopping := rounds.early_stopping) is None:
+        return
+    if stopping.metric != "coherence":
+        raise _unsupported("rounds.early_stopping.metric", stopping.metric, "Use 'coherence'.")
+    if scenario.topics is not None and scenario.topics.centralized:
+        message = "$key would see the test documents, which `topics.centralized` makes public."
+        raise ScenarioError(message, key="rounds.early_stopping", hint="Remove one of them.")
 
 
 def _check_unsupported_keys(scenario: Scenario, *, deployed: bool) -> None:
