@@ -48,7 +48,7 @@ def as_cost(values: Any, num_classes: int) -> Float64Array:
 
 
 def check_distributions(name: str, probs: AnyArray) -> None:
-    """Raise ``ArgumentError`` unless the last axis holds probability distributions."""
+    """Raise ``ArgumentError`` unless ``probs``, shape (..., num_classes), holds distributions."""
     sums = probs.sum(axis=-1, dtype=np.float64)
     if not np.isfinite(sums).all():
         raise ArgumentError("$key contains NaN or infinity.", key=name, code="not_finite")

@@ -28,7 +28,12 @@ FloatArrayT = TypeVar("FloatArrayT", bound=FloatArray)
 
 
 def softmax(logits: FloatArrayT, temperature: float = 1.0) -> FloatArrayT:
-    """Compute a numerically stable softmax(logits / temperature) over the last axis."""
+    """Compute a numerically stable softmax(logits / temperature) over the last axis.
+
+    Args:
+        logits: Scores, shape (..., num_classes).
+        temperature: A positive divisor of the logits.
+    """
     exponentials = np.exp((logits - logits.max(axis=-1, keepdims=True)) / temperature)
     probs: FloatArrayT = exponentials / exponentials.sum(axis=-1, keepdims=True)
     return probs
@@ -43,6 +48,6 @@ def check_shape(name: str, shape: Sequence[int], required: tuple[int, ...]) -> N
 
 
 def check_indices(name: str, indices: IntegerArray, size: int) -> None:
-    """Raise ``ValueError`` unless all indices are in ``range(size)``."""
+    """Raise ``ValueError`` unless all ``indices``, of any shape, are in ``range(size)``."""
     if indices.size and (indices.min() < 0 or indices.max() >= size):
         raise ArgumentError(f"All values of $key must be in the range [0, {size}).", key=name)

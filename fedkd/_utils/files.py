@@ -221,7 +221,7 @@ def _is_same_file(file: IO[str], path: Path) -> bool:
 
 
 def write_arrays(path: Path, arrays: Mapping[str, AnyArray]) -> None:
-    """Write an npz file of named arrays atomically."""
+    """Write an npz file of named arrays, of any shapes, atomically."""
     with atomic_open(path) as file:
         np.savez_compressed(file, allow_pickle=False, **dict(arrays))
 
@@ -236,7 +236,7 @@ def read_arrays(path: Path) -> dict[str, GenericArray]:
 
 
 def write_array(path: Path, array: AnyArray) -> None:
-    """Write an npy file atomically."""
+    """Write an array of any shape to an npy file atomically."""
     with atomic_open(path) as file:
         np.save(file, array, allow_pickle=False)
 

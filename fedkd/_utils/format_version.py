@@ -28,7 +28,14 @@ def read_marker(folder: Path) -> object:
 
 
 def check_version(version: object, source: Path | str, error: type[FedkdError], hint: str) -> None:
-    """Raise ``error`` unless ``version``, read from ``source``, is the current format version."""
+    """Raise an error unless a file has the current format version.
+
+    Args:
+        version: The version found in the file, or None if it has none.
+        source: The file or a description of it, for the message.
+        error: The type of error to raise.
+        hint: The remedy to show to the user.
+    """
     if version != FORMAT_VERSION:
         raise error(
             f"{source} was written by an incompatible version of fedkd: its $key is $value, "

@@ -36,7 +36,14 @@ class ProgressDisplay:
         self._bars: RichProgress | None = None
 
     def draw_bar(self, bar: TaskID | None, text: str, completed: int, total: int | None) -> TaskID:
-        """Update a progress bar, or create one if ``bar`` is None, and return its ID."""
+        """Update or create a progress bar, and return its ID.
+
+        Args:
+            bar: ID of the bar to update, or None to create one.
+            text: Description shown next to the bar.
+            completed: Number of finished steps.
+            total: Number of steps of a new bar, or None if unknown.
+        """
         if self._bars is None:
             console = Console(file=sys.stderr)
             self._bars = RichProgress(console=console, transient=True, refresh_per_second=4)

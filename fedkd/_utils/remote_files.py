@@ -103,7 +103,14 @@ class DriverService:
         return function(*arguments)
 
     def beat(self, task: str, node: str, progress: str, idle: float) -> None:
-        """Record a task's heartbeat."""
+        """Record a task's heartbeat.
+
+        Args:
+            task: ID of the task.
+            node: The cluster node that runs it.
+            progress: Its latest progress message.
+            idle: Its longest idle period so far, in seconds.
+        """
         self._heartbeats[task] = node, progress, idle, time.monotonic()
 
     def heartbeats(self, tasks: list[str]) -> dict[str, tuple[str, str, float, float]]:

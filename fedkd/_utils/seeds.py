@@ -29,7 +29,14 @@ def derive_seed(run_seed: int, client: str, round_index: int, purpose: str) -> i
 
 
 def make_rng(run_seed: int, client: str, round_index: int, purpose: str) -> np.random.Generator:
-    """Return a NumPy generator seeded with :func:`derive_seed`."""
+    """Return a NumPy generator seeded with :func:`derive_seed`.
+
+    Args:
+        run_seed: Seed of the run.
+        client: Client name, "server" for the server, or "" for a stream shared by the whole run.
+        round_index: Index of the round or attempt, or 0 if there is only one.
+        purpose: Name of the stream, such as "partition".
+    """
     return np.random.default_rng(derive_seed(run_seed, client, round_index, purpose))
 
 

@@ -32,7 +32,12 @@ def cached_embeddings(
 ) -> Float32Array:
     """Return embeddings of shape (num_texts, embedding_dim), computing only those not yet cached.
 
-    ``encoder`` identifies the function ``embed``, whose results must not depend on the batch.
+    Args:
+        cache_dir: Root directory of the cache.
+        encoder: A value that identifies the function ``embed``, for the cache key.
+        texts: Texts to embed, which may repeat.
+        embedding_dim: Size of one embedding.
+        embed: Maps texts to embeddings. A text's result must not depend on the rest of its batch.
     """
     file = cache_dir / "embeddings" / f"{digest([environment_key(), encoder])}.sqlite"
     rows = cached_results(
@@ -48,7 +53,14 @@ def cached_results(
     compute: Callable[[Sequence[str]], Iterable[bytes]],
     chunk_size: int,
 ) -> dict[str, bytes]:
-    """Return each text's result, computing missing ones in chunks. Empty results are not stored."""
+    """Return each text's result, computing missing ones in chunks. Empty results are not stored.
+
+    Args:
+        file: SQLite database with the results of this ``compute`` function alone.
+        texts: Texts to look up, which may repeat.
+        compute: Maps a chunk of texts to one result per text, in order.
+        chunk_size: Maximum number of texts per call. Results are saved after each call.
+    """
     found = call_on_driver(read_results, file, texts)
     if missing := [text for text in dict.fromkeys(texts) if text not in found]:
         refuse_in_dry_run()
