@@ -9,7 +9,15 @@ class Transport(ABC):
     """An optimal transport loss between student probabilities and fixed teacher probabilities."""
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Convert targets (..., num_classes) to the optimal transport solver's input format."""
+        """Convert teacher probabilities to the solver's input format, once before training.
+
+        Args:
+            targets: Teacher probabilities, shape (num_samples, num_teachers, num_classes).
+
+        Returns:
+            A tensor of shape (num_samples, num_teachers, width), where the width depends on the
+            solver.
+        """
         return targets
 
     @abstractmethod
@@ -28,5 +36,15 @@ class Transport(ABC):
     def total_cost(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the sum of :meth:`sample_costs` over the batch."""
+        """Return the sum of :meth:`sample_costs` over the batch.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, width).
+            weights: Float32 teacher weights, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+
+        Returns:
+            A scalar, differentiable in ``student``.
+        """
         return self.sample_costs(student, prepared, weights, indices).sum()

@@ -49,7 +49,14 @@ class SinkhornDivergence(Transport):
     reach: float | None
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Append the Sinkhorn divergence's term ½ OT(b, b) (0 if disabled) to each target b."""
+        """Append the Sinkhorn divergence's term ½ OT(b, b) (0 if disabled) to each target b.
+
+        Args:
+            targets: Teacher probabilities, shape (num_samples, num_teachers, num_classes).
+
+        Returns:
+            A tensor of shape (num_samples, num_teachers, num_classes + 1).
+        """
         flat = targets.reshape(-1, targets.shape[-1])
         bias = self._solve(flat, flat)[0] / 2 if self.debias else flat.new_zeros(len(flat))
         return torch.cat([targets, bias.view(*targets.shape[:-1], 1).to(targets.dtype)], dim=-1)
@@ -57,7 +64,17 @@ class SinkhornDivergence(Transport):
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return each sample's weighted sum of student-teacher Sinkhorn divergences."""
+        """Return each sample's weighted sum of student-teacher Sinkhorn divergences.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, num_classes + 1).
+            weights: Float32 teacher weights, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+
+        Returns:
+            Costs of shape (batch_size,), differentiable in ``student``.
+        """
         num_classes, probs = student.shape[1], student.detach()
         batch = prepared[indices].to(student)
         num_teachers = batch.shape[1]

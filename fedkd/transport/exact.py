@@ -24,7 +24,17 @@ class ExactTransport(Transport):
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the weighted sum of exact transport costs from the student to each teacher."""
+        """Return the weighted sum of exact transport costs from the student to each teacher.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, num_classes).
+            weights: Float32 teacher weights, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+
+        Returns:
+            Costs of shape (batch_size,), differentiable in ``student``.
+        """
         import ot  # noqa: PLC0415 (slow to import)
 
         a, b, cost = _normalized(student), _normalized(prepared[indices]), self.cost.cpu().numpy()
@@ -39,7 +49,15 @@ class ExactTransport(Transport):
 def exact_barycenter(probs: Tensor, weights: Tensor, cost: Tensor) -> Tensor:
     """Solve argmin_q Σ_k w_k OT(q, p_k) by one linear program per sample (Agueh and Carlier, 2011).
 
-    Shapes are as in :func:`fedkd.transport.barycenter.barycenter`. Ties are broken arbitrarily.
+    Ties are broken arbitrarily.
+
+    Args:
+        probs: Distributions p (renormalized), shape (num_samples, num_teachers, num_classes).
+        weights: Teacher weights w (renormalized), shape (num_samples, num_teachers).
+        cost: Ground cost, shape (num_classes, num_classes).
+
+    Returns:
+        Float64 barycenters, shape (num_samples, num_classes).
     """
     import ot  # noqa: PLC0415 (slow to import)
 

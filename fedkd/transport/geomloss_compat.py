@@ -21,12 +21,23 @@ MIN_DISTANCE = 1e-4
 
 
 def geomloss_cost(points: Tensor) -> Tensor:
-    """Return pairwise Euclidean distances clamped to at least 1e-4, including the diagonal."""
+    """Return pairwise Euclidean distances clamped to at least 1e-4, including the diagonal.
+
+    Args:
+        points: Class coordinates, shape (num_classes, dim).
+
+    Returns:
+        The ground cost, shape (num_classes, num_classes).
+    """
     return torch.cdist(points, points).clamp(min=MIN_DISTANCE)
 
 
 def geomloss_schedule(points: Tensor) -> tuple[float, ...]:
-    """Return the ε-scaling schedule, halving from the bounding box diagonal down to the blur."""
+    """Return the ε-scaling schedule, halving from the bounding box diagonal down to the blur.
+
+    Args:
+        points: Class coordinates, shape (num_classes, dim).
+    """
     box = points.max(dim=0).values - points.min(dim=0).values
     diameter = float(box.norm())
     steps = np.exp(np.arange(np.log(diameter), np.log(BLUR), np.log(0.5)))
@@ -36,7 +47,17 @@ def geomloss_schedule(points: Tensor) -> tuple[float, ...]:
 def geomloss_solve(
     a: Tensor, b: Tensor, cost: Tensor, schedule: tuple[float, ...]
 ) -> tuple[Tensor, Tensor]:
-    """Return the dual potential f and the cost for marginals of shape (num_pairs, num_classes)."""
+    """Run GeomLoss's symmetric Sinkhorn iterations, one for each ε of a schedule.
+
+    Args:
+        a: Source distributions, shape (num_pairs, num_classes).
+        b: Target distributions, shape (num_pairs, num_classes).
+        cost: Output of :func:`geomloss_cost`, shape (num_classes, num_classes).
+        schedule: Output of :func:`geomloss_schedule`.
+
+    Returns:
+        The dual potential f, shape (num_pairs, num_classes), and the cost, shape (num_pairs,).
+    """
     log_a, log_b, transposed = _log(a), _log(b), cost.T
     g = softmin(log_a, transposed, schedule[0])
     f = softmin(log_b, cost, schedule[0])

@@ -69,7 +69,11 @@ class GibbsKernel:
         return self.kernel32 if coarse and self.kernel32 is not None else self.kernel64
 
     def packed(self, like: Tensor) -> PackedKernel:
-        """Return the Gibbs kernel packed for compiled Sinkhorn, in the dtype of ``like``."""
+        """Return the Gibbs kernel packed for compiled Sinkhorn.
+
+        Args:
+            like: A tensor of any shape with the desired dtype, float32 or float64.
+        """
         if like.dtype not in self._packed:
             kernel = self.kernel32 if like.dtype == torch.float32 else self.kernel64
             self._packed[like.dtype] = _pack(kernel)
@@ -77,7 +81,11 @@ class GibbsKernel:
 
 
 def gibbs_kernel(cost: Tensor, epsilon: float) -> GibbsKernel:
-    """Precompute the Gibbs kernel of a ground cost, with ``epsilon`` in units of the cost.
+    """Precompute the Gibbs kernel exp(−C/ε) of a ground cost.
+
+    Args:
+        cost: Ground cost C, shape (num_classes, num_classes).
+        epsilon: Entropic regularization ε, in units of the cost.
 
     Raises:
         ValueError: Unless ``cost`` is a finite, non-negative square matrix and ``epsilon`` > 0.

@@ -17,8 +17,13 @@ class RectangularTransport(Transport):
     """Transport to teachers whose classes lie at the centers of groups of student classes.
 
     The centers are appended to the support, where the student has no mass, so every square solver
-    applies, including the closed form on a line. ``build`` creates that solver from its cost, and
-    ``groups`` holds one label set per teacher; see :mod:`fedkd.aggregation.label_sets`.
+    applies, including the closed form on a line.
+
+    Args:
+        cost: Distances between the student's classes, shape (num_classes, num_classes).
+        groups: One label set per teacher, shape (num_teachers, num_classes); see
+            :mod:`fedkd.aggregation.label_sets`.
+        build: Creates the square solver from the cost on the extended support.
     """
 
     def __init__(
@@ -36,7 +41,14 @@ class RectangularTransport(Transport):
         self._columns, self._width = torch.tensor(columns), len(support)
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Move each group's mass in (num_samples, num_teachers, num_classes) to its center."""
+        """Move the mass of each group of classes to its center.
+
+        Args:
+            targets: Teacher probabilities, shape (num_samples, num_teachers, num_classes).
+
+        Returns:
+            The square solver's input, shape (num_samples, num_teachers, width).
+        """
         columns = self._columns.to(targets.device).expand_as(targets)
         moved = targets.new_zeros(*targets.shape[:2], self._width).scatter_add(2, columns, targets)
         return self.square.prepare(moved)
@@ -44,6 +56,16 @@ class RectangularTransport(Transport):
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return Σ_k w_k OT(student, p_k; C_k) for each sample."""
+        """Return Σ_k w_k OT(student, p_k; C_k) for each sample.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, width).
+            weights: Float32 teacher weights, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+
+        Returns:
+            Costs of shape (batch_size,), differentiable in ``student``.
+        """
         padded = pad(student, (0, self._width - student.shape[1]))
         return self.square.sample_costs(padded, prepared, weights, indices)

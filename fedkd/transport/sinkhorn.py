@@ -50,10 +50,10 @@ def solve(
     first, and pairs that overflow are solved again in the log domain.
 
     Args:
-        a: Source distributions, float32 or float64, shape (num_pairs, num_classes).
-        b: Target distributions with the dtype of ``a``.
+        a: Source distributions, float32 or float64, shape (batch_size, num_classes).
+        b: Target distributions with the dtype of ``a``, shape (batch_size * n, num_classes).
         gibbs: Ground cost and regularization.
-        iterations: Maximum number of iterations.
+        iterations: Maximum number of Sinkhorn iterations.
         tolerance: Convergence threshold on each pair's L1 marginal error.
     """
     repeat = len(b) // max(1, len(a))
@@ -75,7 +75,13 @@ def solve(
 
 
 def attach_gradient(a: Tensor, value: Tensor | float, gradient: Tensor) -> Tensor:
-    """Return ``value`` as a scalar whose gradient in ``a`` is ``gradient`` (first order only)."""
+    """Return ``value`` as a scalar whose gradient in ``a`` is ``gradient`` (first order only).
+
+    Args:
+        a: The tensor to differentiate by, shape (batch_size, num_classes).
+        value: The value of the loss.
+        gradient: Its gradient, with the shape of ``a``.
+    """
     surrogate = torch.dot(a.reshape(-1), gradient.reshape(-1))
     return surrogate + (value - surrogate.detach())
 
@@ -96,7 +102,18 @@ def weighted_costs(student: Tensor, f: Tensor, value: Tensor, weights: Tensor) -
 
 
 def dual_value(a: Tensor, b: Tensor, f: Tensor, g: Tensor) -> Tensor:
-    """Return the optimal transport dual objective <a, f> + <b, g> for each pair of marginals."""
+    """Return the optimal transport dual objective <a, f> + <b, g> for each pair of marginals.
+
+    Args:
+        a: Source distributions, shape (batch_size, num_classes). Each row is shared by ``num_pairs
+            // batch_size`` consecutive pairs.
+        b: Target distributions, shape (num_pairs, num_classes).
+        f: Potentials of ``a``, shape (num_pairs, num_classes).
+        g: Potentials of ``b``, shape (num_pairs, num_classes).
+
+    Returns:
+        Values of shape (num_pairs,).
+    """
     shared = a[:, None] * f.view(len(a), -1, f.shape[1]) if len(a) else f[:, None]
     return shared.sum(dim=2).view(-1) + (b * g).sum(dim=1)
 

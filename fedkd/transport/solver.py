@@ -29,13 +29,30 @@ class ClosedFormTransport(Transport):
     matrix: Tensor
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Embed teacher probabilities in a space where L1 distance equals transport cost."""
+        """Embed teacher probabilities in a space where L1 distance equals transport cost.
+
+        Args:
+            targets: Teacher probabilities, shape (num_samples, num_teachers, num_classes).
+
+        Returns:
+            Embeddings of shape (num_samples, num_teachers, width).
+        """
         return (targets.double() @ self.matrix.to(targets.device)).to(targets.dtype)
 
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return weighted student-teacher transport costs, as L1 distances after a linear map."""
+        """Return weighted student-teacher transport costs, as L1 distances after a linear map.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, width).
+            weights: Float32 teacher weights, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+
+        Returns:
+            Costs of shape (batch_size,), differentiable in ``student``.
+        """
         embedded = (student @ self.matrix.to(student))[:, None]
         distances = (embedded - prepared[indices].to(student)).abs().sum(dim=2)
         return (weights[indices].to(student) * distances).sum(dim=1)
@@ -59,13 +76,30 @@ class EntropicTransport(Transport):
     stats: ConvergenceStats = field(default_factory=ConvergenceStats)
 
     def prepare(self, targets: Tensor) -> Tensor:
-        """Pad teacher probabilities to the SIMD width if compiled Sinkhorn will be used."""
+        """Pad teacher probabilities to the SIMD width if compiled Sinkhorn will be used.
+
+        Args:
+            targets: Teacher probabilities, shape (num_samples, num_teachers, num_classes).
+
+        Returns:
+            Probabilities of shape (num_samples, num_teachers, width), with width ≥ num_classes.
+        """
         return pad_marginals(targets, self.gibbs) if self._use_jit(targets) else targets
 
     def total_cost(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the batch's total optimal transport cost, in one Numba call if possible."""
+        """Return the batch's total optimal transport cost, in one Numba call if possible.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, width).
+            weights: Float32 teacher weights, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+
+        Returns:
+            A scalar, differentiable in ``student``.
+        """
         if self._use_jit(student) and len(indices):
             result = total_cost_compiled(
                 student.detach(),
@@ -85,7 +119,17 @@ class EntropicTransport(Transport):
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the weighted sum of entropic transport costs from the student to each teacher."""
+        """Return the weighted sum of entropic transport costs from the student to each teacher.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, width).
+            weights: Float32 teacher weights, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+
+        Returns:
+            Costs of shape (batch_size,), differentiable in ``student``.
+        """
         targets = prepared[indices][..., : student.shape[1]].to(student)
         flat = targets.reshape(-1, student.shape[1])
         solution = solve(
@@ -117,7 +161,17 @@ class GeomlossCompat(Transport):
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
     ) -> Tensor:
-        """Return the weighted sum of transport costs, matching GeomLoss's value and gradient."""
+        """Return the weighted sum of transport costs, matching GeomLoss's value and gradient.
+
+        Args:
+            student: Student probabilities, shape (batch_size, num_classes).
+            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, num_classes).
+            weights: Float32 teacher weights, shape (num_samples, num_teachers).
+            indices: Sample indices of the batch, int64, shape (batch_size,).
+
+        Returns:
+            Costs of shape (batch_size,), differentiable in ``student``.
+        """
         targets = prepared[indices].to(student)
         b = targets.reshape(-1, student.shape[1])
         a = student.detach().repeat_interleave(targets.shape[1], dim=0)
@@ -140,7 +194,8 @@ def build_transport(
 
     Args:
         ground_cost: Non-negative matrix with a zero diagonal, shape (num_classes, num_classes).
-        points: Points whose Euclidean distances are the cost. Only ``geomloss_compat`` needs them.
+        points: Points whose Euclidean distances are the cost, shape (num_classes, dim). Only
+            ``geomloss_compat`` needs them.
         solver: ``auto`` uses a closed form if :func:`l1_embedding` finds one, else Sinkhorn.
         epsilon: Entropic regularization, as a fraction of the largest cost.
         iterations: Maximum number of Sinkhorn iterations.
@@ -180,6 +235,12 @@ def l1_embedding(cost: Tensor) -> Tensor | None:
 
     Closed forms are detected for up to two classes, uniform costs (total variation) and distances
     on a line (the area between the CDFs; Peyré and Cuturi, 2019, section 2.6).
+
+    Args:
+        cost: Ground cost, shape (num_classes, num_classes).
+
+    Returns:
+        The float64 matrix M, shape (num_classes, width), or None.
     """
     cost = cost.double()
     num_classes, max_cost = len(cost), float(cost.max())

@@ -47,6 +47,18 @@ def init_scalings(
     """Initialize one Sinkhorn scaling vector and the off-diagonal kernel sums of the other.
 
     The guess assumes equidistant classes, with sums of √(mean_entry · (moved mass + mean_entry)).
+
+    Args:
+        typing: Numba's typing context, which callers do not pass.
+        marginal: Flat array of the marginals a.
+        marginal_at: Offset of this pair's row in ``marginal``.
+        other_marginal: Flat array of the marginals b.
+        other_at: Offset of this pair's row in ``other_marginal``.
+        mean_entry: Mean off-diagonal entry of the kernel.
+        scaling: State array that receives the scaling u.
+        sums: State array that receives the sums s.
+        at: Offset of the solver slot in the state arrays.
+        width: Length of a padded row.
     """
     size = types.intp
     signature = types.void(
@@ -133,6 +145,27 @@ def write_potentials(
 
     f = −ε log(s + v) and g = −ε (log(b/v) + log D), shifted so that f has mean 0, where D is the
     Gibbs kernel's diagonal. If b is 0, q + u replaces b/v. Overflow or underflow results in NaN.
+
+    Args:
+        typing: Numba's typing context, which callers do not pass.
+        s: State array of the off-diagonal sums (K − I) v.
+        q: State array of the off-diagonal sums (K − I)ᵀ u.
+        u: State array of the source scalings.
+        v: State array of the target scalings.
+        at: Offset of the solver slot in the state arrays.
+        a: Flat array of the source marginals.
+        a_at: Offset of this pair's row in ``a``.
+        b: Flat array of the target marginals.
+        b_at: Offset of this pair's row in ``b``.
+        padding: Mask that is 1 for padding and 0 for classes, shape (width,).
+        log_diagonal: Zero-padded log D, shape (width,).
+        epsilon: Entropic regularization ε, in units of the cost.
+        num_classes: Length of a row without its padding.
+        width: Length of a padded row.
+        f: Flat array that receives the potential of ``a``.
+        f_at: Offset of this pair's row in ``f``.
+        g: Flat array that receives the potential of ``b``.
+        g_at: Offset of this pair's row in ``g``.
     """
     size = types.intp
     rows = (s, q, u, v, size, a, size, b, size, padding, log_diagonal)

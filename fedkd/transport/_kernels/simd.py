@@ -39,7 +39,15 @@ ROOT_HALF_BITS, MANTISSA_BITS = 0x3F3504F3, 23
 def data_pointers(
     context: Any, builder: Any, sig: Any, args: Sequence[Any], which: Sequence[int]
 ) -> list[Any]:
-    """Return the data pointers of an intrinsic's array arguments at the positions ``which``."""
+    """Return the data pointers of an intrinsic's array arguments.
+
+    Args:
+        context: Numba's code generation context.
+        builder: The LLVM IR builder.
+        sig: The intrinsic's Numba signature.
+        args: The LLVM values of all its arguments.
+        which: Positions of the arrays in ``args``.
+    """
     return [context.make_array(sig.args[k])(context, builder, args[k]).data for k in which]
 
 

@@ -55,8 +55,18 @@ def solve_compiled(
 ) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
     """Solve a batch of entropic optimal transport problems with Numba-compiled Sinkhorn.
 
-    ``kernel`` is the kernel of ``gibbs`` in the dtype of the marginals. Returns the fields of
-    :class:`~fedkd.transport.sinkhorn.SinkhornOutput`, with NaN for pairs that overflow.
+    Args:
+        a: Source distributions, shape (batch_size, num_classes).
+        b: Target distributions, shape (batch_size * num_teachers, num_classes). Each row of ``a``
+            is paired with ``num_teachers`` consecutive rows.
+        gibbs: Ground cost and regularization.
+        kernel: The kernel of ``gibbs`` in the marginals' dtype, shape (num_classes, num_classes).
+        iterations: Maximum number of Sinkhorn iterations.
+        tolerance: Convergence threshold on each pair's L1 marginal error.
+
+    Returns:
+        The fields of :class:`~fedkd.transport.sinkhorn.SinkhornOutput`, with NaN for pairs that
+        overflow.
     """
     packed, num_pairs, num_classes = gibbs.packed(kernel), len(b), len(gibbs.cost)
     num_teachers = max(1, num_pairs // max(1, len(a)))
@@ -88,7 +98,15 @@ def solve_compiled(
 
 
 def pad_marginals(targets: Tensor, gibbs: GibbsKernel) -> Tensor:
-    """Cast targets to float32 and pad them to the SIMD width for :func:`total_cost_compiled`."""
+    """Cast targets to float32 and pad them to the SIMD width for :func:`total_cost_compiled`.
+
+    Args:
+        targets: Teacher probabilities, shape (..., num_classes).
+        gibbs: Ground cost and regularization.
+
+    Returns:
+        Zero-padded probabilities, shape (..., width).
+    """
     check_shape("targets", targets.shape, (*targets.shape[:-1], len(gibbs.cost)))
     flat = targets.float().reshape(-1, targets.shape[-1]).contiguous()
     width = len(gibbs.packed(flat).padding)
@@ -108,9 +126,18 @@ def total_cost_compiled(
 ) -> tuple[float, Tensor, int] | None:
     """Compute a batch's weighted student-teacher transport cost with Numba-compiled Sinkhorn.
 
-    The student probabilities ``a``, the padded ``targets`` and ``weights`` must be float32, and the
-    last two contiguous. Returns the total cost, its gradient in ``a`` and the number of converged
-    pairs, or None if any pair overflows.
+    Args:
+        a: Float32 student probabilities, shape (batch_size, num_classes).
+        targets: Output of :func:`pad_marginals`, shape (num_samples, num_teachers, width).
+        weights: Contiguous float32 teacher weights, shape (num_samples, num_teachers).
+        indices: Sample indices of the batch, int64, shape (batch_size,).
+        gibbs: Ground cost and regularization.
+        iterations: Maximum number of Sinkhorn iterations.
+        tolerance: Convergence threshold on each pair's L1 marginal error.
+
+    Returns:
+        The total cost, its gradient in ``a`` and the number of converged pairs, or None if any pair
+        overflows.
     """
     packed, gradient = gibbs.packed(a), torch.zeros_like(a)
     check_shape("indices", indices.shape, (len(a),))

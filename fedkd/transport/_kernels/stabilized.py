@@ -32,7 +32,20 @@ EXP_DIVISOR = 4096.0  # exp(z) = exp(z/4096)^4096, twelve squarings
 def solve_stabilized(
     a: Tensor, b: Tensor, cost: Tensor, epsilon: float, *, iterations: int, tolerance: float
 ) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Return the float64 potentials f and g, iteration counts and L1 marginal errors."""
+    """Solve a batch of transport problems in float64, with ε-scaling for small ε.
+
+    Args:
+        a: Source distributions, shape (num_pairs, num_classes).
+        b: Target distributions, shape (num_pairs, num_classes).
+        cost: Ground cost, shape (num_classes, num_classes).
+        epsilon: Entropic regularization, in units of the cost.
+        iterations: Maximum number of Sinkhorn iterations.
+        tolerance: Convergence threshold on each pair's L1 marginal error.
+
+    Returns:
+        The potentials f and g, shape (num_pairs, num_classes), and the iteration counts and L1
+        marginal errors, shape (num_pairs,).
+    """
     check_shape("cost", cost.shape, (len(cost), len(cost)))
     check_shape("a", a.shape, (len(a), len(cost)))
     check_shape("b", b.shape, (len(a), len(cost)))
