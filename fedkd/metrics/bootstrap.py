@@ -40,7 +40,14 @@ class BayesianBootstrap:
     coordinates: Float64Array | None
 
     def replicate(self, probs: FloatArray) -> Replicates:
-        """Compute each metric of ``probs`` (num_samples, num_classes) once per resample."""
+        """Compute each metric once per resample.
+
+        Args:
+            probs: Predictions on the test set, shape (num_samples, num_classes).
+
+        Returns:
+            Values of shape (num_resamples,) by metric name.
+        """
         indices, y_true = np.arange(len(self.y_true)), self.y_true
         predicted, likelihood = probs.argmax(axis=1), probs[indices, y_true].astype(np.float64)
         correct = (predicted == y_true).astype(np.float64)
@@ -80,7 +87,14 @@ class BayesianBootstrap:
 def make_bootstrap(
     y_true: Int64Array, cost: Float64Array, coordinates: Float64Array | None, seed: int = 0
 ) -> BayesianBootstrap:
-    """Draw bootstrap weights, which depend only on the test set size and the seed."""
+    """Draw bootstrap weights, which depend only on the test set size and the seed.
+
+    Args:
+        y_true: True labels, shape (num_samples,).
+        cost: Ground cost for ``w1``, shape (num_classes, num_classes).
+        coordinates: Optional class coordinates for ``semantic_distance``, shape (num_classes, dim).
+        seed: Seed for the weights. Models scored with the same weights can be compared pairwise.
+    """
     num_resamples = int(np.clip(MAX_FLOATS // len(y_true), 20, NUM_RESAMPLES))
     weights = np.random.default_rng(seed).standard_exponential(
         (len(y_true), num_resamples), np.float32

@@ -34,7 +34,15 @@ class CalibrationCurve:
 
 
 def negative_log_likelihood(probs: Float64Array, y_true: Int64Array) -> float:
-    """Compute the mean negative log-likelihood in nats, with probabilities floored at 1e-12."""
+    """Compute the mean negative log-likelihood in nats, with probabilities floored at 1e-12.
+
+    Args:
+        probs: Predicted probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
+
+    Raises:
+        DataError: If there are no samples, a label is out of range, or the shapes do not match.
+    """
     check_predictions(probs, y_true)
     return float(np.mean(-np.log(np.maximum(probs[np.arange(len(y_true)), y_true], PROB_FLOOR))))
 
@@ -42,7 +50,19 @@ def negative_log_likelihood(probs: Float64Array, y_true: Int64Array) -> float:
 def calibration_curve(
     probs: Float64Array, y_true: Int64Array, num_bins: int = NUM_BINS
 ) -> CalibrationCurve:
-    """Return the bins of a reliability diagram (Guo et al., ICML 2017, section 2)."""
+    """Return the bins of a reliability diagram (Guo et al., ICML 2017, section 2).
+
+    Args:
+        probs: Predicted probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
+        num_bins: Number of equally wide confidence bins on [0, 1].
+
+    Returns:
+        The size, mean confidence and accuracy of each bin. The means of an empty bin are NaN.
+
+    Raises:
+        DataError: If there are no samples, a label is out of range, or the shapes do not match.
+    """
     check_predictions(probs, y_true)
     edges = np.linspace(0.0, 1.0, num_bins + 1)
     confidence = probs.max(axis=1)
@@ -61,7 +81,16 @@ def calibration_curve(
 def expected_calibration_error(
     probs: Float64Array, y_true: Int64Array, num_bins: int = NUM_BINS
 ) -> float:
-    """Compute ECE = Σ_b (n_b / n) |accuracy_b − confidence_b| (Guo et al., ICML 2017, eq. 3)."""
+    """Compute ECE = Σ_b (n_b / n) |accuracy_b − confidence_b| (Guo et al., ICML 2017, eq. 3).
+
+    Args:
+        probs: Predicted probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
+        num_bins: Number of equally wide confidence bins on [0, 1].
+
+    Raises:
+        DataError: If there are no samples, a label is out of range, or the shapes do not match.
+    """
     diagram = calibration_curve(probs, y_true, num_bins)
     present = diagram.counts > 0
     gap = np.abs(diagram.accuracy[present] - diagram.confidence[present])

@@ -89,7 +89,16 @@ def score_by_client(
 ) -> dict[str, Any]:
     """Apply :func:`compute_scores` to all samples and, under the key "clients", to each client's.
 
-    ``owner`` gives each sample's index into ``clients``. Clients named "" are skipped.
+    Args:
+        probs: Predicted probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
+        owner: Each sample's index into ``clients``, shape (num_samples,).
+        clients: Client names. Clients named "" and clients without samples are skipped.
+        cost: Ground cost for ``w1``, shape (num_classes, num_classes).
+        coordinates: Optional class coordinates for ``semantic_distance``, shape (num_classes, dim).
+
+    Raises:
+        DataError: If there are no samples, a label is out of range, or the shapes do not match.
     """
     by_client = {}
     for index, client in enumerate(clients):
@@ -104,7 +113,10 @@ def distillation_gap(
 ) -> dict[str, float]:
     """Return the teacher ensemble's accuracy and macro-F1 minus the student's.
 
-    ``ensemble`` and ``student`` are test-set probabilities of shape (num_samples, num_classes).
+    Args:
+        ensemble: The ensemble's test-set probabilities, shape (num_samples, num_classes).
+        student: The student's test-set probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
     """
     y_ensemble, y_student = ensemble.argmax(axis=1), student.argmax(axis=1)
     gaps = (
@@ -114,7 +126,12 @@ def distillation_gap(
 
 
 def accuracy(y_true: Int64Array, y_pred: Int64Array) -> float:
-    """Compute the fraction of correctly predicted labels."""
+    """Compute the fraction of correctly predicted labels.
+
+    Args:
+        y_true: True labels, shape (num_samples,).
+        y_pred: Predicted labels, shape (num_samples,).
+    """
     return float(np.mean(y_true == y_pred))
 
 
@@ -122,6 +139,10 @@ def macro_f1(y_true: Int64Array, y_pred: Int64Array) -> float:
     """Compute the mean over classes of F1 = 2 TP / (2 TP + FP + FN).
 
     As in scikit-learn, the mean covers the classes that occur in ``y_true`` or ``y_pred``.
+
+    Args:
+        y_true: True labels, shape (num_samples,).
+        y_pred: Predicted labels, shape (num_samples,).
     """
     num_classes = int(max(y_true.max(), y_pred.max())) + 1
     true_positives = np.bincount(y_true[y_true == y_pred], minlength=num_classes)
@@ -133,7 +154,13 @@ def macro_f1(y_true: Int64Array, y_pred: Int64Array) -> float:
 def per_class_scores(
     y_true: Int64Array, y_pred: Int64Array, names: Sequence[str]
 ) -> dict[str, dict[str, float]]:
-    """Compute precision, recall, F1 and support by class name. Undefined ratios are 0."""
+    """Compute precision, recall, F1 and support by class name. Undefined ratios are 0.
+
+    Args:
+        y_true: True labels, shape (num_samples,).
+        y_pred: Predicted labels, shape (num_samples,).
+        names: Class names, in the order of their indices.
+    """
     true_positives, support, predicted = (
         np.bincount(labels, minlength=len(names))
         for labels in (y_true[y_true == y_pred], y_true, y_pred)

@@ -18,10 +18,16 @@ TOLERANCE = 1e-6
 
 
 def match_entropy(probs: Float64Array, entropy: float) -> tuple[Float64Array, bool]:
-    """Sharpen or flatten ``probs`` (num_samples, num_classes) to a mean entropy in nats.
+    """Sharpen or flatten probabilities to a given mean entropy.
 
     Entropy decreases with the exponent, which is found by bisection and clamped to [1e-3, 1e3].
-    Returns the new probabilities and whether they reach the entropy.
+
+    Args:
+        probs: Probabilities, shape (num_samples, num_classes).
+        entropy: The target mean entropy, in nats.
+
+    Returns:
+        The new probabilities, with the shape of ``probs``, and whether they reach the entropy.
     """
     probs = np.asarray(probs, np.float64)
     low, high = np.log(MIN_POWER), np.log(MAX_POWER)
@@ -36,14 +42,23 @@ def match_entropy(probs: Float64Array, entropy: float) -> tuple[Float64Array, bo
 
 
 def sharpen(probs: Float64Array, power: float) -> Float64Array:
-    """Raise probabilities to ``power`` and renormalize each row. Zeros stay zero."""
+    """Raise probabilities to ``power`` and renormalize each row. Zeros stay zero.
+
+    Args:
+        probs: Probabilities, shape (num_samples, num_classes).
+        power: A positive exponent. Above 1 it sharpens, and below 1 it flattens.
+    """
     with np.errstate(divide="ignore"):
         logs: Float64Array = power * np.log(probs)
     return softmax(logs)
 
 
 def mean_entropy(probs: Float64Array) -> float:
-    """Compute the mean entropy −Σ p log p of the rows in nats, with 0 log 0 = 0."""
+    """Compute the mean entropy −Σ p log p of the rows in nats, with 0 log 0 = 0.
+
+    Args:
+        probs: Probabilities, shape (num_samples, num_classes).
+    """
     return float(
         -np.where(probs > 0, probs * np.log(np.where(probs > 0, probs, 1)), 0).sum(1).mean()
     )
