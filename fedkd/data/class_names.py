@@ -55,7 +55,13 @@ def filter_class_names(names: tuple[str, ...], keep: tuple[str, ...] | None) -> 
 def merge_coordinates(
     sources: Sequence[Source], kind: str, rename: Mapping[str, str], names: Sequence[str]
 ) -> tuple[Points | None, tuple[str, ...]]:
-    """Merge the ordinal "values" or "coordinates" (``kind``) that data sources assign to classes.
+    """Merge the positions that data sources assign to their classes.
+
+    Args:
+        sources: The data sources, with their original class names.
+        kind: "values" for ordinal values, or "coordinates".
+        rename: Maps original class names to merged ones.
+        names: The merged class names that need a position.
 
     Returns:
         The position of each class in ``names``, or None unless each has exactly one after

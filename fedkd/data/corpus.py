@@ -61,7 +61,13 @@ def load_corpus(
 
     Classes are renamed first, then filtered by ``labels.keep``. A source without a test split gets
     a stratified one of ``data.test_size``. Finally, the training set is subsampled to
-    ``data.max_samples``. If the sources have a split ``extra_split``, it is read too.
+    ``data.max_samples``.
+
+    Args:
+        data: The ``[data]`` settings, which name the sources and their columns.
+        labels_config: The ``[labels]`` settings, which rename and filter classes.
+        seed: Seed for the test split, subsampling and synthetic vector datasets.
+        extra_split: A further split to read if the sources have it, such as the server's.
 
     Raises:
         DataError: If a source, column or class does not match the configuration.
@@ -162,7 +168,13 @@ def load_labeled(
 ) -> tuple[Samples, tuple[str, ...]]:
     """Read the training split of server or calibration data, and return it with any warnings.
 
-    Labels are encoded as indices into ``names``. The domain column is read if ``domains`` is set.
+    Args:
+        source: A single data source, written as in ``data.source``.
+        data: The ``[data]`` settings, which name the columns.
+        labels_config: The ``[labels]`` settings, which rename and filter classes.
+        names: Class names. Labels are encoded as indices into them.
+        spec: The input type and schema that the samples must conform to.
+        domains: Whether to read the domain column.
 
     Raises:
         DataError: If the source has classes outside ``names`` and ``labels.keep`` is not set.

@@ -92,6 +92,13 @@ def split_federation(
 
     The result is deterministic and cached until an input file changes. Do not modify its arrays.
 
+    Args:
+        data: The ``[data]`` settings, which name the sources and their columns.
+        labels_config: The ``[labels]`` settings, which rename and filter classes.
+        clients: The number of clients and their partitioning scheme.
+        seed: Seed for all splits and the partition.
+        server: The settings of the server's labeled data, if it has any.
+
     Raises:
         DataError: If a source, column, class or client does not match the configuration.
     """

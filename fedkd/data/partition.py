@@ -37,6 +37,15 @@ def partition(
     The result depends on sample content and the seed, but not on the order of samples, sources or
     ``clients.names``. Each client's test set follows the distribution of its training set.
 
+    Args:
+        private: The training samples that belong to clients.
+        test: The test set.
+        clients: The number of clients and their partitioning scheme.
+        seed: Seed for the partition.
+
+    Returns:
+        Each client's name and its indices into ``private`` and ``test``.
+
     Raises:
         DataError: If a client would have no training samples, or a domain is missing.
     """
@@ -68,6 +77,16 @@ def partition_test_set(
 
     Each class is split in proportion to the clients' training samples of that class, or to their
     training set sizes if no client has the class.
+
+    Args:
+        private: The training samples of all clients.
+        train_indices: For each client, its indices into ``private``, shape (num_train,).
+        test: The test set.
+        pool: The indices into ``test`` to distribute, shape (pool_size,).
+        seed: Seed for the order in which test samples are assigned.
+
+    Returns:
+        For each client, its sorted indices into ``test``, shape (num_test,).
     """
     assigned: list[list[int]] = [[] for _ in train_indices]
     order = pool[hash_order(test.select(pool), seed, "partition-test")]

@@ -72,9 +72,19 @@ def partition_indices(private: Samples, clients: ClientsConfig, seed: int) -> li
 def apply_partitioner(
     partitioner: Any, columns: Mapping[str, str], samples: Samples, count: int
 ) -> Int64Array:
-    """Return each sample's client index (-1 if none) under a flwr-datasets ``Partitioner``.
+    """Assign samples to clients with a flwr-datasets ``Partitioner``.
 
-    ``columns`` gives the names under which it sees the "text", "label" and "domain" of ``samples``.
+    Args:
+        partitioner: The partitioner, which is copied rather than modified.
+        columns: The column names under which it sees the "text", "label" and "domain" of a sample.
+        samples: The samples to assign.
+        count: The expected number of partitions.
+
+    Returns:
+        Each sample's client index, or -1 if it has none, shape (num_samples,).
+
+    Raises:
+        ArgumentError: If the partitioner fails, or does not create ``count`` disjoint partitions.
     """
     from datasets import Dataset  # noqa: PLC0415  # slow import
 

@@ -42,7 +42,12 @@ class Samples:
 
     @classmethod
     def of(cls, inputs: Inputs, label: Int64Array | Sequence[int] | None = None) -> Samples:
-        """Create samples without domains and, by default, without labels."""
+        """Create samples without domains and, by default, without labels.
+
+        Args:
+            inputs: The unlabeled samples.
+            label: Their class indices, shape (num_samples,). The default is -1, meaning unlabeled.
+        """
         labels = np.asarray([-1] * len(inputs) if label is None else label, np.int64)
         return cls(inputs, labels, ("",) * len(inputs))
 
@@ -56,7 +61,7 @@ class Samples:
         write_dataset(path, self.inputs, label=self.label.tolist())
 
     def select(self, indices: Int64Array | Sequence[int]) -> Samples:
-        """Return the samples at ``indices``, in that order."""
+        """Return the samples at ``indices``, shape (num_selected,), in that order."""
         rows = np.asarray(indices, dtype=np.int64)
         domain = tuple([self.domain[row] for row in rows.tolist()])
         return Samples(self.inputs[rows], self.label[rows], domain)
@@ -116,7 +121,14 @@ def format_truncated(items: Sequence[object]) -> str:
 
 
 def unknown_name_error(noun: str, key: str, name: str, choices: Collection[str]) -> DataError:
-    """Build the error for a column, class, split or domain name that is not in ``choices``."""
+    """Build the error for a name that does not exist, with the closest match as a suggestion.
+
+    Args:
+        noun: What the name refers to, such as "column", "class", "split" or "domain".
+        key: The setting that contains the name.
+        name: The unknown name.
+        choices: The names that exist.
+    """
     message = f"$key refers to $value, but there is no such {noun}."
     hint = f"Available: {', '.join(choices) or 'none'}."
     return DataError(message, key=key, value=name, suggestion=closest(name, choices), hint=hint)

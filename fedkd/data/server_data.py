@@ -60,6 +60,14 @@ def split_server_data(
 ) -> ServerSplit:
     """Sample the server's labeled data by content hash, and remove it from the private data.
 
+    Args:
+        corpus: All splits of the scenario's data.
+        transfer_split: The transfer set, which the server's data avoids, and the private data.
+        data: The ``[data]`` settings, which name the columns of a separate source.
+        labels_config: The ``[labels]`` settings, which rename and filter its classes.
+        server: The source or split, domain and maximum size of the server's data.
+        seed: Seed for the sample.
+
     Raises:
         DataError: If the split or domain does not exist, or has fewer samples than classes.
     """

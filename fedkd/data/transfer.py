@@ -97,7 +97,17 @@ def duplicate_keys(dataset: Samples) -> set[str]:
 def unique_indices(
     dataset: Samples, seed: int, excluded: Mapping[str, Samples], purpose: str = "transfer"
 ) -> tuple[list[int], dict[str, int]]:
-    """Shuffle the indices of distinct samples, omitting and counting those in each other set."""
+    """Shuffle the indices of distinct samples, omitting and counting those in each other set.
+
+    Args:
+        dataset: The candidate samples.
+        seed: Seed for the order.
+        excluded: Sets whose samples must be omitted, by name.
+        purpose: Name of the random stream, so that different selections are independent.
+
+    Returns:
+        The shuffled indices into ``dataset``, and the size of each non-empty overlap by name.
+    """
     keys, first = dataset.inputs.duplicate_keys(), dict[str, int]()
     for index in hash_order(dataset, seed, purpose).tolist():
         first.setdefault(keys[index], index)

@@ -17,6 +17,12 @@ def join_context(
     Empty texts stay empty and are never used as context. Rows may be in any order, and ties between
     turn numbers are broken by row order.
 
+    Args:
+        texts: The utterance of each row.
+        dialogues: The dialogue ID of each row.
+        turns: The turn number of each row, as written in the file.
+        count: Maximum number of previous turns to append.
+
     Returns:
         The joined texts, and the indices of rows without a dialogue ID or turn number.
     """

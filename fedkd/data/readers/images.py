@@ -27,7 +27,17 @@ def find_images(folder: Path) -> Iterator[str]:
 def read_image_folder(
     folder: Path, origin: str, columns: ColumnNames, metadata: Mapping[str, Sequence[Any]]
 ) -> RawTable:
-    """Read the columns "image" and "label", or "image" and those of the ``metadata`` file."""
+    """Read the columns "image" and "label", or "image" and those of the ``metadata`` file.
+
+    Args:
+        folder: Directory of images. Without metadata, its subdirectories name the classes.
+        origin: Name to show in messages instead of the path.
+        columns: Columns to read.
+        metadata: The metadata file's cells by column, including "file_name", or empty if none.
+
+    Raises:
+        DataError: If a required column is missing.
+    """
     if cells := dict(metadata):
         ColumnNames(inputs=("file_name",)).find(list(cells), f"the metadata of {origin}")
     files = cells.pop("file_name") if cells else list(find_images(folder))

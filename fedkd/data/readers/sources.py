@@ -160,9 +160,13 @@ def _data_files(folder: Path) -> list[Path]:
 def read_source(
     resolved: ResolvedSource, columns: ColumnNames, splits: Sequence[str], seed: int = 0
 ) -> Source:
-    """Read the available ``splits`` of a data source. ``splits`` must include "train".
+    """Read some splits of a data source.
 
-    ``seed`` only affects the synthetic vector datasets.
+    Args:
+        resolved: The source and the location of its files.
+        columns: Columns to read.
+        splits: Splits to read if they exist. They must include "train".
+        seed: Seed for the synthetic vector datasets. Other sources ignore it.
 
     Raises:
         DataError: If the source cannot be downloaded or read, or a column is missing.
@@ -194,7 +198,13 @@ def read_source(
 def read_table(
     path: Path, origin: str, columns: ColumnNames, class_names: Sequence[str] | None = None
 ) -> tuple[Table, tuple[str, ...]]:
-    """Read a single data file, called ``origin`` in messages, and return it with any warnings.
+    """Read a single data file, and return it with any warnings.
+
+    Args:
+        path: The data file.
+        origin: Name to show in messages instead of the path, which may be confidential.
+        columns: Columns to read.
+        class_names: The valid labels, or None to accept any.
 
     Raises:
         DataError: If the file is unreadable or has invalid rows, such as rows with a label outside

@@ -24,7 +24,11 @@ _PANDAS_INDEX = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
 
 
 def to_python_values(values: GenericArray) -> list[Any]:
-    """Convert a 1-D array to a list, keeping a float32 0.1 as 0.1 rather than 0.10000000149."""
+    """Convert a 1-D array to a list, keeping a float32 0.1 as 0.1 rather than 0.10000000149.
+
+    Args:
+        values: One column, shape (num_rows,).
+    """
     if values.dtype.kind == "f" and values.dtype.itemsize < float64().itemsize:
         return [float(str(value)) for value in values]
     return list(values.tolist())

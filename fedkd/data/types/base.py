@@ -47,7 +47,7 @@ class Inputs(Sequence[Any], Digestible):
 
     @abstractmethod
     def select(self, indices: Int64Array) -> Self:
-        """Return the samples at ``indices``, which may repeat or be empty."""
+        """Return the samples at ``indices``, shape (num_selected,). They may repeat or be empty."""
 
     @abstractmethod
     def concat(self, others: Sequence[Self]) -> Self:

@@ -94,7 +94,7 @@ class Images(Inputs):
         return _decode(self._entries[index].read())
 
     def select(self, indices: Int64Array) -> Self:
-        """Return a view of the images at ``indices``."""
+        """Return a view of the images at ``indices``, shape (num_selected,)."""
         return type(self)([self._entries[index] for index in indices.tolist()])
 
     def concat(self, others: Sequence[Self]) -> Self:

@@ -34,7 +34,14 @@ class StoredDataset(TypedDict):
 def write_dataset(
     path: Path, inputs: Inputs, keys: Sequence[str] | None = None, **columns: Sequence[Any]
 ) -> None:
-    """Write inputs with further per-sample ``columns``, and ``keys`` instead of their own."""
+    """Write a dataset for :func:`load_dataset`.
+
+    Args:
+        path: The file of rows. Inputs other than texts go into an ``.inputs`` file next to it.
+        inputs: The samples.
+        keys: One string per sample to store instead of its content key, or instead of its text.
+        **columns: Further columns, such as ``label``, with one value per sample.
+    """
     if not (is_text := type(inputs) is Texts):
         with atomic_open(path.with_suffix(INPUTS_SUFFIX)) as file:
             _write(inputs, file)

@@ -51,7 +51,17 @@ class TableRows(Inputs):
     def from_columns(
         cls, columns: Mapping[str, Any], origin: str, root: Path | None, *, infer: bool = True
     ) -> Self:
-        """Read cells with :func:`parse_column`. A sole column of vectors is read as an array."""
+        """Read cells with :func:`parse_column`. A sole column of vectors is read as an array.
+
+        Args:
+            columns: Equally long sequences of cells by column name.
+            origin: Name of the file or argument, for error messages.
+            root: Unused, because tables do not refer to other files.
+            infer: Whether to detect numeric columns from their cells; see :func:`parse_column`.
+
+        Raises:
+            DataError: If a column has nested values.
+        """
         first, *others = columns.values()
         if not others and np.asarray(first, object).ndim == 2:
             return cls.from_python(first, origin)
@@ -140,7 +150,7 @@ class TableRows(Inputs):
         return tuple(array.item(index) for array in self._arrays().values())
 
     def select(self, indices: Int64Array) -> Self:
-        """Return the rows at ``indices``."""
+        """Return the rows at ``indices``, shape (num_selected,)."""
         return replace(self, numbers=self.numbers[indices], categories=self.categories[indices])
 
     def concat(self, others: Sequence[Self]) -> Self:
