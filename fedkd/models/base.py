@@ -105,7 +105,12 @@ class Classifier(Protocol):
         """Convert samples to model inputs, which classifiers with one featurizer can share."""
 
     def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, class names and a model card for :meth:`TrainableModel.load`."""
@@ -256,7 +261,15 @@ class EstimatorModel(ModelConfig):
     def fit(
         self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
     ) -> Classifier:
-        """Train a classifier on class indices, shape (num_samples,), which may omit classes."""
+        """Train a classifier on hard labels.
+
+        Args:
+            inputs: The client's private training samples.
+            label: Their class indices, shape (num_samples,). Some classes may be absent.
+            num_classes: Number of classes that the classifier must predict.
+            public: The transfer set, for preprocessing that must not be fit on private data.
+            seed: Seed for the estimator.
+        """
 
     @classmethod
     @abstractmethod

@@ -23,7 +23,13 @@ MULTILINGUAL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 def measure_text_loss(
     role: str, model: ModelConfig, train: Sequence[str], other: Sequence[str]
 ) -> Iterator[Notice]:
-    """Measure the text loss of a model that trains on ``train`` and predicts on ``other``.
+    """Measure how much text a model loses, on a sample of up to 500 texts.
+
+    Args:
+        role: The model's name in the notice, such as "teacher" or "student".
+        model: The model's settings.
+        train: Texts that it trains on, which define the vocabulary of a bag of words.
+        other: Texts that it predicts on.
 
     Yields:
         At most one notice, with the code ``text_loss`` if it is a warning. Its details are the

@@ -19,8 +19,13 @@ from fedkd.models.inputs import VectorInputs
 class Head(nn.Module):
     """A linear classifier, or a ReLU network with the nonzero ``hidden_sizes``.
 
-    With ``layer_norm``, inputs are normalized so that one learning rate works for every encoder.
     The output layer is initialized last, so the hidden layers do not depend on its size.
+
+    Args:
+        dim: Number of input features.
+        hidden_sizes: Widths of the hidden layers. Zeros are skipped.
+        num_classes: Number of output logits.
+        layer_norm: Whether to normalize inputs, so that one learning rate works for every encoder.
     """
 
     def __init__(
@@ -36,12 +41,12 @@ class Head(nn.Module):
             nn.init.zeros_(self.out.weight)
 
     def forward(self, vectors: Tensor) -> Tensor:
-        """Map features to logits, shape (batch_size, num_classes)."""
+        """Map features, shape (batch_size, dim), to logits, shape (batch_size, num_classes)."""
         logits: Tensor = self.out(self.hidden(self.standardize(vectors)))
         return logits
 
     def standardize(self, vectors: Tensor) -> Tensor:
-        """Return the input of the first linear layer."""
+        """Map features, shape (batch_size, dim), to the first linear layer's input."""
         return F.layer_norm(vectors, vectors.shape[-1:]) if self.layer_norm else vectors
 
 
@@ -65,7 +70,12 @@ class FeatureClassifier(ABC):
         return VectorInputs(self.embed(samples))
 
     def logits(self, inputs: VectorInputs, indices: Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
         logits: Tensor = self.module(**inputs.batch(indices))
         return logits
 

@@ -36,6 +36,11 @@ def pool_features(features: Tensor, inputs: ModelInputs, indices: Int64Array) ->
     """Reduce the captured inputs of an output layer to shape (batch_size, dim).
 
     Causal models apply their head to every token, so the last non-padding token is selected.
+
+    Args:
+        features: Captured inputs, shape (batch_size, dim) or (batch_size, num_tokens, dim).
+        inputs: The featurized dataset, which has the sequence lengths.
+        indices: The batch, as indices into ``inputs``, shape (batch_size,).
     """
     if features.ndim == 2 or inputs.lengths is None:
         return features
@@ -62,11 +67,11 @@ class LinearProbe(nn.Linear):
             weight.data *= 0.01  # not zero, which would keep the subclasses of a class identical
 
     def forward(self, features: Tensor) -> Tensor:
-        """Map raw features to logits, shape (batch_size, num_classes)."""
+        """Map raw features, shape (batch_size, dim), to logits, shape (batch_size, num_classes)."""
         return super().forward((features - self.mean) / self.std)
 
     def logits(self, inputs: ModelInputs, indices: Int64Array) -> Tensor:
-        """Return the logits of the feature vectors at ``indices``."""
+        """Return logits, shape (batch_size, num_classes), for ``indices``, shape (batch_size,)."""
         return torch.as_tensor(self(inputs.batch(indices)["vectors"].to(self.mean.device)))
 
     def copy_to(self, layer: nn.Linear) -> None:

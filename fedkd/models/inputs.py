@@ -26,7 +26,11 @@ class ModelInputs(Protocol):
     def __len__(self) -> int: ...
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return the samples at ``indices`` as CPU tensors, keyed by ``forward`` argument name."""
+        """Return the samples at ``indices`` as CPU tensors, keyed by ``forward`` argument name.
+
+        Args:
+            indices: Sample indices, shape (batch_size,).
+        """
 
 
 @dataclass(frozen=True)
@@ -41,7 +45,7 @@ class VectorInputs:
         return len(self.values)
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return the samples at ``indices`` under the key ``vectors``."""
+        """Return the samples at ``indices``, shape (batch_size,), under the key ``vectors``."""
         return {"vectors": torch.from_numpy(self.values[indices])}
 
 
@@ -61,7 +65,7 @@ class Subset:
         return len(self.indices)
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return a batch, with ``indices`` relative to the subset."""
+        """Return a batch, with ``indices`` of shape (batch_size,) relative to the subset."""
         return self.source.batch(self.indices[indices])
 
 
@@ -70,8 +74,14 @@ def training_batches(
 ) -> Iterator[Int64Array]:
     """Yield shuffled batches of ``indices`` for one epoch.
 
-    If the sequence ``lengths`` of the full dataset are given, samples are sorted by length within
-    random buckets of 32 batches. This reduces padding but still varies the batches between epochs.
+    If ``lengths`` are given, samples are sorted by length within random buckets of 32 batches. This
+    reduces padding but still varies the batches between epochs.
+
+    Args:
+        indices: The samples to train on, shape (num_train,).
+        lengths: Sequence lengths of the full dataset, shape (num_samples,), or None.
+        batch_size: Maximum number of samples per batch.
+        generator: Source of randomness, which is advanced.
     """
     shuffled = generator.permutation(indices)
     if lengths is None:
@@ -87,7 +97,14 @@ def training_batches(
 def eval_batches(
     indices: Int64Array, lengths: Int64Array | None, batch_size: int
 ) -> Iterator[Int64Array]:
-    """Yield batches of ``indices``, longest samples first so that memory errors occur early."""
+    """Yield batches of ``indices``, longest samples first so that memory errors occur early.
+
+    Args:
+        indices: The samples to evaluate, shape (num_selected,).
+        lengths: Sequence lengths of the full dataset, shape (num_samples,), or None to keep the
+            order.
+        batch_size: Maximum number of samples per batch.
+    """
     ordered = indices if lengths is None else indices[np.argsort(-lengths[indices], kind="stable")]
     yield from _split(ordered, batch_size)
 

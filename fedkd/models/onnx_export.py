@@ -185,7 +185,16 @@ def probe_texts() -> list[str]:
 
 
 def check_outputs(exported: FloatArray, original: FloatArray, tolerance: float) -> float:
-    """Return the export's maximum absolute error, or raise if it exceeds the tolerance."""
+    """Return the maximum absolute error of an exported model.
+
+    Args:
+        exported: The ONNX model's probabilities, shape (num_samples, num_outputs).
+        original: The student's probabilities, shape (num_samples, num_outputs).
+        tolerance: The largest acceptable error.
+
+    Raises:
+        ModelError: If the error exceeds the tolerance or is NaN.
+    """
     difference = float(np.abs(exported - original).max())
     if not difference <= tolerance:
         raise ModelError(

@@ -61,6 +61,14 @@ def save_classifier(
 ) -> None:
     """Write a model card, any ``weights``, and ``fedkd.json`` with the model type and ``values``.
 
+    Args:
+        model: The classifier to describe.
+        folder: The output directory.
+        class_names: One name per output, in order.
+        kind: The registered model type whose ``load`` method reads the directory.
+        weights: Tensors of any shapes by name, or None if the caller saves them itself.
+        **values: JSON values that ``load`` needs to rebuild the classifier.
+
     Raises:
         ModelError: If the number of class names is wrong.
     """
@@ -92,9 +100,14 @@ def write_readme(
     *,
     task: str = "text-classification",
 ) -> None:
-    """Write a Hugging Face model card with ``code`` as its usage example.
+    """Write a Hugging Face model card.
 
-    ``task`` becomes ``pipeline_tag`` in the front matter.
+    Args:
+        folder: The model's directory.
+        title: The card's heading.
+        description: Markdown text that describes the model.
+        code: Python code of the usage example.
+        task: The ``pipeline_tag`` in the front matter.
     """
     text = CARD["template"].format(title=title, about=description, code=code, task=task)
     (folder / README_FILE).write_text(text, encoding="utf-8")
@@ -147,7 +160,7 @@ def read_metadata(folder: Path) -> ModelMetadata:
 
 
 def write_weights(folder: Path, tensors: Mapping[str, Tensor]) -> None:
-    """Write tensors to ``model.safetensors``."""
+    """Write named tensors of any shapes to ``model.safetensors``."""
     plain = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
     save_file(plain, folder / WEIGHTS_FILE)
 

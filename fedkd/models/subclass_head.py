@@ -49,7 +49,11 @@ class OutputLayout:
         return num_classes * self.outputs_per_class
 
     def subclass_logits(self, outputs: Tensor) -> Tensor:
-        """Extract LELP pseudo-subclass logits, shape (batch, heads, classes, subclasses)."""
+        """Extract LELP pseudo-subclass logits, shape (batch, heads, classes, subclasses).
+
+        Args:
+            outputs: The network's outputs, shape (batch_size, num_classes * outputs_per_class).
+        """
         num_classes = outputs.shape[1] // self.outputs_per_class
         logits = outputs[:, num_classes * self.label_head :]
         return logits.reshape(outputs.shape[0], self.num_heads, num_classes, self.num_subclasses)
@@ -59,6 +63,9 @@ class OutputLayout:
 
         Without a separate class head, these are τ log Σ_s exp(f_s/τ) of the subclass logits f,
         averaged over heads. For one head, this sums the subclass probabilities at temperature τ.
+
+        Args:
+            outputs: The network's outputs, shape (batch_size, num_classes * outputs_per_class).
         """
         if self.label_head:
             return outputs[:, : outputs.shape[1] // self.outputs_per_class]
@@ -97,7 +104,12 @@ class MarginalizedClassifier:
         return self.inner.featurize(inputs)
 
     def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
         return self.layout.class_logits(self.inner.logits(inputs, indices))
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:

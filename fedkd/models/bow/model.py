@@ -98,7 +98,14 @@ class BagOfWords(TrainableModel):
         """Use the default settings, since a hidden layer would memorize the background."""
 
     def build(self, num_classes: int, *, seed: int, fit_inputs: Any, **_: Any) -> BowClassifier:
-        """Build an untrained classifier with IDF weights fit on ``fit_inputs``."""
+        """Build an untrained classifier.
+
+        Args:
+            num_classes: Number of output logits.
+            seed: Seed for weight initialization.
+            fit_inputs: Training texts or text pairs, on which the IDF weights are fit.
+            **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
+        """
         tfidf = TfIdf.fit(fit_inputs, self.num_features)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             module = BowNetwork(len(tfidf.buckets), self.hidden_size, num_classes)
@@ -133,7 +140,13 @@ class BowNetwork(SparseEmbeddingBag):
             nn.init.zeros_(self.out.bias)
 
     def forward(self, columns: Tensor, values: Tensor, offsets: Tensor) -> Tensor:
-        """Return logits, shape (batch_size, num_classes). See :meth:`sum_bags` for the inputs."""
+        """Return logits, shape (batch_size, num_classes).
+
+        Args:
+            columns: Concatenated int32 feature indices of all texts, shape (num_nonzeros,).
+            values: The corresponding float32 TF-IDF values, shape (num_nonzeros,).
+            offsets: The int32 start position of each text in ``columns``, shape (batch_size,).
+        """
         sums = self.sum_bags(columns, values, offsets)
         if self.out is None:
             return sums
@@ -155,7 +168,12 @@ class BowClassifier:
         return self.features.transform(texts)
 
     def logits(self, inputs: SparseInputs, indices: Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
         logits: Tensor = self.module(**inputs.batch(indices))
         return logits
 

@@ -74,7 +74,14 @@ _count_many = lru_cache(maxsize=1)(_count)
 
 
 def ngram_graph(num_features: int, buckets: Int32Array, idf: Float32Array) -> Any:
-    """Build an ONNX model from normalized texts to TF-IDF, shape (num_texts, len(buckets) + 1)."""
+    """Build an ONNX model from normalized texts to TF-IDF, shape (num_texts, len(buckets) + 1).
+
+    Args:
+        num_features: Number of hash buckets.
+        buckets: The buckets that have a column, shape (num_columns,). All others share a last
+            column with weight 0.
+        idf: Their IDF weights, shape (num_columns,).
+    """
     onnx, parser = import_optional("onnx", "export"), import_optional("onnx.parser", "export")
     column_of_bucket = np.full(num_features, len(buckets), np.int64)
     column_of_bucket[buckets] = np.arange(len(buckets))

@@ -53,7 +53,7 @@ class SparseEmbeddingBag(nn.Module):
 
         Args:
             columns: Concatenated int32 feature indices of all bags, shape (num_nonzeros,).
-            values: The corresponding float32 feature values.
+            values: The corresponding float32 feature values, shape (num_nonzeros,).
             offsets: The int32 start position of each bag in ``columns``, shape (num_bags,).
         """
         sums = F.embedding_bag(

@@ -29,7 +29,11 @@ class SparseInputs:
         return int(self.matrix.shape[0])
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return the samples at ``indices`` as arguments for ``SparseEmbeddingBag.sum_bags``."""
+        """Return the samples at ``indices`` as arguments for ``SparseEmbeddingBag.sum_bags``.
+
+        Args:
+            indices: Sample indices, shape (batch_size,).
+        """
         rows = self.matrix[indices]
         arrays = {"columns": rows.indices, "values": rows.data, "offsets": rows.indptr[:-1]}
         return {name: torch.from_numpy(array) for name, array in arrays.items()}
@@ -53,7 +57,17 @@ class TfIdf:
     def from_saved(
         cls, folder: Path, num_features: int, buckets: Int32Array, idf: Float32Array
     ) -> TfIdf:
-        """Restore the featurizer saved in ``folder``, or raise :class:`ModelError` if invalid."""
+        """Restore a saved featurizer.
+
+        Args:
+            folder: The model's directory, for error messages.
+            num_features: Number of hash buckets.
+            buckets: The buckets that have a column, in increasing order, shape (num_columns,).
+            idf: Their IDF weights, shape (num_columns,).
+
+        Raises:
+            ModelError: If the shapes differ, or the buckets are empty, unsorted or out of range.
+        """
         if buckets.ndim != 1 or idf.shape != buckets.shape:
             raise corrupt_model_error("weights", folder, "each bucket needs one IDF weight")
         is_sorted = (buckets[1:] > buckets[:-1]).all()  # np.diff could overflow

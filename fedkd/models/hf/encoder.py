@@ -94,7 +94,18 @@ class EncoderModel(TrainableModel):
         fit_inputs: Sequence[str],
         cache_dir: Path | None = None,
     ) -> EncoderClassifier:
-        """Load the encoder and add an untrained classification head."""
+        """Load the encoder and add an untrained classification head.
+
+        Args:
+            num_classes: Number of output logits.
+            seed: Seed for weight initialization.
+            public_inputs: Unused, because the encoder is frozen.
+            fit_inputs: Training samples, which only determine whether the inputs are text pairs.
+            cache_dir: Directory for caching sentence embeddings.
+
+        Raises:
+            ModelError: If the encoder cannot be loaded.
+        """
         encoder = load_sentence_encoder(self.name, self.max_length)
         encoder = encoder.with_precision(self.dtype)
         pairs = isinstance(fit_inputs, TextPairs)
@@ -178,7 +189,13 @@ class EncoderWithHead(nn.Module):
         self.constants = {key: value for key, value in features if not isinstance(value, Tensor)}
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor, *second: Tensor) -> Any:
-        """Return logits, shape (batch_size, num_classes). ``second`` is a pair's second text."""
+        """Return logits, shape (batch_size, num_classes).
+
+        Args:
+            input_ids: Token IDs, shape (batch_size, num_tokens).
+            attention_mask: 1 for tokens and 0 for padding, shape (batch_size, num_tokens).
+            *second: For pairs, the second text's IDs and mask, shape (batch_size, num_pair_tokens).
+        """
         vectors = self._embed(input_ids, attention_mask)
         return self.head(pair_features(vectors, self._embed(*second)) if second else vectors)
 
@@ -190,12 +207,26 @@ class EncoderWithHead(nn.Module):
 
 
 def pair_features(u: Tensor, v: Tensor) -> Tensor:
-    """Combine the embeddings of text pairs as (u, v, |u - v|, u * v) (Conneau et al., 2017)."""
+    """Combine the embeddings of text pairs as (u, v, |u - v|, u * v) (Conneau et al., 2017).
+
+    Args:
+        u: Embeddings of the first texts, shape (batch_size, dim).
+        v: Embeddings of the second texts, shape (batch_size, dim).
+
+    Returns:
+        Features of shape (batch_size, 4 * dim).
+    """
     u, v = (F.layer_norm(x, x.shape[-1:]) for x in (u, v))  # or else the product would be tiny
     return torch.cat([u, v, (u - v).abs(), u * v], dim=1)
 
 
 def mean_embedding(table: Tensor, input_ids: Tensor, attention_mask: Tensor) -> Tensor:
-    """Average the embeddings of unmasked tokens, shape (batch_size, dim); zero without any."""
+    """Average the embeddings of unmasked tokens, shape (batch_size, dim); zero without any.
+
+    Args:
+        table: Token embeddings, shape (vocab_size, dim).
+        input_ids: Token IDs, shape (batch_size, num_tokens).
+        attention_mask: 1 for tokens and 0 for padding, shape (batch_size, num_tokens).
+    """
     present = attention_mask.unsqueeze(-1).to(table.dtype)
     return (F.embedding(input_ids, table) * present).sum(dim=1) / present.sum(dim=1).clamp(min=1)

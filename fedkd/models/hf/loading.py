@@ -163,7 +163,17 @@ class InferenceConfig(BaseConfig):
         return InferenceConfig(**self.model_dump(include=set(InferenceConfig.model_fields)))
 
     def load_on_device(self, auto_class: str, folder: Path, name: str, config: Any) -> Any:
-        """Call :func:`load_model` with these settings, loading directly onto ``run.device``."""
+        """Call :func:`load_model` with these settings, loading directly onto ``run.device``.
+
+        Args:
+            auto_class: Name of a Transformers class, such as "AutoModelForCausalLM".
+            folder: Local directory of the checkpoint.
+            name: The model's configured name, for error messages.
+            config: The Transformers configuration of the model.
+
+        Raises:
+            ModelError: If the checkpoint cannot be loaded.
+        """
         device, dtype = default_device().type, getattr(torch, self.dtype)
         options: dict[str, Any] = {}
         if device != "cpu" or self.quantization:

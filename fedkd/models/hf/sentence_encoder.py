@@ -134,7 +134,11 @@ class SentenceEncoder:
 
 
 def padded_lengths(lengths: Int64Array) -> Int64Array:
-    """Round sequence lengths up to a multiple of 2 (up to 16), 4 (up to 64) or 8."""
+    """Round sequence lengths up to a multiple of 2 (up to 16), 4 (up to 64) or 8.
+
+    Args:
+        lengths: Number of tokens of each text, shape (num_texts,).
+    """
     step = np.select([lengths <= 16, lengths <= 64], [2, 4], 8)
     padded: Int64Array = np.maximum(-(-lengths // step), 1) * step
     return padded
@@ -144,6 +148,10 @@ def fixed_shape_batches(lengths: Int64Array, tokens: int) -> Iterator[Int64Array
     """Yield batches of indices of equally long samples, longest first.
 
     Each batch has ``max(1, tokens // length)`` entries; incomplete batches repeat their samples.
+
+    Args:
+        lengths: Padded length of each sample, shape (num_samples,).
+        tokens: Number of tokens per batch.
     """
     for length in np.unique(lengths)[::-1]:
         indices, size = np.flatnonzero(lengths == length), max(1, tokens // int(length))

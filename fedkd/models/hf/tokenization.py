@@ -48,7 +48,14 @@ class TokenInputs:
         return len(self.lengths)
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return the fields and their ``attention_mask``, padded to the longest text."""
+        """Return the fields and their ``attention_mask``, padded to the longest text.
+
+        Args:
+            indices: Sample indices, shape (batch_size,).
+
+        Returns:
+            Int64 tensors of shape (batch_size, num_tokens), by field name.
+        """
         batch = {k: [torch.tensor(rows[i]) for i in indices] for k, rows in self.fields.items()}
         batch["attention_mask"] = [torch.ones_like(ids) for ids in batch["input_ids"]]
         fill = {"input_ids": self.pad_token_id}
@@ -75,8 +82,17 @@ def unpadded_batches(
 ) -> Iterator[tuple[list[int], dict[str, Int64Array]]]:
     """Yield sample indices and all tokenizer outputs for batches of equally long texts.
 
-    Without padding, which not every architecture ignores, each text is processed as if alone.
-    ``options`` are passed to the tokenizer. A text without tokens becomes one masked token.
+    Without padding, which not every architecture ignores, each text is processed as if alone. A
+    text without tokens becomes one masked token.
+
+    Args:
+        tokenizer: A Transformers tokenizer.
+        texts: Texts or text pairs, which are truncated.
+        batch_size: Maximum number of texts per batch.
+        **options: Further arguments of the tokenizer, such as ``max_length``.
+
+    Yields:
+        The batch's indices into ``texts``, and arrays of shape (len(indices), num_tokens) by name.
     """
     encoded, groups = tokenizer(list(texts), truncation=True, **options), dict[Any, list[int]]()
     for index, ids in enumerate(encoded["input_ids"]):  # BART and T5 need equally many EOS tokens
@@ -101,7 +117,13 @@ def token_export_spec(
 ) -> ExportSpec:
     """Return the ONNX export specification of a module that takes token IDs and their mask.
 
-    With ``pairs``, the two texts of a sample are one "joint" sequence or two "separate" ones.
+    Args:
+        module: Maps the token tensors to logits.
+        tokenizer: The Transformers tokenizer to export with it.
+        max_tokens: Texts are truncated to this many tokens.
+        prompt: Prefix of each text.
+        pairs: Whether the two texts of a sample are one "joint" sequence or two "separate" ones.
+            None for single texts.
     """
     fields, texts = {"input_ids": "ids", "attention_mask": "attention_mask"}, '["a text"]'
     sides = {"": "rows"}

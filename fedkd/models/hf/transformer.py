@@ -166,7 +166,16 @@ class Transformer(TrainableModel):
     ) -> TransformerClassifier:
         """Load the checkpoint with a new classification head, or initialize a BERT randomly.
 
-        A new tokenizer is trained on ``public_inputs``, never on private data.
+        Args:
+            num_classes: Number of output logits.
+            seed: Seed for weight initialization.
+            public_inputs: The transfer set. A new tokenizer is trained on it, never on private
+                data.
+            fit_inputs: Training samples, which only determine whether the inputs are text pairs.
+            **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
+
+        Raises:
+            ModelError: If the checkpoint cannot be loaded, or ``num_devices`` exceeds the GPUs.
         """
         seed = derive_seed(seed, "", 0, "initial weights")
         pairs = isinstance(fit_inputs, TextPairs)
@@ -264,6 +273,12 @@ def load_with_new_head(folder: Path, name: str, config: Any, dtype: torch.dtype)
     """Load a checkpoint with a randomly initialized classification head.
 
     An existing head is discarded, because its classes or their order may differ.
+
+    Args:
+        folder: Local directory of the checkpoint.
+        name: The model's configured name, for error messages.
+        config: The Transformers configuration, with the new ``num_labels``.
+        dtype: Floating-point type of the weights.
     """
     if not str((config.architectures or [""])[0]).endswith("ForSequenceClassification"):
         return load_model(AUTO_CLASS, folder, name, config, dtype, new_head=True)
@@ -292,7 +307,12 @@ class TransformerClassifier:
         return replace(tokens, padding_side="left") if config.model_type == "xlnet" else tokens
 
     def logits(self, inputs: TokenInputs, indices: Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
         device = next(self.module.parameters()).device
         batch = {name: x.to(device) for name, x in inputs.batch(indices).items()}
         logits: Tensor = self.module(**batch).logits
@@ -328,6 +348,13 @@ class PooledNetwork(nn.Module):
     """A trainable sentence encoder with its own pooling and a ``new`` or saved head.
 
     The heads of Transformers read the first token, which most sentence encoders were not tuned for.
+
+    Args:
+        folder: Local directory of the checkpoint.
+        name: The model's configured name, for error messages.
+        config: The Transformers configuration, with the head's ``num_labels``.
+        dtype: Floating-point type of the backbone's weights.
+        new: Whether to initialize a new head instead of loading the one in ``folder``.
     """
 
     def __init__(self, folder: Path, name: str, config: Any, dtype: Any, new: bool = True) -> None:
@@ -367,7 +394,13 @@ class LogitsWrapper(torch.nn.Module):
     def forward(
         self, input_ids: Tensor, attention_mask: Tensor, types: Tensor | None = None
     ) -> Tensor:
-        """Return logits, shape (batch_size, num_classes)."""
+        """Return logits, shape (batch_size, num_classes).
+
+        Args:
+            input_ids: Token IDs, shape (batch_size, num_tokens).
+            attention_mask: 1 for tokens and 0 for padding, shape (batch_size, num_tokens).
+            types: For text pairs, the token type IDs, shape (batch_size, num_tokens).
+        """
         attention_mask = attention_mask + (attention_mask.sum(1, keepdim=True) == 0)  # empty texts
         pair = {} if types is None else {"token_type_ids": types}
         logits: Tensor = self.module(

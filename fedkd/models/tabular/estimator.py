@@ -60,7 +60,15 @@ class SklearnTeacher(EstimatorModel):
     def fit(
         self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
     ) -> EstimatorClassifier:
-        """Fit the preprocessing on the public rows, and the estimator on the private ones."""
+        """Fit the preprocessing on the public rows, and the estimator on the private ones.
+
+        Args:
+            inputs: The client's private training samples.
+            label: Their class indices, shape (num_samples,). Some classes may be absent.
+            num_classes: Number of classes that the classifier must predict.
+            public: The transfer set, for preprocessing that must not be fit on private data.
+            seed: Seed for the estimator.
+        """
         encoder = TableEncoder.fit(public)
         estimator = self._fit(encoder.transform(inputs), label, seed)
         return EstimatorClassifier(num_classes, encoder, estimator)
@@ -109,7 +117,12 @@ class EstimatorClassifier:
         return VectorInputs(self.encoder.transform(samples))
 
     def logits(self, inputs: VectorInputs, indices: Int64Array) -> torch.Tensor:
-        """Return log probabilities, shape (batch_size, num_classes), also for unseen classes."""
+        """Return log probabilities, shape (batch_size, num_classes), also for unseen classes.
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
         probs = np.zeros((len(indices), self.num_classes))
         with single_thread():
             seen = self.estimator.predict_proba(inputs.values[indices])

@@ -41,7 +41,14 @@ class MLP(TrainableModel):
         return self.hidden_sizes[-1] if self.hidden_sizes else None
 
     def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> MLPClassifier:
-        """Build an untrained MLP whose preprocessing is fitted on the public rows alone."""
+        """Build an untrained MLP.
+
+        Args:
+            num_classes: Number of output logits.
+            seed: Seed for weight initialization.
+            public_inputs: The transfer set. The preprocessing is fitted on these rows alone.
+            **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
+        """
         encoder = TableEncoder.fit(public_inputs)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             head = Head(encoder.dim, self.hidden_sizes, num_classes, layer_norm=False)

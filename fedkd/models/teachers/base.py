@@ -189,7 +189,14 @@ def longest_samples(samples: Sequence[Any]) -> Inputs:
 def sample_few_shot(
     shots_per_class: int, label: Int64Array, num_classes: int, seed: int
 ) -> list[int]:
-    """Sample up to ``shots_per_class`` few-shot examples per class; return shuffled indices."""
+    """Sample few-shot examples of each class, and return their shuffled indices.
+
+    Args:
+        shots_per_class: Maximum number of examples per class.
+        label: Class indices of the candidates, shape (num_samples,).
+        num_classes: Number of classes.
+        seed: Seed for the selection and its order.
+    """
     rng = make_rng(seed, "", 0, "examples")
     order = rng.permutation(len(label))
     shots = [order[label[order] == c][:shots_per_class] for c in range(num_classes)]
@@ -224,7 +231,12 @@ def query_teacher(
 
 
 def require_predictions(teacher: PretrainedTeacher, probs: AnyArray) -> None:
-    """Raise :class:`ModelError` if all of a teacher's predictions are missing."""
+    """Raise :class:`ModelError` if all of a teacher's predictions are missing.
+
+    Args:
+        teacher: The teacher, for the error message.
+        probs: Its predictions, shape (num_samples, num_classes), with zeros where one is missing.
+    """
     if not probs.any():
         raise ModelError(
             "The $value teacher has no prediction for any text in the transfer set.",

@@ -254,9 +254,16 @@ def _locate(name: str) -> Path:
 
 @lru_cache(maxsize=1)
 def load_causal_lm(path: Path, version: object, name: str, options: InferenceConfig) -> CausalLM:
-    """Load a language model from a directory or GGUF file, or raise :class:`ModelError`.
+    """Load a language model and its tokenizer.
 
-    ``version`` only invalidates the cache, and ``name`` is used in error messages.
+    Args:
+        path: A model directory or GGUF file.
+        version: Any value that changes with the files. It only invalidates the cache.
+        name: The model's configured name, for error messages.
+        options: Precision, quantization and device placement.
+
+    Raises:
+        ModelError: If the model cannot be loaded or is not generative.
     """
     config = load_config(path, name)
     kind = (config.architectures or ["ForCausalLM"])[0]  # GGUF files list no architectures

@@ -36,7 +36,12 @@ def temper(probs: Float64Array, temperature: float) -> Float64Array:
 
 
 def estimate_temperature(probs: Float64Array, label: Int64Array) -> float:
-    """Fit a temperature by minimizing the negative log-likelihood, regularized toward 1."""
+    """Fit a temperature by minimizing the negative log-likelihood, regularized toward 1.
+
+    Args:
+        probs: Predictions on held-out samples, shape (num_samples, num_classes).
+        label: Their class indices, shape (num_samples,).
+    """
 
     def loss(log_temperature: float) -> float:
         scaled = temper(probs, float(np.exp(log_temperature)))

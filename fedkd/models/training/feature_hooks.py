@@ -45,7 +45,12 @@ class FeatureDistillationWrapper:
         return self.inner.featurize(inputs)
 
     def logits(self, inputs: Any, indices: Int64Array) -> Tensor:
-        """Return concatenated logits and features, shape (batch_size, num_classes + dim)."""
+        """Return concatenated logits and features, shape (batch_size, num_classes + dim).
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
         with capture_inputs(last_layer(self.inner)) as features:
             logits = self.inner.logits(inputs, indices)
         return torch.cat(
@@ -57,7 +62,12 @@ class FeatureDistillationWrapper:
         self.inner.save(folder, class_names)
 
     def auxiliary_loss(self, outputs: Tensor, indices: Tensor) -> Tensor:
-        """Compute the feature distillation loss from the hidden features in ``outputs``."""
+        """Compute the feature distillation loss from the hidden features in ``outputs``.
+
+        Args:
+            outputs: Result of :meth:`logits`, shape (batch_size, num_classes + dim).
+            indices: Sample indices of the batch, shape (batch_size,).
+        """
         loss: Tensor = self.auxiliary_module(outputs[:, self.num_classes :], indices)
         return loss
 

@@ -40,7 +40,19 @@ def fit_open_set(
     seed: int,
     cache_dir: Path | None = None,
 ) -> Classifier:
-    """Train a classifier on the classes in ``label`` and, as its last output, the background."""
+    """Train a classifier on the classes in ``label`` and, as its last output, the background.
+
+    Args:
+        model: Settings of the classifier.
+        private: The client's training samples.
+        label: Their class indices, shape (num_samples,).
+        public: The transfer set, of which evenly spaced samples form the background class.
+        seed: Seed for initialization and training.
+        cache_dir: Directory for caching embeddings.
+
+    Returns:
+        A classifier with one output per class in ``np.unique(label)``, followed by the background.
+    """
     size = min(len(public), max(MIN_BACKGROUND, BACKGROUND_RATIO * len(private)))
     rows = np.linspace(0, len(public), size, endpoint=False, dtype=int)
     inputs = private.concat([public[rows]])

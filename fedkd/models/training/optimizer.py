@@ -18,8 +18,13 @@ class Optimizer:
     """AdamW for dense parameters, combined with sparse SGD for embedding tables.
 
     A :class:`SparseEmbeddingBag` of dimension d uses 100 √d times the AdamW learning rate.
-    ``scale_loss`` enables the dynamic loss scaling that float16 needs. ``lr_scales`` multiplies
-    the learning rate of individual dense parameters.
+
+    Args:
+        module: The module whose trainable parameters are updated.
+        learning_rate: Initial learning rate of AdamW.
+        weight_decay: Decoupled weight decay.
+        scale_loss: Whether to use the dynamic loss scaling that float16 needs.
+        lr_scales: Learning rate multipliers of individual dense parameters.
     """
 
     def __init__(
@@ -115,7 +120,12 @@ class ProximalSGD(Optimizer):
         }
 
     def reset(self, weights: Mapping[str, Tensor], mu: float = 0.0) -> None:
-        """Load the global weights w₀. Call this before the first step of each round."""
+        """Load the global weights w₀. Call this before the first step of each round.
+
+        Args:
+            weights: The global weights, with the names and shapes of ``self.weights``.
+            mu: Strength μ of FedProx's proximal term. 0 gives plain SGD.
+        """
         loaded = [value.copy_(weights[name]) for name, value in self.weights.items()]
         self._anchors = [(w, w.clone()) for w in loaded if mu and w.is_floating_point()]
         self._shrinkage = 1 - 1 / (1 + self._learning_rate * mu)

@@ -23,6 +23,10 @@ def subclass_training_loss(label: Int64Array, layout: OutputLayout) -> LossFunct
     """Build the teacher loss: cross-entropy plus :func:`subclass_auxiliary_loss`.
 
     The cross-entropy uses the class logits log Σ_s exp f_cs (Müller et al., 2020, section 3).
+
+    Args:
+        label: Class indices of the training set, shape (num_samples,).
+        layout: The arrangement of subclasses in the teacher's outputs.
     """
     cross_entropy = hard_label_loss(label)
 
@@ -51,6 +55,12 @@ def learned_conditionals(
     teacher: Classifier, inputs: ModelInputs | Sequence[Any], num_subclasses: int, beta: float
 ) -> Float64Array:
     """Return P(within-class cluster | class) as learned by a teacher, at temperature ``beta``.
+
+    Args:
+        teacher: A classifier that was trained with subclasses.
+        inputs: Samples, raw or featurized.
+        num_subclasses: The number of subclasses per class that the method expects.
+        beta: Softmax temperature within each class.
 
     Returns:
         Float64 probabilities, shape (num_samples, num_classes, num_subclasses).

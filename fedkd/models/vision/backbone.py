@@ -72,7 +72,14 @@ class BackboneModel(TrainableModel):
     def build(
         self, num_classes: int, *, seed: int, cache_dir: Path | None = None, **_: Any
     ) -> FrozenClassifier | FineTunedClassifier:
-        """Load the backbone and add an untrained head."""
+        """Load the backbone and add an untrained head.
+
+        Args:
+            num_classes: Number of output logits.
+            seed: Seed for weight initialization.
+            cache_dir: Directory for caching the embeddings of a frozen backbone.
+            **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
+        """
         load = Backbone if self.fine_tune else _shared_backbone
         backbone = load(self.name, self.image_size, _fingerprint(self.name))
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
@@ -126,7 +133,11 @@ class Backbone(nn.Module):
             raise hub.model_load_error(name, reason, code="image_size") from error
 
     def forward(self, images: Tensor) -> Tensor:
-        """Map uint8 RGB images with channels last to embeddings, shape (batch_size, dim)."""
+        """Map uint8 RGB images with channels last to embeddings, shape (batch_size, dim).
+
+        Args:
+            images: Pixels, shape (batch_size, height, width, 3).
+        """
         # Batch normalization keeps its statistics: small non-IID batches would corrupt them.
         model = getattr(self.model, "vision_model", self.model).eval()
         options = inspect.signature(model.forward).parameters.keys() & {"interpolate_pos_encoding"}

@@ -31,7 +31,11 @@ class PixelInputs:
         return len(self.images)
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
-        """Return uint8 ``images``, shape (batch_size, height, width, channels)."""
+        """Return uint8 ``images``, shape (batch_size, height, width, channels).
+
+        Args:
+            indices: Sample indices, shape (batch_size,).
+        """
         batch = self.images[indices]
         pixels = batch.to_array(self.shape) if isinstance(batch, Images) else batch
         return {"images": torch.from_numpy(pixels)}
@@ -50,7 +54,12 @@ class ImageClassifier:
         return PixelInputs(images, self.shape)
 
     def logits(self, inputs: PixelInputs, indices: Int64Array) -> Tensor:
-        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes)."""
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
         images = inputs.batch(indices)["images"]
         return torch.as_tensor(self.module(images.to(next(self.module.parameters()).device)))
 

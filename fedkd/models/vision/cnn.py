@@ -47,7 +47,14 @@ class CNN(TrainableModel):
         return StepConfig(warmup_ratio=0.06, min_steps=100)
 
     def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> CNNClassifier:
-        """Build an untrained network whose input shape and scale come from public images."""
+        """Build an untrained network.
+
+        Args:
+            num_classes: Number of output logits.
+            seed: Seed for weight initialization.
+            public_inputs: The transfer set, whose images determine the input shape and scale.
+            **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
+        """
         shape = public_inputs.typical_shape(self.image_size)
         pixels = public_inputs[:: len(public_inputs) // 64 + 1].to_array(shape)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
@@ -80,7 +87,14 @@ class Normalize(nn.Module):
         self.moments = nn.Buffer(torch.tensor([mean, std], dtype=torch.float32))
 
     def forward(self, images: Tensor) -> Tensor:
-        """Map uint8 images with channels last to floats with channels first."""
+        """Map uint8 images with channels last to floats with channels first.
+
+        Args:
+            images: Pixels, shape (batch_size, height, width, channels).
+
+        Returns:
+            Standardized pixels, shape (batch_size, channels, height, width).
+        """
         return (images.permute(0, 3, 1, 2).float() - self.moments[0]) / self.moments[1]
 
 
