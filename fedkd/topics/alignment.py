@@ -33,7 +33,11 @@ class TopicFeatures:
     mass: Float64Array
 
     def select(self, topics: Int64Array) -> TopicFeatures:
-        """Return the features used to match topics across models, for the given topics only."""
+        """Return the features used to match topics across models, for the given topics only.
+
+        Args:
+            topics: Topic indices, shape (num_selected,).
+        """
         return TopicFeatures(self.activity[topics], self.words[topics], self.mass[topics])
 
 
@@ -42,7 +46,11 @@ def standardize(
 ) -> tuple[Float64Array, Float64Array]:
     """Standardize the posterior means and center the log variances across documents.
 
-    This matches the output of the student's batch norm. Arrays have shape (num_docs, num_topics).
+    This matches the output of the student's batch norm.
+
+    Args:
+        mean: Posterior means, shape (num_docs, num_topics).
+        log_variance: Posterior log variances, shape (num_docs, num_topics).
     """
     std = np.maximum(mean.std(axis=0), EPS)
     return (mean - mean.mean(axis=0)) / std, log_variance - log_variance.mean(axis=0)
@@ -78,7 +86,15 @@ def _scale_by_median(cost: Float64Array) -> Float64Array:
 
 
 def hellinger(a: Float64Array, b: Float64Array) -> Float64Array:
-    """Return pairwise Hellinger distances √(1 − Σ √(a_v b_v)) between the normalized rows."""
+    """Return pairwise Hellinger distances √(1 − Σ √(a_v b_v)) between the normalized rows.
+
+    Args:
+        a: Non-negative weights, shape (num_a, dim).
+        b: Non-negative weights, shape (num_b, dim).
+
+    Returns:
+        Distances in [0, 1], shape (num_a, num_b).
+    """
     roots = [np.sqrt(x / np.maximum(x.sum(axis=1, keepdims=True), EPS)) for x in (a, b)]
     distances: Float64Array = np.sqrt(np.maximum(1 - roots[0] @ roots[1].T, 0))
     return distances

@@ -54,7 +54,14 @@ class TopicDistillationLoss:
     def __call__(
         self, network: TopicNetwork, output: ForwardOutput, bags: SparseBowBatch, indices: Tensor
     ) -> tuple[Tensor, LossTerms]:
-        """Return the summed loss and its terms for the documents at ``indices``."""
+        """Return the summed loss and its terms for the documents at ``indices``.
+
+        Args:
+            network: The topic model being trained.
+            output: Its forward pass on the batch.
+            bags: Word counts of the batch, shape (batch_size, vocab_size).
+            indices: Document indices of the batch, shape (batch_size,).
+        """
         elbo_loss, terms = negative_elbo(network, output, bags, indices)
         targets, method = self.targets, self.method
         probs = targets.word_probs[indices].to(output.logits.device)

@@ -45,8 +45,12 @@ def c_v(cooccurrence: Cooccurrence, topics: IntegerArray) -> Coherence:
     """Compute C_V coherence (Röder et al., WSDM 2015).
 
     Each word is represented by its NPMI with all words of the topic, including itself. The score is
-    the mean cosine similarity between these vectors and their sum. ``topics`` is as in
-    :func:`npmi`. With a window of 110, this equals gensim's ``c_v``.
+    the mean cosine similarity between these vectors and their sum. With a window of 110, this
+    equals gensim's ``c_v``.
+
+    Args:
+        cooccurrence: Word co-occurrence counts in the reference corpus.
+        topics: Word indices, shape (num_topics, top_k). Words absent from the corpus are ignored.
     """
     values, occurs = _pair_npmi(cooccurrence, topics)
     vectors = np.where(occurs[:, :, None] & occurs[:, None, :], values, 0.0)

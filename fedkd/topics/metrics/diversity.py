@@ -27,8 +27,11 @@ def top_words(topics: FloatArray, top_k: int = TOP_K) -> Int64Array:
 def diversity(topics: IntegerArray) -> float:
     """Return the fraction of unique words among the top words of all topics.
 
-    See Dieng et al., "Topic Modeling in Embedding Spaces", TACL 2020. ``topics`` contains ranked
-    word indices from :func:`top_words`. Ranges from 1 / num_topics (identical topics) to 1.
+    See Dieng et al., "Topic Modeling in Embedding Spaces", TACL 2020. Ranges from 1 / num_topics
+    (identical topics) to 1.
+
+    Args:
+        topics: Ranked word indices from :func:`top_words`, shape (num_topics, top_k).
     """
     return len(np.unique(topics)) / topics.size
 

@@ -18,7 +18,7 @@ def downstream_accuracy(theta: Float64Array, labels: Int64Array, splits: NDArray
     Args:
         theta: Topic proportions, shape (num_docs, num_topics).
         labels: Class indices, shape (num_docs,). Documents labeled -1 are ignored.
-        splits: 'train' or 'test' for each document.
+        splits: 'train' or 'test' for each document, shape (num_docs,).
 
     Raises:
         DataError: If there are fewer than two training classes or no labeled test documents.

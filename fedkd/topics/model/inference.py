@@ -39,7 +39,14 @@ def expected_proportions(
 ) -> Float64Array:
     """Average the topic proportions softmax(μ + σ ε) over the samples ε in ``noise``.
 
-    Each ε has shape (num_docs, num_topics) like μ, or (num_topics,) to share it across documents.
+    Args:
+        mean: Posterior means μ, shape (num_docs, num_topics).
+        log_variance: Posterior log variances log σ², shape (num_docs, num_topics).
+        noise: Standard normal samples, each of shape (num_docs, num_topics), or (num_topics,) to
+            share it across documents.
+
+    Returns:
+        Topic proportions, shape (num_docs, num_topics).
     """
     std, total, samples = np.exp(0.5 * log_variance), np.zeros(mean.shape), 0
     for epsilon in noise:
@@ -101,7 +108,15 @@ def word_distributions(
 
 
 def raw_logits(network: TopicNetwork, theta: Tensor) -> Tensor:
-    """Return the word logits θβ without the decoder's batch norm. Masked words get −inf."""
+    """Return the word logits θβ without the decoder's batch norm. Masked words get −inf.
+
+    Args:
+        network: The topic model, which holds β.
+        theta: Topic proportions θ, shape (num_docs, num_topics).
+
+    Returns:
+        Logits of shape (num_docs, vocab_size).
+    """
     return (theta @ network.beta).masked_fill(~network.support, -torch.inf)
 
 
@@ -120,7 +135,11 @@ class HeldOutLikelihood:
     num_tokens: Float64Array
 
     def perplexity(self, documents: BoolArray | None = None) -> float:
-        """Return the per-token perplexity, optionally restricted to a mask of documents."""
+        """Return the per-token perplexity.
+
+        Args:
+            documents: Mask of the documents to include, shape (num_docs,), or None for all.
+        """
         mask = slice(None) if documents is None else documents
         return perplexity(
             float(self.log_likelihood[mask].sum()), float(self.num_tokens[mask].sum())
@@ -135,9 +154,13 @@ def evaluate_likelihood(network: TopicNetwork, documents: DocumentInputs) -> Hel
 
 
 def held_out_likelihood(words: FloatArray, bags: csr_array) -> HeldOutLikelihood:
-    """Score word counts under word distributions, both of shape (num_docs, vocab_size).
+    """Score word counts under predicted word distributions.
 
     Distributions are smoothed with 1% uniform mass to keep the perplexity finite on unseen words.
+
+    Args:
+        words: Word probabilities, shape (num_docs, vocab_size).
+        bags: Held-out word counts, shape (num_docs, vocab_size).
     """
     row = np.repeat(np.arange(bags.shape[0]), np.diff(bags.indptr))
     probs = words[row, bags.indices].astype(np.float64)

@@ -55,7 +55,7 @@ class DocumentInputs:
         return int(self.bags.shape[0])
 
     def select(self, indices: IntegerArray) -> DocumentInputs:
-        """Return the documents at the given indices."""
+        """Return the documents at ``indices``, shape (num_selected,)."""
         return DocumentInputs(
             self.bags[indices], None if self.embeddings is None else self.embeddings[indices]
         )

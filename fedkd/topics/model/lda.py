@@ -66,6 +66,11 @@ def fold_in(bags: sparse.csr_array, topics: Float64Array, alpha: Float64Array) -
 
     Returns the variational posterior mean (Blei et al. 2003, equations 6 and 7) after 50 updates.
     Inference is deterministic and independent for each document.
+
+    Args:
+        bags: Word counts, shape (num_docs, vocab_size).
+        topics: Word probabilities of each topic, shape (num_topics, vocab_size).
+        alpha: Parameters of the Dirichlet prior, shape (num_topics,).
     """
     theta = np.empty((bags.shape[0], len(alpha)))
     for start in range(0, bags.shape[0], _CHUNK_SIZE):

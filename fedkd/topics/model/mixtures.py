@@ -27,7 +27,14 @@ class NeuralLDA(TopicNetwork):
         return torch.log_softmax(self._batch_norm("word", self.beta), dim=1)
 
     def decode(self, theta: Tensor) -> Tensor:
-        """Map topic proportions θ to word log probabilities (unnormalized if θ had dropout)."""
+        """Map topic proportions θ to word log probabilities (unnormalized if θ had dropout).
+
+        Args:
+            theta: Topic proportions, shape (batch_size, num_topics).
+
+        Returns:
+            Log probabilities, shape (batch_size, vocab_size).
+        """
         return torch.log(theta @ self.topic_scores().exp() + MIN_PROB)
 
 
@@ -48,7 +55,13 @@ class ETM(NeuralLDA):
     def encode(
         self, bags: SparseBowBatch | Tensor | None, vectors: Tensor | None
     ) -> tuple[Tensor, Tensor]:
-        """Return the posterior mean and log variance, each of shape (batch_size, num_topics)."""
+        """Return the posterior mean and log variance, each of shape (batch_size, num_topics).
+
+        Args:
+            bags: Sparse word counts, shape (batch_size, vocab_size), or None if unused. They are
+                divided by the document length.
+            vectors: Text embeddings, shape (batch_size, embedding_dim), or None if unused.
+        """
         assert not isinstance(bags, Tensor), "only students are exported, and ETM is a teacher"
         if bags is not None:
             bags = replace(bags, count=bags.count / bags.length[bags.row, 0])

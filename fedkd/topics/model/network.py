@@ -85,14 +85,26 @@ class TopicNetwork(nn.Module):
         self.masked = False
 
     def restrict_vocabulary(self, support: Tensor) -> None:
-        """Restrict the predicted words to a vocabulary mask, in both training and inference."""
+        """Restrict the predicted words to a vocabulary mask, in both training and inference.
+
+        Args:
+            support: Boolean mask of the words to keep, shape (vocab_size,).
+        """
         self.support.copy_(support)
         self.masked = not bool(support.all())
 
     def encode(
         self, bags: SparseBowBatch | Tensor | None, vectors: Tensor | None
     ) -> tuple[Tensor, Tensor]:
-        """Map word counts and text embeddings to the posterior mean and log variance."""
+        """Map word counts and text embeddings to the posterior mean and log variance.
+
+        Args:
+            bags: Sparse or dense word counts, shape (batch_size, vocab_size), or None if unused.
+            vectors: Text embeddings, shape (batch_size, embedding_dim), or None if unused.
+
+        Returns:
+            The mean and the log variance, each of shape (batch_size, num_topics).
+        """
         hidden: Tensor = self.first_bias
         if self.word_in is not None and bags is not None:
             hidden = hidden + sparse_matmul(bags, self.word_in)
@@ -107,7 +119,11 @@ class TopicNetwork(nn.Module):
         return mean, self._batch_norm("log_variance", self.to_log_variance(hidden))
 
     def decode(self, theta: Tensor) -> Tensor:
-        """Return batch-normalized word logits, shape (batch_size, vocab_size)."""
+        """Return batch-normalized word logits, shape (batch_size, vocab_size).
+
+        Args:
+            theta: Topic proportions, shape (batch_size, num_topics).
+        """
         logits = self._batch_norm("word", theta @ self.beta)
         return logits.masked_fill(~self.support, -math.inf) if self.masked else logits
 
@@ -120,7 +136,12 @@ class TopicNetwork(nn.Module):
         return self._batch_norm("word", self.beta)
 
     def forward(self, bags: SparseBowBatch | None, vectors: Tensor | None) -> ForwardOutput:
-        """Encode the documents, sample z once and decode it into word logits."""
+        """Encode the documents, sample z once and decode it into word logits.
+
+        Args:
+            bags: Word counts, shape (batch_size, vocab_size), or None if unused.
+            vectors: Text embeddings, shape (batch_size, embedding_dim), or None if unused.
+        """
         mean, log_variance = self.encode(bags, vectors)
         std = torch.exp(0.5 * log_variance)
         z = torch.addcmul(mean, torch.randn_like(std), std)
@@ -128,7 +149,12 @@ class TopicNetwork(nn.Module):
         return ForwardOutput(mean, log_variance, self.decode(theta))
 
     def kl(self, mean: Tensor, log_variance: Tensor) -> Tensor:
-        """Return KL(posterior ‖ prior) between diagonal Gaussians, summed over the batch."""
+        """Return KL(posterior ‖ prior) between diagonal Gaussians, summed over the batch.
+
+        Args:
+            mean: Posterior means, shape (batch_size, num_topics).
+            log_variance: Posterior log variances, shape (batch_size, num_topics).
+        """
         diff = mean - self.prior_mean
         ratio = (log_variance.exp() + diff * diff) / self.prior_variance
         constant = len(mean) * (self.prior_variance.log().sum() - self.config.num_topics)
@@ -179,7 +205,15 @@ def check_documents(network: TopicNetwork, documents: DocumentInputs) -> None:
 
 
 def sparse_matmul(bags: SparseBowBatch | Tensor, matrix: Tensor) -> Tensor:
-    """Compute ``bags @ matrix`` in time proportional to the number of nonzero counts."""
+    """Compute ``bags @ matrix`` in time proportional to the number of nonzero counts.
+
+    Args:
+        bags: Sparse or dense word counts, shape (batch_size, vocab_size).
+        matrix: Weights, shape (vocab_size, dim).
+
+    Returns:
+        The product, shape (batch_size, dim).
+    """
     if isinstance(bags, Tensor):  # dense counts, for ONNX export
         return bags @ matrix
     products = matrix.index_select(0, bags.word) * bags.count[:, None]
@@ -187,7 +221,12 @@ def sparse_matmul(bags: SparseBowBatch | Tensor, matrix: Tensor) -> Tensor:
 
 
 def reconstruction_loss(logits: Tensor, bags: SparseBowBatch) -> Tensor:
-    """Return the reconstruction loss −Σ_dv x_dv log softmax(logits_d)_v of the batch."""
+    """Return the reconstruction loss −Σ_dv x_dv log softmax(logits_d)_v of the batch.
+
+    Args:
+        logits: Word logits, shape (batch_size, vocab_size).
+        bags: Word counts x, shape (batch_size, vocab_size).
+    """
     log_probs = torch.log_softmax(logits, dim=1)
     indices = bags.row * bags.vocab_size + bags.word
     return -torch.dot(log_probs.flatten().index_select(0, indices), bags.count)

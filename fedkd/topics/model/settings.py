@@ -135,7 +135,14 @@ def check_num_topics(
     key: str = "num_topics",
     error_class: type[FedkdError] = DataError,
 ) -> None:
-    """Check that ``num_topics`` is at least 2 and at most each word or document count given."""
+    """Check that ``num_topics`` is at least 2 and at most each word or document count given.
+
+    Args:
+        num_topics: The requested number of topics.
+        sizes: Upper bounds, keyed by the plural noun that the message uses, such as "documents".
+        key: The setting or argument to name in the error.
+        error_class: The type of error to raise if the check fails.
+    """
     if num_topics < 2:
         raise error_class("$key must be at least 2, got $value.", key=key, value=num_topics)
     for noun, size in sizes.items():

@@ -40,7 +40,13 @@ def negative_elbo(
 ) -> tuple[Tensor, LossTerms]:
     """Return the negative ELBO summed over the batch, and its reconstruction and KL terms.
 
-    See Srivastava & Sutton (2017), equation 3. ``indices`` is only used by other objectives.
+    See Srivastava & Sutton (2017), equation 3.
+
+    Args:
+        network: The topic model being trained.
+        output: Its forward pass on the batch.
+        bags: Word counts of the batch, shape (batch_size, vocab_size).
+        indices: Document indices of the batch, shape (batch_size,). Only other objectives use them.
     """
     reconstruction = reconstruction_loss(output.logits, bags)
     kl = network.kl(output.mean, output.log_variance)
