@@ -54,7 +54,14 @@ def unknown_client_error(key: str, client: int | str, names: Sequence[str]) -> S
 def apply_overrides(
     settings: Mapping[str, Any], overrides: Iterable[OverrideConfig], index: int, name: str
 ) -> dict[str, Any]:
-    """Merge the shared settings with the overrides for one client. Later overrides win."""
+    """Merge the shared settings with the overrides for one client. Later overrides win.
+
+    Args:
+        settings: The settings that all clients share. They are not modified.
+        overrides: The overrides, each of which selects the clients that it applies to.
+        index: The client's position among all clients.
+        name: The client's name.
+    """
     values = dict(settings)
     for override in overrides:
         if override.applies_to(index, name):
