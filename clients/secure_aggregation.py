@@ -47,7 +47,7 @@ class SecureAggregationClient:
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
         terms = Terms.model_validate_json(str(fields["terms"]))
-        if not re.fullmatch(r"(transfer|test)-[0-9a-f]{12}", terms.session):
+        if not re.fullmatch(r"(transfer|test)-[0-9a-f]{12}(-round-\d{1,4})?", terms.session):
             raise ReleaseError("Invalid session ID $value.", key="session", value=terms.session)
         if client.config.deployed and not terms.masked:
             raise ReleaseError("Only simulations can skip the masks.", key="masked")

@@ -55,7 +55,10 @@ def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[Outcome
         try:
             history.append(task.run_round(ClientSample(index, clients, quorum, folder), history))
         except QuorumError as error:
-            if not history or len(clients - dispatcher.out_of_budget) >= quorum:
+            exhausted = dispatcher.out_of_budget
+            # A secure sum cannot continue without any one of its members.
+            breaks_sum = error.code == "secagg_members_missing" and exhausted >= set(error.value)
+            if not history or (len(clients - exhausted) >= quorum and not breaks_sum):
                 raise
             message = f"Stopped before round {index + 1}: privacy budgets are exhausted. {error}"
             folder.warn(Notice(message, code="rounds_out_of_budget", num_rounds=index))

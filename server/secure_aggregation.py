@@ -31,6 +31,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import (
     Committee,
     Terms,
     plan_tolerance,
+    session_name,
 )
 from fedkd.federation.protocol.messages import Fields, parse_description
 from fedkd.federation.protocol.release import (
@@ -74,9 +75,10 @@ class MaskedStore(ReleaseStore):
         """Sum the clients' arrays modulo 2³², and apply the masks that cancel theirs."""
         total = np.zeros((len(self.public), self.width), np.uint32)
         for start, stop in self.chunks:
+            rows = self.public.relative_slice((start, stop))
             for client in clients:
-                total[start:stop] += np.load(self.folder / client / f"{start}.npy")
-            total[start:stop] = masking.apply_masks(total[start:stop], start, masks)
+                total[rows] += np.load(self.folder / client / f"{start}.npy")
+            total[rows] = masking.apply_masks(total[rows], start, masks)
         return total
 
 
@@ -92,6 +94,7 @@ class SecureAggregationServer:
         policy: The scenario's tolerance for collusion and dropout.
         quorum: Minimum number of clients in the sum.
         fields: Additional fields of the upload request, such as a projection.
+        requires_all: Whether every member must survive, as in an earlier sum of the same job.
     """
 
     dispatcher: RequestDispatcher
@@ -101,6 +104,7 @@ class SecureAggregationServer:
     policy: PrivacyPolicy
     quorum: int
     fields: Fields = field(default_factory=dict)
+    requires_all: bool = False
 
     @cached_property
     def terms(self) -> Terms:
@@ -130,7 +134,8 @@ class SecureAggregationServer:
 
     @property
     def _folder(self) -> Path:
-        return self.dispatcher.folder.root / "secure" / f"{self.public.name}-{self.public.id[:12]}"
+        run = self.dispatcher.folder
+        return run.root / "secure" / session_name(self.public.name, self.public.id, run.round or 0)
 
     @property
     def _node_keys(self) -> Mapping[str, Path]:
@@ -266,6 +271,9 @@ class SecureAggregationServer:
         return dict(sorted(replies.items()))
 
     def _require(self, step: str, clients: Collection[str]) -> None:
+        # Clients would refuse other survivors, so stop while the step can still be repeated.
+        if self.requires_all and step != "survivors":
+            _require_survivors(step, len(clients), len(self.terms.members))
         _require_survivors(step, len(clients), self.terms.tolerance.min_survivors)
         present = set(clients).intersection(self._committee.members)
         _require_survivors(f"{step} by the committee", len(present), self._committee.threshold)

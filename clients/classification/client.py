@@ -50,6 +50,7 @@ from .codistillation import (
     PERSONALIZED_LINK,
     check_consensus_request,
     get_personalized_round,
+    record_consensus,
     select_personalized_model,
     store_consensus_chunk,
     train_on_consensus,
@@ -131,11 +132,13 @@ class ClassifierClient:
         # Validate first, or a request for round 0 would return the private training metrics.
         inputs = check_consensus_request(client, fields)
         if not file.is_file():
-            targets = store_consensus_chunk(
+            received = store_consensus_chunk(
                 client.round_dir, len(client.config.class_names), fields
             )
-            if targets is None:
+            if received is None:
                 return {"num_samples": 0}
+            record_consensus(client, int(fields["first"]), received)
+            targets = received / received.sum(axis=1, keepdims=True)
 
             def fit() -> Metrics:
                 with single_thread():

@@ -18,6 +18,7 @@ from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import ModelError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest
 from fedkd.federation.protocol.messages import Fields
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods.subclass.query import decode_membership
@@ -31,6 +32,7 @@ from ..client import Client
 from ..public_sets import store_array_chunk
 from .pretraining import load_with_extended_vocab
 
+CONSENSUS_FILE = "consensus.json"
 PERSONALIZED_FILE = "personal.json"
 PERSONALIZED_LINK = "personal"  # Symlink in the client's directory.
 TOLERANCE = 0.01  # Allowed error in the sum of float16 probabilities.
@@ -59,6 +61,7 @@ def check_consensus_request(client: Client, fields: Fields) -> Sequence[str]:
 def store_consensus_chunk(folder: Path, num_classes: int, fields: Fields) -> Float32Array | None:
     """Store a chunk of soft labels, returning all of them once complete and None until then.
 
+    The result has shape (num_samples, num_classes), and is not normalized.
     ``fields`` has the chunk's ``probs`` and ``start`` index, and the half-open sample range
     (``first``, ``last``) of the full consensus. Invalid chunks raise :class:`ReleaseError`.
     """
@@ -67,9 +70,21 @@ def store_consensus_chunk(folder: Path, num_classes: int, fields: Fields) -> Flo
     sums = chunk.sum(axis=1)
     if not (np.isfinite(chunk).all() and (chunk >= 0).all() and (abs(sums - 1) < TOLERANCE).all()):
         raise ReleaseError("Each row of $key must be a probability distribution.", key="probs")
-    stored = store_array_chunk(folder / "digest", chunk / sums[:, None], start, (first, last))
+    stored = store_array_chunk(folder / "digest", chunk, start, (first, last))
     parts = [part for begin, part in stored.items() if first <= begin <= last - len(part)]
     return None if sum(map(len, parts)) < last - first else np.concatenate(parts)
+
+
+def record_consensus(client: Client, start: int, consensus: Float32Array) -> None:
+    """Add this round's soft labels, shape (num_samples, num_classes), to the teacher's history."""
+    previous = consensus_history(client.at_round(client.round - 1))
+    digest = consensus_digest(previous, client.round, start, consensus)
+    write_json(client.round_dir / CONSENSUS_FILE, {"digest": digest})
+
+
+def consensus_history(client: Client) -> str:
+    """Return the digest of all soft labels that this round's teacher trained on, or "" if none."""
+    return str((read_json_or_none(client.round_dir / CONSENSUS_FILE) or {"digest": ""})["digest"])
 
 
 def train_on_consensus(

@@ -1,13 +1,12 @@
 """The integers that a classification client contributes to secure aggregation.
 
-To prevent differencing attacks, the sums of a job must cover disjoint samples, and keep their
-weights across seeds, whose teachers are similar.
+To prevent differencing attacks, the transfer and test sets must be disjoint, a job keeps its
+weights across seeds and rounds, and all teachers in a sum must train on the same soft labels.
 """
 
 from __future__ import annotations
 
 from dataclasses import asdict, replace
-from typing import cast, get_args
 
 import numpy as np
 
@@ -18,7 +17,12 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
 from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
-from fedkd.federation.privacy.secure_aggregation.fixed_point import quantize, weighted_contribution
+from fedkd.federation.privacy.secure_aggregation.fixed_point import (
+    MIN_SIZE_WEIGHT,
+    quantize,
+    weighted_contribution,
+)
+from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.messages import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release
@@ -28,6 +32,7 @@ from ..gate import get_gate
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
 from .client import ClassifierClient
+from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
 from .prototypes import exact_sums
 
@@ -35,8 +40,11 @@ from .prototypes import exact_sums
 def release_masked(client: Client, fields: Fields) -> Release:
     """Release the client's masked contribution to a chunk of a masked sum."""
     session = SecureAggregationClient.from_request(client, fields)
-    if session.terms.session != f"{fields['set']}-{str(fields['transfer_id'])[:12]}":
-        raise ReleaseError("This secure aggregation is for another dataset.", key="session")
+    # A client that has not co-distilled is still at an earlier round, and must not stand in.
+    expected = session_name(str(fields["set"]), str(fields["transfer_id"]), client.round)
+    if session.terms.session != expected:
+        message = "This secure aggregation is for another dataset or round."
+        raise ReleaseError(message, key="session")
     contribute = _noisy_sums if uses_prototypes(client.policy) else _weighted_predictions
     return session.mask(*contribute(session, fields))
 
@@ -75,11 +83,15 @@ def _weighted_predictions(
     """Return a chunk of predictions, and its weighted values in fixed point."""
     client, teacher = session.client, ClassifierClient(session.client)
     set_name, public_id = str(fields["set"]), str(fields["transfer_id"])
-    scheme, strength, fraction = _parse_settings(client, session.terms.settings)
+    scheme, strength, fraction = _parse_settings(client, session.terms.settings, set_name)
     if session.stored("overlap", lambda: _public_sets_overlap(client)):
         raise ReleaseError("The transfer and test sets must not overlap.", key="session")
-    session.pin(f"weights-{set_name}", [scheme, strength], per_job=True)
+    total = session.terms.settings["total_samples"] if scheme == "size" else None
+    session.pin(f"weights-{set_name}", [scheme, strength, total], per_job=True)
     teacher.train()
+    if session.terms.settings.get("consensus", "") != consensus_history(client):
+        message = "This client's teacher was trained on another $key than its peers'."
+        raise ReleaseError(message, key="consensus")
     # A retrained teacher would reuse the masks on different predictions.
     session.pin("teacher", [client.teacher_hash, has_open_set(client)])
     rows = int(fields["start"]), int(fields["stop"])
@@ -104,24 +116,33 @@ def _weighted_predictions(
     return chunk, quantize(weighted, len(session.terms.members), scheme)
 
 
-def _parse_settings(client: Client, settings: Fields) -> tuple[WeightingScheme, float, float]:
-    """Return the weighting scheme, the prior strength and the client's fraction of all samples."""
-    scheme, size = settings.get("weights"), client.num_teacher_samples
+def _parse_settings(
+    client: Client, settings: Fields, set_name: str
+) -> tuple[WeightingScheme, float, float]:
+    """Check the terms against the job; return the scheme, prior strength and size-based weight."""
     if "noise_multiplier" in settings:  # The peers would count on noise that is never added.
         raise PolicyError("This client's $key adds no distributed noise.", key="mechanism")
-    if scheme not in get_args(WeightingScheme):
-        raise ReleaseError("Unknown weighting $value.", key="weights", value=scheme)
-    total, strength = int(settings["total_samples"]), float(settings["prior_strength"])
-    if size is None and scheme == "size":
-        raise ReleaseError("Weighting by size requires $key.", key="teacher.num_train_samples")
-    if not 0 < (size or 1) <= total:
-        raise ReleaseError("$key is smaller than this client's dataset.", key="total_samples")
-    if not 0 <= strength <= 1:
-        raise ReleaseError("$key must be in [0, 1].", key="prior_strength", value=strength)
+    approved = client.config.sum_weighting
+    scheme = approved.weights if set_name == "transfer" else "uniform"
+    strength = approved.prior_strength
+    for key, value in (("weights", scheme), ("prior_strength", strength)):
+        if settings.get(key) != value:
+            raise ReleaseError("The approved job sets $key to $value.", key=key, value=value)
     if (strength or scheme == "bias") and get_mechanism(client.policy).spends_per_release:
         message = "$key needs a class prior or bias, which the DP noise does not cover."
         raise ReleaseError(message, key="weights" if scheme == "bias" else "prior_strength")
-    return cast("WeightingScheme", scheme), strength, (size or 0) / total
+    if scheme != "size":
+        return scheme, strength, 0.0
+    size, total = client.num_teacher_samples, float(settings["total_samples"])
+    if size is None:
+        raise ReleaseError("Weighting by size requires $key.", key="teacher.num_train_samples")
+    smallest_total = max(size, 1) if approved.max_client_weight == 1 else 1
+    if not total >= smallest_total:
+        raise ReleaseError("$key is smaller than this client's dataset.", key="total_samples")
+    if max(size, 1) / total < MIN_SIZE_WEIGHT:  # It would count as a member but hide nobody.
+        message = "$key is so large that this client's predictions would be rounded away."
+        raise ReleaseError(message, key="total_samples")
+    return scheme, strength, approved.size_weight(size, total)
 
 
 def _class_scales(client: Client) -> list[float]:

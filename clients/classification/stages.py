@@ -22,7 +22,15 @@ from ..client import Client
 from .pretrained import few_shot_examples, get_pretrained_teacher
 
 # Settings that never change a teacher's raw outputs, and those that only apply after training.
-_UNRELATED = ("public_dir", "faults", "plugins", "student", "secure_aggregation", "top_k")
+_UNRELATED = (
+    "public_dir",
+    "faults",
+    "plugins",
+    "student",
+    "top_k",
+    "secure_aggregation",
+    "sum_weighting",
+)
 _LIMITS = ("allowed_requests", "max_queries", "max_bytes", "max_colluding", "max_dropout")
 _AFTER_TRAINING = ("encoding", "bias_estimator", "num_bias_inputs", "adversary")
 

@@ -76,7 +76,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
     "codistill": RequestSpec(
         ("train.codistill",),
         reply_description="co-distillation metrics",
-        is_individual=True,
         fault_stages=("train",),
         not_covered_by=("noisy-sums",),
     ),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Literal
 
 from fedkd.aggregation.personalized import mean_agreement
 from fedkd.aggregation.priors import mean_predictions
@@ -16,7 +17,6 @@ from fedkd.data.types import to_inputs
 from fedkd.federation.privacy.config import uses_prototypes
 from fedkd.federation.privacy.secure_aggregation.plan import (
     adapt_to_secure_aggregation,
-    plan_secure_aggregation,
 )
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
@@ -42,7 +42,7 @@ from .round import (
     warn_about_untaught_classes,
     with_true_subclasses,
 )
-from .secure_aggregation import run_secure_protocol
+from .secure_aggregation import run_secure_protocol, weigh_server_teacher
 from .server_teacher import ServerTeacher
 
 
@@ -52,9 +52,7 @@ class ClassificationServer:
     def __init__(self, context: RunContext) -> None:
         scenario, folder = context.scenario, context.folder
         methods, aggregation = parse_methods(scenario.method), scenario.aggregation
-        self.secagg = plan_secure_aggregation(
-            methods, aggregation, scenario.privacy, scenario.clients.count
-        )
+        self.secagg = scenario.secure_plan
         if self.secagg is not None:
             methods = adapt_to_secure_aggregation(methods, aggregation, self.secagg)
         self.context, self.methods = context, methods
@@ -104,7 +102,7 @@ class ClassificationServer:
         if self.uses_prototypes and trainer.init_from is None:
             trainer = start_from_prototypes(trainer, replies.transfer)
         students = trainer.distill_all(self.methods, views, self.method_spaces)
-        test = self.teacher.add_predictions(replies.test, "test") if self.teacher else replies.test
+        test = self._with_server_teacher(replies.test, "test")
         ensembles = method_ensembles(self.methods, test, views, self.method_spaces)
         return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)
 
@@ -137,6 +135,20 @@ class ClassificationServer:
             return evaluate_agreement(context, history[-1], self.space, evaluation)
         baselines = self.teacher.baselines if self.teacher else {}
         return evaluate_classifiers(context, history, self.space, baselines, evaluation)
+
+    def _with_server_teacher(
+        self, predictions: TeacherPredictions, name: Literal["transfer", "test"]
+    ) -> TeacherPredictions:
+        """Add the server teacher, if any, to the clients' predictions or to their secure sum."""
+        if self.teacher is None or not self.teacher.settings.use_as_teacher:
+            return predictions
+        predictions = self.teacher.add_predictions(predictions, name)
+        if self.secagg is None:
+            return predictions
+        weighting = self.secagg.weighting
+        scheme = weighting.weights if name == "transfer" else "uniform"
+        bias = self.teacher.bias() if scheme == "bias" else None
+        return weigh_server_teacher(predictions, scheme, weighting.prior_strength, bias)
 
     def _round_settings(
         self, sample: ClientSample, history: Sequence[RoundOutcome]
@@ -174,7 +186,14 @@ class ClassificationServer:
         elif self.secagg is None:
             replies = run_protocol(dispatcher, settings)
         else:
-            replies = run_secure_protocol(dispatcher, settings, self.secagg)
+            is_teacher = teacher is not None and teacher.settings.use_as_teacher
+            replies = run_secure_protocol(
+                dispatcher,
+                settings,
+                self.secagg,
+                instance_weights=self.context.scenario.needs_instance_weights,
+                server_size=len(teacher.dataset) if teacher and is_teacher else None,
+            )
         transfer = replace(replies.transfer, label_sets=self.label_sets)
         test = replace(replies.test, label_sets=self.label_sets)
         replies = replace(replies, transfer=transfer, test=test)
@@ -182,7 +201,7 @@ class ClassificationServer:
         predictions = with_true_subclasses(replies.transfer, folder, slice(*store.public.row_range))
         predictions = replace(predictions, num_augmented=self.context.manifest.num_augmented)
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
-        all_teachers = teacher.add_predictions(predictions, "transfer") if teacher else predictions
+        all_teachers = self._with_server_teacher(predictions, "transfer")
         aggregation = self.context.scenario.aggregation
         if self.uses_prototypes and aggregation.prior_strength == "tuned":  # It has the true prior.
             aggregation = aggregation.model_copy(update={"prior_strength": 0.0})

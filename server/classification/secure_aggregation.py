@@ -5,83 +5,187 @@ from __future__ import annotations
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.files import append_jsonl, read_json, write_array
-from fedkd.aggregation.ensemble import PROB_FLOOR
+from fedkd.aggregation.ensemble import PROB_FLOOR, smooth_probs
+from fedkd.aggregation.open_set import MAX_WEIGHT
+from fedkd.aggregation.priors import prior_correction_factors
+from fedkd.aggregation.weights import WeightingScheme
+from fedkd.data.server_config import SERVER
 from fedkd.errors import QuorumError, ReleaseError
-from fedkd.federation.privacy.secure_aggregation.fixed_point import weighted_mean
+from fedkd.federation.privacy.secure_aggregation.fixed_point import (
+    fixed_point_scale,
+    weighted_contribution,
+    weighted_mean,
+)
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.plan import SecureAggregationPlan
-from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest, session_name
+from fedkd.federation.protocol.messages import Scalar
+from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 
 from ..requests import RequestDispatcher
 from ..secure_aggregation import SecureAggregationServer
+from .consensus import Consensus
 from .protocol import ClientReplies, ProtocolSettings, train_clients
 from .store import PredictionStore
 
+WEIGHT_FILE = f"{AGGREGATE_NAME}/weight.npy"  # only stored if there is a server teacher
+
 
 def run_secure_protocol(
-    dispatcher: RequestDispatcher, settings: ProtocolSettings, plan: SecureAggregationPlan
+    dispatcher: RequestDispatcher,
+    settings: ProtocolSettings,
+    plan: SecureAggregationPlan,
+    *,
+    instance_weights: bool,
+    server_size: int | None,
 ) -> ClientReplies:
     """Train the teachers and securely aggregate their predictions into a pseudo-client ``sum``.
+
+    Args:
+        dispatcher: Sends the requests.
+        settings: The round's clients, public sets and consensus.
+        plan: The weighting and the tolerance for dropout.
+        instance_weights: Whether the clients scale their weights to leave room for open-set odds.
+        server_size: Training set size of the server teacher, or None if there is none.
 
     Raises:
         QuorumError: If too few clients remain to unmask the aggregate on the transfer set.
     """
+    folder, weighting = dispatcher.folder, plan.weighting
+    first = _first_sum(folder)
+    if first is not None and settings.consensus is not None:
+        trained = frozenset(read_json(first / "opened.json")["clients"])
+        settings = replace(settings, trained=trained, absent=frozenset(settings.clients) - trained)
     sizes = train_clients(dispatcher, settings)
     if AGGREGATE_NAME in sizes:
         message = "Secure aggregation reserves the client name $value. Rename that client."
         raise ReleaseError(message, key="client", value=AGGREGATE_NAME)
-    transfer, test = settings.stores(dispatcher.folder)
+    members = eligible_members(folder, sizes)
+    if first is None:
+        own = [] if server_size is None else [server_size]
+        total_samples = weighting.total_samples([*members.values(), *own])
+    else:  # Another total would reweight the capped clients, which they refuse.
+        total_samples = read_json(first / "terms.json")["settings"]["total_samples"]
+    inputs: dict[str, Scalar] = {
+        "total_samples": total_samples,
+        "prior_strength": weighting.prior_strength,
+    }
+    if settings.consensus is not None:
+        inputs["consensus"] = _consensus_history(folder, settings.transfer.id, settings.consensus)
 
-    def aggregate(store: PredictionStore, members: dict[str, int], weights: str) -> dict[str, int]:
-        inputs: Fields = {
-            "weights": weights,
-            "total_samples": sum(members.values()),
-            "prior_strength": plan.prior_strength,
-        }
-        total, survivors = SecureAggregationServer(
-            dispatcher, store.public, members, inputs, plan.policy, settings.quorum
-        ).run(store.label_id, store.num_classes + 1)
+    def aggregate(store: PredictionStore, clients: list[str], scheme: WeightingScheme) -> list[str]:
+        server = SecureAggregationServer(
+            dispatcher,
+            store.public,
+            clients,
+            {"weights": scheme, **inputs},
+            plan.policy,
+            settings.quorum,
+            requires_all=first is not None,
+        )
+        total, survivors = server.run(store.label_id, store.num_classes + 1)
         # Undo the clients' smoothing, since it is applied again when predictions are read.
         probs = weighted_mean(total) * (1 + store.num_classes * PROB_FLOOR) - PROB_FLOOR
         store_aggregate(store, np.maximum(probs, 0).astype(np.float32))
-        return {client: members[client] for client in survivors}
+        if server_size is not None:
+            unit = float(fixed_point_scale(len(server.terms.members), scheme))
+            if instance_weights:
+                unit /= MAX_WEIGHT
+            if scheme == "size":  # Store the clients' weight relative to the server's.
+                agreed = float(server.terms.settings["total_samples"])
+                unit *= weighting.size_weight(server_size, agreed)
+            write_array(store.folder / WEIGHT_FILE, total[:, -1] / unit)
+        return survivors
 
-    members = aggregate(transfer, eligible_members(dispatcher.folder, sizes), plan.weights)
-    sizes = {AGGREGATE_NAME: sum(members.values())}
+    transfer, test = settings.stores(folder)
+    survivors = aggregate(transfer, list(members), weighting.weights)
     with suppress(QuorumError):
         # The test aggregate is optional: only a baseline needs it, and policies may forbid it.
         # Clients only unmask it if it has the same members as the transfer aggregate.
         if settings.test.inputs:
-            aggregate(test, members, "uniform")
+            aggregate(test, survivors, "uniform")
+    sizes = {AGGREGATE_NAME: sum(members[client] for client in survivors)}
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
+
+
+def weigh_server_teacher(
+    predictions: TeacherPredictions,
+    scheme: WeightingScheme,
+    prior_strength: float,
+    bias: Float64Array | None,
+) -> TeacherPredictions:
+    """Give the server teacher the weight that it would have had as a term of the secure sum.
+
+    Args:
+        predictions: The teachers ``server`` and ``sum``, to be averaged with uniform weights.
+        scheme: The weighting scheme of the sum.
+        prior_strength: Strength of the prior correction that the clients applied.
+        bias: The server teacher's bias vector, shape (num_classes,), for the "bias" scheme.
+    """
+    if predictions.clients != (SERVER, AGGREGATE_NAME):
+        return predictions
+    probs = predictions.read(0, slice(0, predictions.num_samples)).astype(np.float64)
+    factors = np.ones((2, predictions.num_classes))
+    if prior_strength:
+        prior = smooth_probs(probs).mean(axis=0)
+        factors[0] = prior_correction_factors(prior, prior_strength, len(probs))
+    own = weighted_contribution(probs, scheme, size_fraction=1, bias=bias, prior_factors=factors[0])
+    weights = np.stack([own[:, -1], np.load(predictions.folder / WEIGHT_FILE)])
+    weights /= weights.sum(axis=0).clip(min=np.finfo(float).tiny)
+    return replace(
+        predictions,
+        instance_weights=weights.astype(np.float32),
+        prior_factors=factors if prior_strength else None,
+    )
 
 
 def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:
     """Return the dataset sizes of the clients that may take part in secure aggregation.
 
-    In a deployment, all seeds of a configuration must aggregate the same clients. Otherwise, the
+    All rounds, and in a deployment all seeds, must aggregate the same clients. Otherwise, the
     difference between two aggregates would reveal individual predictions.
 
     Raises:
-        QuorumError: If a member of the first seed's aggregate is missing.
+        QuorumError: If a member of the first aggregate is missing.
     """
-    files = folder.root.parent.glob("*/secure/*/opened.json")
-    first = next(files, None) if folder.deployment.is_file() else None
-    members = list(sizes) if first is None else read_json(first)["clients"]
+    first = _first_sum(folder)
+    members = list(sizes) if first is None else read_json(first / "opened.json")["clients"]
     if missing := sorted(set(members) - set(sizes)):
         raise QuorumError(
-            "Secure aggregation needs the same clients for every seed, but $value are missing.",
+            "Secure aggregation needs the same clients in every round and seed, but $value are "
+            "missing.",
             code="secagg_members_missing",
             value=missing,
             hint="Start them or use a new configuration.",
         )
     return {client: sizes[client] for client in members}
+
+
+def _first_sum(folder: RunDirectory) -> Path | None:
+    """Return the directory of an unmasked sum whose clients and weights this one must keep."""
+    if folder.deployment.is_file():
+        files = folder.root.parent.glob("*/secure/transfer-*/opened.json")
+    elif folder.round:
+        files = folder.root.glob("secure/transfer-*/opened.json")
+    else:
+        return None
+    return min((file.parent for file in files), default=None)
+
+
+def _consensus_history(folder: RunDirectory, transfer_id: str, consensus: Consensus) -> str:
+    """Return the digest of the soft labels sent in this round and all earlier ones."""
+    index = folder.round or 0
+    last = folder.root / "secure" / session_name("transfer", transfer_id, index - 1)
+    previous = read_json(last / "terms.json")["settings"].get("consensus", "")
+    return consensus_digest(previous, index, consensus.row_range[0], consensus.shared)
 
 
 def store_aggregate(store: PredictionStore, probs: Float32Array) -> None:

@@ -78,7 +78,7 @@ class ServerTeacher:
             predictions,
             clients=(*predictions.clients[:index], SERVER, *predictions.clients[index:]),
             client_sizes=np.insert(predictions.client_sizes, index, len(self.dataset)),
-            bias=None if bias is None else np.insert(bias, index, self._bias(), axis=0),
+            bias=None if bias is None else np.insert(bias, index, self.bias(), axis=0),
             odds=None if odds is None else np.insert(odds, index, 1, axis=0),
             class_counts=None if counts is None else np.insert(counts, index, 0, axis=0),
             mask=None if mask is None else np.insert(mask, index, True, axis=0),
@@ -130,7 +130,8 @@ class ServerTeacher:
         fit(model, dataset.inputs, loss, trainer.model, seed=seed, progress=name)
         return model
 
-    def _bias(self) -> Float64Array:
+    def bias(self) -> Float64Array:
+        """Return the mean prediction on random inputs, shape (num_classes,)."""
         rng = make_rng(self.trainer.seed, "", 0, "random inputs")  # the same as on the clients
         inputs = to_inputs(self.trainer.transfer).content_free(self.release.num_bias_inputs, rng)
         with single_thread():

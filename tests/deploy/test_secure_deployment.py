@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fedkd._utils.files import read_json
-from fedkd.errors import DataError
+from fedkd.errors import DataError, PolicyError
 from tests.deploy.conftest import CLIENTS
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, run_job, submit
@@ -45,3 +45,28 @@ def test_deployed_secure_aggregation_matches_simulation_and_requires_peer_keys(
     (folder / "clients" / "food" / "peers" / "work.pub").unlink()
     with raises(DataError, code="missing_peer_keys", value=3):
         approve(folder / "clients" / "food")
+
+
+@pytest.mark.slow
+def test_deployed_secure_rounds_need_every_clients_consent(tmp_path: Path) -> None:
+    model = {"model": "bow", "epochs": 1}
+    scenario = small(
+        tmp_path / "runs",
+        privacy={"secure_aggregation": True},
+        rounds={"count": 2, "digest_epochs": 1, "revisit_epochs": 1},
+        aggregation={"max_client_weight": 0.26},
+        teacher=model,
+        student=model,
+        method=[{"name": "cross-entropy"}],
+    )
+    inline, folder = run(scenario), tmp_path / "deployment"
+    file = write_scenario(tmp_path / "small.toml", scenario)
+    init_deployment(folder, CLIENTS, "localhost", 8443, file)
+    for index, name in enumerate(CLIENTS):
+        set_data(folder / "clients" / name, str(inline.client(index) / "private.jsonl"))
+    job = submit(folder)
+    with raises(PolicyError, key="allow_codistillation"):
+        approve(folder / "clients" / "food", job)
+    for name in CLIENTS:
+        (folder / "clients" / name / "policy.toml").write_text("allow_codistillation = true")
+    assert read_json(run_job(folder, job).result)["hashes"] == read_json(inline.result)["hashes"]

@@ -14,7 +14,11 @@ from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.secure_aggregation import fixed_point, masking
 from fedkd.federation.privacy.secure_aggregation.shamir import reconstruct_secret, split_secret
-from fedkd.federation.privacy.secure_aggregation.terms import committee_size, plan_tolerance
+from fedkd.federation.privacy.secure_aggregation.terms import (
+    committee_size,
+    consensus_digest,
+    plan_tolerance,
+)
 from tests.errors import raises
 
 SCHEMES = ["uniform", "size", "norm", "bias", "confidence", "entropy", "variance"]
@@ -114,3 +118,23 @@ def test_weighted_mean_is_uniform_if_total_weight_is_zero():
     assert fixed_point.weighted_mean(np.zeros((2, 4), np.uint32)) == pytest.approx(
         np.full((2, 3), 1 / 3)
     )
+
+
+@pytest.mark.parametrize(
+    ("cap", "expected"),
+    [(1.0, [0.8, 0.15, 0.05]), (0.5, [0.5, 0.375, 0.125]), (0.4, [0.4, 0.4, 0.2])],
+)
+def test_no_claimed_total_concentrates_capped_weights(cap, expected):
+    weighting, sizes = fixed_point.SumWeighting(max_client_weight=cap), [800, 150, 50]
+    honest = weighting.total_samples(sizes)
+    assert [weighting.size_weight(size, honest) for size in sizes] == pytest.approx(expected)
+    for total in np.geomspace(1, 1e9, 50):
+        weights = np.array([weighting.size_weight(size, total) for size in sizes])
+        assert weights.max() / weights.sum() <= 0.8 + 1e-12
+        assert weights.min() / weights.sum() >= 0.05 - 1e-12
+
+
+def test_consensus_digest_covers_earlier_rounds_and_the_rows():
+    probs = np.eye(2)
+    arguments = [("", 2, 0, probs), ("a", 2, 0, probs), ("", 1, 0, probs), ("", 2, 2, probs)]
+    assert len({consensus_digest(*a) for a in (*arguments, ("", 2, 0, 1 - probs))}) == 5

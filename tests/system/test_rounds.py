@@ -300,9 +300,9 @@ def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_
         ),
         ({"rounds": {}, "method": [{"name": "lelp"}]}, ScenarioError, "method.0.name"),
         (
-            {"rounds": {}, "privacy": {"secure_aggregation": True}},
+            {"rounds": {"client_fraction": 0.8}, "privacy": {"secure_aggregation": True}},
             ScenarioError,
-            "privacy.secure_aggregation",
+            "rounds.client_fraction",
         ),
     ],
 )

@@ -24,6 +24,7 @@ from fedkd.errors import QuorumError, ReleaseError, ScenarioError
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.ledger import comparable_fields
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
     plan_secure_aggregation,
@@ -276,7 +277,7 @@ def test_secure_aggregation_defeats_per_client_inference_attacks(secure, plain):
         ({"method": [{"name": "knot", "objective": "barycenter"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "feddf"}]}, "privacy.secure_aggregation"),
         ({"method": [{"name": "symmetric-kl"}]}, "privacy.secure_aggregation"),
-        ({"method": [{"name": "kd"}]}, "privacy.secure_aggregation"),
+        ({"method": [{"name": "kd", "class_targets": "logits"}]}, "privacy.secure_aggregation"),
         (
             {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
             "method.0.normalize_weights",
@@ -309,7 +310,7 @@ def test_secure_aggregation_accepts_methods_that_need_only_weighted_mean(tmp_pat
         scenario.aggregation,
         scenario.privacy,
         scenario.clients.count,
-    ) == SecureAggregationPlan(scenario.privacy, "size")
+    ) == SecureAggregationPlan(scenario.privacy, SumWeighting("size"))
     without = ten_clients(tmp_path, method=[{"name": "knot", "objective": "sum"}])
     assert (
         plan_secure_aggregation(

@@ -146,11 +146,6 @@ def test_best_validation_loss_is_at_most_initial_loss(pretrained):
     ("tables", "error", "key"),
     [
         (
-            {"privacy": {"secure_aggregation": True}, "method": [{"name": "cross-entropy"}]},
-            ScenarioError,
-            "server.use_as_teacher",
-        ),
-        (
             {"method": [{"name": "lelp"}], "teacher": {"hidden_size": 8}},
             ScenarioError,
             "server.warm_start",

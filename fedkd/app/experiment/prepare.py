@@ -25,6 +25,7 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.federation.adversaries import AttackConfig, attacks_by_client
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.run_directory import Manifest, RunDirectory
 from fedkd.models import is_pretrained
@@ -155,7 +156,7 @@ def build_client_config(
         deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
             scenario's hardware settings.
     """
-    run = scenario.run
+    run, secure_plan = scenario.run, scenario.secure_plan
     return ClientConfig(
         name=name,
         seed=seed,
@@ -171,6 +172,7 @@ def build_client_config(
         runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
         faults=scenario.faults,
         secure_aggregation=scenario.privacy is not None and scenario.privacy.secure_aggregation,
+        sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         code_version=scenario.run.code_version,
         deployed=deployed,
         plugins=plugins,

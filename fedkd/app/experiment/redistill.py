@@ -25,9 +25,7 @@ from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
 from fedkd.federation.privacy.config import uses_prototypes
-from fedkd.federation.privacy.secure_aggregation.plan import plan_secure_aggregation
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
-from fedkd.methods import parse_methods
 
 _SERVER_SIDE = re.compile(
     r"(name|seeds|plugins|student|method|aggregation|topics\.student|data\.transfer\.num_selected"
@@ -121,10 +119,7 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
         message = "$key cannot remove $value, because only the total of the class sums is stored."
         raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
     if old.privacy is not None and old.privacy.secure_aggregation:
-        plans = {
-            plan_secure_aggregation(parse_methods(s.method), s.aggregation, s.privacy, len(names))
-            for s in (old, new)
-        }
+        plans = {old.secure_plan, new.secure_plan}
         if excluded or len(plans) > 1 or old.needs_instance_weights != new.needs_instance_weights:
             message = "With $key, only a sum is stored: no client can be removed or reweighted."
             raise ScenarioError(message, key="privacy.secure_aggregation", value=True, hint=hint)

@@ -67,7 +67,7 @@ COMPATIBILITY_RULES = (
         ("agreement", "expguard"),
         {"secure aggregation": _SUM_ONLY, "topics": _NO_CLASSES},
     ),
-    CompatibilityRule("max_client_weight", (), {"secure aggregation": _SUM_ONLY}),
+    CompatibilityRule("max_client_weight", (), {}),
     CompatibilityRule("adversary", (), {"topics": _NO_CLASSES}),
 )
 

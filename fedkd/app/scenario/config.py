@@ -31,9 +31,13 @@ from fedkd.federation.adversaries import AdversaryConfig
 from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.privacy.secure_aggregation.plan import (
+    SecureAggregationPlan,
+    plan_secure_aggregation,
+)
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.rounds import RoundsConfig
-from fedkd.methods import METHODS
+from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.spec import MethodSpec
 from fedkd.models import MODELS
 from fedkd.models.spec import ModelSpec, TeacherSpec
@@ -251,6 +255,19 @@ class Scenario(BaseConfig):
         tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
         configs = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
         return self.topics is None and any(c.instance_weights == "open-set" for c in configs)
+
+    @property
+    def secure_plan(self) -> SecureAggregationPlan | None:
+        """How predictions are summed securely, or None if they are not."""
+        if self.topics is not None or not (self.privacy and self.privacy.secure_aggregation):
+            return None
+        return plan_secure_aggregation(
+            parse_methods(self.method),
+            self.aggregation,
+            self.privacy,
+            self.clients.count,
+            server_teacher=self.server is not None and self.server.use_as_teacher,
+        )
 
     def folder(self, seed: int | None = None) -> Path:
         """Return the results directory of this configuration, or of one of its seeds."""

@@ -16,6 +16,7 @@ from fedkd.data.label_sets import LabelSet
 from fedkd.errors import DataError, PolicyError
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.faults import FaultsConfig
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.config import Encoding
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.models.spec import ModelSpec
@@ -48,6 +49,7 @@ class ClientConfig:
         runtime: Device and determinism settings.
         top_k: Number of classes per sample kept by the "top-k" encoding.
         secure_aggregation: Whether predictions are only released in masked form.
+        sum_weighting: The only weighting of masked predictions that the client accepts.
         code_version: The scenario's ``run.code_version``, for the cache keys of custom teachers.
         deployed: Whether the privacy noise is random. In simulations it depends on the seed,
             so that runs are reproducible.
@@ -76,6 +78,7 @@ class ClientConfig:
     top_k: int = 8
     label_set: LabelSet | None = None
     secure_aggregation: bool = False
+    sum_weighting: SumWeighting = field(default_factory=SumWeighting)
     code_version: str | None = None
     deployed: bool = False
     plugins: tuple[str, ...] = ()

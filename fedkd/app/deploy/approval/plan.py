@@ -54,14 +54,14 @@ from fedkd.federation.protocol.client_config import (
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.rounds import RoundsConfig
-from fedkd.models import is_pretrained
+from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.base import TrainableModel
 
 TEXTS_DIR, MECHANISM_FILE = "texts", "mechanism.json"
 _MIN_TEST_SAMPLES = 20
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
-_JOB_FIELDS |= {"student", "rounds", "runtime", "code_version", "instance_weights"}
+_JOB_FIELDS |= {"student", "rounds", "runtime", "code_version", "instance_weights", "sum_weighting"}
 
 
 @dataclass(frozen=True)
@@ -168,6 +168,14 @@ class JobPlan:
             raise DataError(message, value=count, code="missing_peer_keys", hint=hint)
         if secure:
             plan_tolerance(self.requested, count).check(self.policy, count)
+        if secure and self.scenario.rounds and self.scenario.rounds.count > 1:
+            # An unchanged teacher would cancel between two sums, so this client could not decline.
+            policies.check_accepts(self.policy, "allow_codistillation", deployed=True)
+            if not is_trainable(settings.teacher.model):
+                message = "Secure aggregation over several rounds cannot use $key = $value."
+                hint = "Use a trainable teacher, or ask the coordinator for a single round."
+                model = settings.teacher.model
+                raise PolicyError(message, key="teacher.model", value=model, hint=hint)
         words = topics.vocabulary if topics and topics.vocabulary.strategy != "public" else None
         if words and words.min_client_df < rules.min_client_df:
             message = f"$key is $value, but the client's policy requires {rules.min_client_df}."

@@ -37,7 +37,6 @@ from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
 from fedkd.federation.privacy.description import describe_guarantee, disclaimers
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
-    plan_secure_aggregation,
 )
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import Method, needs_bias, parse_methods
@@ -55,9 +54,7 @@ def plan(scenario: Scenario) -> Plan:
         FedkdError: For any problem that can be detected before training.
     """
     methods = parse_methods(scenario.method)
-    secagg = plan_secure_aggregation(
-        methods, scenario.aggregation, scenario.privacy, scenario.clients.count
-    )
+    secagg = scenario.secure_plan
     first, *others = scenario.seeds
     federation = build_federation(scenario, first)
     smallest = min(len(client.train) for client in federation.clients)
@@ -306,7 +303,8 @@ def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[
 
 def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> str:
     if secagg is not None:
-        return f"secure aggregate of all teachers' probabilities, {secagg.weights} weighting"
+        scheme = secagg.weighting.weights
+        return f"secure aggregate of all teachers' probabilities, {scheme} weighting"
     kinds = " and ".join(["probabilities", *(kind for kind, _ in method.requirements.follow_ups)])
     extra = ", bias vectors" if method.weights == "bias" else ""
     return f"{kinds} of every teacher{extra}, {method.weights} weighting"

@@ -224,6 +224,8 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
     kinds: dict[RequestKind, str] = {"describe": "every scenario"}
     if not (prototypes := uses_prototypes(scenario.privacy)):
         kinds["train"] = "every scenario"
+    if scenario.rounds is not None and scenario.rounds.count > 1:
+        kinds["codistill"] = "[rounds]"
     if scenario.privacy is not None and scenario.privacy.secure_aggregation:
         secure: tuple[RequestKind, ...] = (
             "secagg_keys",
@@ -233,8 +235,6 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
         )
         return kinds | dict.fromkeys(secure, "privacy.secure_aggregation")
     kinds["class_sums" if prototypes else "predict_transfer"] = "every scenario"
-    if scenario.rounds is not None and scenario.rounds.count > 1:
-        kinds["codistill"] = "[rounds]"
     if needs_bias(methods, scenario.aggregation):
         kinds["bias"] = "weights = 'bias' or prior_correction = 'bias'"
     for method in methods:

@@ -32,7 +32,6 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.privacy.secure_aggregation.plan import plan_secure_aggregation
 from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
@@ -306,8 +305,9 @@ def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario:
             value="predictions",
             hint="Use `weights = 'norm'` or `prior_correction = 'mean-prediction'` instead.",
         )
-    secagg = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
-    if secagg and secagg.weights == "size" and any(t.num_train_samples is None for t in pretrained):
+    secagg = scenario.secure_plan
+    by_size = secagg is not None and secagg.weighting.weights == "size"
+    if by_size and any(t.num_train_samples is None for t in pretrained):
         raise ModelError(
             "Size-weighted secure aggregation requires $key for every pretrained teacher.",
             key="teacher.num_train_samples",

@@ -6,8 +6,10 @@ from collections.abc import Sequence
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import DataError, ScenarioError
+from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods.base import Method
+from fedkd.models import is_trainable
 
 
 def check_rounds(scenario: Scenario, methods: Sequence[Method]) -> None:
@@ -30,8 +32,24 @@ def check_rounds(scenario: Scenario, methods: Sequence[Method]) -> None:
         message = "$key does not support a server teacher. Set `server.use_as_teacher = false`."
         raise ScenarioError(message, key="rounds.samples_per_round", value=rounds.samples_per_round)
     if scenario.privacy is not None and scenario.privacy.secure_aggregation:
-        message = "$key does not support multiple rounds. Set `rounds.count = 1`."
-        raise ScenarioError(message, key="privacy.secure_aggregation", value=True)
+        _check_secure_rounds(scenario, rounds, scenario.privacy)
+
+
+def _check_secure_rounds(scenario: Scenario, rounds: RoundsConfig, privacy: PrivacyConfig) -> None:
+    """Require that the same clients all train on the same consensus in every round."""
+    count, teacher = scenario.clients.count, scenario.teacher
+    consents = [privacy.allow_codistillation, *(o.allow_codistillation for o in privacy.override)]
+    models = [table.model for table in (teacher, *teacher.override) if table.model]
+    frozen = [model for model in models if not is_trainable(model)]
+    for key, value, is_refused in (
+        ("rounds.client_fraction", rounds.client_fraction, rounds.num_sampled(count) < count),
+        ("rounds.consensus", rounds.consensus, rounds.consensus != "shared"),
+        ("privacy.allow_codistillation", False, False in consents),
+        ("teacher.model", frozen and frozen[0], bool(frozen)),
+    ):
+        if is_refused:
+            message = "$key cannot be $value: all clients of a secure sum must train alike."
+            raise ScenarioError(message, key=key, value=value, hint="Change it or use one round.")
 
 
 def check_samples_per_round(rounds: RoundsConfig | None, num_transfer: int) -> None:

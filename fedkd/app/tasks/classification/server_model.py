@@ -16,15 +16,10 @@ from fedkd.models import TrainableModel, classifier
 from fedkd.models.serialization import read_metadata
 
 
-def check_server(
-    server: ServerConfig | None, methods: Sequence[Method], *, secure_aggregation: bool
-) -> None:
-    """Raise :class:`ScenarioError` if ``[server]`` conflicts with the methods or the protocol."""
+def check_server(server: ServerConfig | None, methods: Sequence[Method]) -> None:
+    """Raise :class:`ScenarioError` if ``[server]`` conflicts with the methods."""
     if server is None:
         return
-    if secure_aggregation and server.use_as_teacher:
-        message = "$key cannot be combined with secure aggregation. Set it to false."
-        raise ScenarioError(message, key="server.use_as_teacher", value=True)
     for method in methods:
         if server.warm_start and not method.requirements.one_output_per_class:
             message = f"$key must be false, because {method.key!r} needs a different output layer."

@@ -65,8 +65,8 @@ class ClassificationTask:
         check_prototypes(scenario)
         check_compatibility(methods, scenario.aggregation, scenario.privacy, scenario.adversary)
         count = scenario.clients.count
-        secagg = plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
-        check_server(scenario.server, methods, secure_aggregation=secagg is not None)
+        plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
+        check_server(scenario.server, methods)
         check_rounds(scenario, methods)
         check_transfer(scenario)
         check_pretraining(scenario)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, UInt32Array
 from fedkd.aggregation.ensemble import PROB_FLOOR, correct_bias, smooth_probs
+from fedkd.aggregation.priors import cap_client_sizes
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 
 # Upper bounds for the weighting schemes that can exceed 1, given ln(PROB_FLOOR) <= ln p <= 0.
@@ -15,6 +18,42 @@ _MAX_WEIGHT: dict[WeightingScheme, float] = {
     "bias": math.sqrt(2),
     "variance": math.log(PROB_FLOOR) ** 2 / 4 + 1,
 }
+MIN_SIZE_WEIGHT = 2.0**-20  # Smaller weights would lose the client's predictions to rounding.
+
+
+@dataclass(frozen=True)
+class SumWeighting:
+    """How each client weights its predictions before masking them, as set by the approved job.
+
+    Attributes:
+        weights: Weighting scheme on the transfer set.
+        prior_strength: Strength of the client's class prior correction, from 0 to 1.
+        max_client_weight: Cap on a size-based weight.
+    """
+
+    weights: WeightingScheme = "size"
+    prior_strength: float = 0.0
+    max_client_weight: float = 1.0
+
+    def size_weight(self, num_samples: int, total_samples: float) -> float:
+        """Return a teacher's size-based weight, given the :meth:`total_samples` of the sum.
+
+        Whatever total the server claims, weights are proportional to min(size, threshold). They are
+        thus never more concentrated on one client than without a cap.
+        """
+        return min(num_samples / total_samples, self.max_client_weight)
+
+    def total_samples(self, sizes: Sequence[int]) -> float:
+        """Return the total for which the teachers' :meth:`size_weight` values sum to at most 1.
+
+        A cap lowers it, which passes the excess weight on to the other teachers.
+
+        >>> SumWeighting(max_client_weight=0.5).total_samples([800, 150, 50])
+        400.0
+        """
+        capped = cap_client_sizes(np.array(sizes, np.float64), self.max_client_weight)
+        smallest = int(np.argmin(sizes))
+        return float(sum(sizes) * (sizes[smallest] / capped[smallest]))
 
 
 def weighted_contribution(
@@ -33,7 +72,7 @@ def weighted_contribution(
         probs: Class probabilities before smoothing, shape (num_samples, num_classes). All-zero rows
             mark missing predictions and get zero weight.
         weighting: Teacher weighting scheme.
-        size_fraction: The client's fraction of all private samples, for the "size" scheme.
+        size_fraction: The client's :meth:`SumWeighting.size_weight`, for the "size" scheme.
         bias: The client's bias vector, shape (num_classes,), for the "bias" scheme.
         prior_factors: Class prior correction factors, shape (num_classes,).
 
@@ -52,11 +91,16 @@ def weighted_contribution(
 
 
 def quantize(values: Float64Array, num_clients: int, weighting: WeightingScheme) -> UInt32Array:
-    """Round a contribution to the finest fixed-point scale at which the sum cannot overflow."""
+    """Round a contribution of any shape to a multiple of 1 / :func:`fixed_point_scale`."""
+    scale = fixed_point_scale(num_clients, weighting)
+    return np.rint(values * scale).astype(np.uint64).astype(np.uint32)
+
+
+def fixed_point_scale(num_clients: int, weighting: WeightingScheme) -> int:
+    """Return the integer that encodes a weight of 1: the largest that cannot overflow the sum."""
     # Size weights already sum to 1 across clients.
     max_sum = 1.0 if weighting == "size" else num_clients * _MAX_WEIGHT.get(weighting, 1.0)
-    scale = math.floor((2**32 - 1 - num_clients) / max_sum)
-    return np.rint(values * scale).astype(np.uint64).astype(np.uint32)
+    return math.floor((2**32 - 1 - num_clients) / max_sum)
 
 
 def weighted_mean(total: UInt32Array) -> Float64Array:

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism, uses_prototypes
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.privacy.secure_aggregation.terms import MIN_CLIENTS, plan_tolerance
 from fedkd.methods.base import Method
 
@@ -22,13 +22,11 @@ class SecureAggregationPlan:
 
     Attributes:
         policy: The tolerance for collusion and dropout.
-        weights: Weighting scheme.
-        prior_strength: Strength of the class prior correction, from 0 to 1.
+        weighting: The clients' weights and prior correction.
     """
 
     policy: PrivacyConfig = field(compare=False)
-    weights: WeightingScheme
-    prior_strength: float = 0.0
+    weighting: SumWeighting
 
 
 def plan_secure_aggregation(
@@ -36,6 +34,8 @@ def plan_secure_aggregation(
     config: AggregationConfig,
     privacy: PrivacyConfig | None,
     num_clients: int,
+    *,
+    server_teacher: bool = False,
 ) -> SecureAggregationPlan | None:
     """Plan one secure aggregation for all methods, or return None if it is disabled.
 
@@ -84,7 +84,9 @@ def plan_secure_aggregation(
             value=strength or scheme,
             hint="Set it to 'tuned'." if strength else "Set it to 'norm'.",
         )
-    return SecureAggregationPlan(privacy, scheme, strength)
+    cap = _common_value("max_client_weight", {table.max_client_weight for table in tables})
+    cap = max(cap, 1 / (num_clients + server_teacher))  # A lower cap means equal weights.
+    return SecureAggregationPlan(privacy, SumWeighting(scheme, strength, cap))
 
 
 def _common_value(key: str, values: set[_Value]) -> _Value:
@@ -117,7 +119,7 @@ def adapt_to_secure_aggregation(
     methods: Sequence[Method], config: AggregationConfig, plan: SecureAggregationPlan
 ) -> tuple[Method, ...]:
     """Copy the methods, disabling the weighting and prior correction already done by clients."""
-    update = {"prior_correction": "none"} if plan.prior_strength else {}
+    update = {"prior_correction": "none"} if plan.weighting.prior_strength else {}
     adapted = []
     for method in methods:
         table = config.for_method(method.aggregation).model_copy(update=update)

@@ -6,6 +6,7 @@ keys. ``docs/secure-aggregation.md`` has the security argument.
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from pathlib import Path
 import numpy as np
 from pydantic import BaseModel, ConfigDict
 
+from fedkd._utils.arrays import FloatArray
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -93,7 +95,7 @@ class Terms(BaseModel):
     """Everything that the clients of one secure aggregation must agree on.
 
     Attributes:
-        session: Name of the public set and a prefix of its fingerprint.
+        session: The result of :func:`session_name`.
         members: Names of the invited clients.
         tolerance: Collusion and dropout bounds.
         settings: How each client computes its input, such as weights or the noise multiplier.
@@ -121,6 +123,28 @@ class Terms(BaseModel):
         seed = fingerprint([*self.members, *keys])
         ranked = sorted(self.members, key=lambda name: fingerprint([seed, name]))
         return Committee(sorted(ranked[:size]), threshold)
+
+
+def session_name(set_name: str, public_id: str, round_index: int) -> str:
+    """Name the sum over a public set in a zero-based round. Each session has its own masks."""
+    name = f"{set_name}-{public_id[:12]}"
+    return f"{name}-round-{round_index}" if round_index else name
+
+
+def consensus_digest(previous: str, round_index: int, start: int, probs: FloatArray) -> str:
+    """Hash all soft labels that a teacher has been co-distilled on.
+
+    It is part of the terms of later rounds. A server that sent different soft labels to different
+    clients could otherwise control or freeze all teachers but one (Pasquini et al., 2022).
+
+    Args:
+        previous: Digest of the teacher that this round starts from; "" for the first teacher.
+        round_index: Zero-based round in which the teacher trains on ``probs``.
+        start: Transfer set index of the first row.
+        probs: The consensus, shape (num_samples, num_classes), which is sent as float16.
+    """
+    content = hashlib.sha256(np.ascontiguousarray(probs, "<f2").tobytes()).hexdigest()
+    return fingerprint([previous, str(round_index), str(start), content])
 
 
 def committee_size(num_members: int, tolerance: Tolerance) -> tuple[int, int]:
