@@ -16,6 +16,7 @@ from torch.nn import functional as F
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
+from fedkd.aggregation.label_sets import merge_groups
 from fedkd.errors import ModelError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest
@@ -159,7 +160,10 @@ def select_personalized_model(client: Client) -> None:
 
 def _predict_classes(client: Client, inputs: Sequence[Any]) -> Int64Array:
     teacher = classifier.load_classifier(client.round_dir / "teacher", client.cache_dir)
-    return np.asarray(trainer.predict_proba(teacher, inputs).argmax(axis=1), np.int64)
+    probs = trainer.predict_proba(teacher, inputs)
+    if client.config.label_set is not None:
+        probs = merge_groups(probs, np.array(client.config.label_set.groups))
+    return np.asarray(probs.argmax(axis=1), np.int64)
 
 
 def get_personalized_round(client: Client) -> int:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
-from fedkd.aggregation.chunks import read_teachers
+from fedkd.aggregation.chunks import iter_chunks, read_teachers
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.label_sets import merge_groups
 from fedkd.aggregation.means import mixture
@@ -63,9 +63,18 @@ def mean_agreement(predictions: Ensemble, ignored: range = range(0)) -> float:
 
 
 def read_predictions(predictions: Ensemble) -> Float64Array:
-    """Load up to ``MAX_SAMPLES`` predictions, shape (num_teachers, num_samples, num_classes)."""
-    rows = slice(0, min(predictions.num_samples, MAX_SAMPLES))
-    return np.stack(list(read_teachers(predictions, rows))).astype(np.float64)
+    """Load up to ``MAX_SAMPLES`` predictions, shape (num_teachers, num_samples, num_classes).
+
+    Teachers with their own label sets are completed from the others, so that they only differ in
+    what their label sets can express.
+    """
+    chunks, count = [], 0
+    for probs, _ in iter_chunks(predictions, "uniform"):
+        chunks.append(probs)
+        count += probs.shape[1]
+        if count >= MAX_SAMPLES:
+            break
+    return np.concatenate(chunks, axis=1)[:, :MAX_SAMPLES].astype(np.float64)
 
 
 def mix_predictions(predictions: Ensemble, weights: Float64Array) -> Float32Array:

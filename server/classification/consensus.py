@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array
+from fedkd.aggregation.label_sets import merge_groups
 from fedkd.aggregation.personalized import knowledge_coefficients, mix_predictions, read_predictions
 from fedkd.federation.protocol.messages import Scalar, parse_metrics
 from fedkd.federation.protocol.predictions import TeacherPredictions
@@ -28,11 +29,21 @@ class Consensus:
         row_range: Range of transfer set indices that the soft labels cover.
         shared: Ensemble probabilities, shape (num_samples, num_classes).
         personalized: Probabilities that replace ``shared`` for individual clients, by client name.
+        label_sets: The ``groups`` of each client that has its own label set.
     """
 
     row_range: RowRange
     shared: Float32Array
     personalized: Mapping[str, Float32Array] = field(default_factory=dict)
+    label_sets: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
+
+    def for_client(self, client: str, start: int, stop: int) -> Float32Array:
+        """Return a client's soft labels for a range of the transfer set, in its own label set."""
+        first = self.row_range[0]
+        probs = self.personalized.get(client, self.shared)[start - first : stop - first]
+        if client in self.label_sets:
+            return merge_groups(probs, np.array(self.label_sets[client]))
+        return probs
 
 
 def build_consensus(
@@ -41,15 +52,23 @@ def build_consensus(
     consensus: Float32Array,
     row_range: RowRange,
 ) -> Consensus:
-    """Build the soft labels to send to clients: one shared set, or a teacher mixture per client."""
-    if rounds.consensus == "shared":
-        return Consensus(row_range, consensus)
-    weights = knowledge_coefficients(read_predictions(predictions), rounds.uniformity_weight)
-    personalized = {
-        client: mix_predictions(predictions, row)
-        for client, row in zip(predictions.clients, weights, strict=True)
-    }
-    return Consensus(row_range, consensus, personalized)
+    """Build the soft labels to send to clients: one shared set, or a teacher mixture per client.
+
+    Args:
+        rounds: Selects the shared or the personalized consensus.
+        predictions: The clients' predictions in the previous round.
+        consensus: Their aggregate, shape (num_samples, num_classes).
+        row_range: Transfer set indices to send, from the first predicted sample on. Any later
+            samples are held out and have no influence.
+    """
+    num_sent = row_range[1] - row_range[0]
+    personalized = {}
+    if rounds.consensus == "personalized":
+        probs = read_predictions(predictions)[:, :num_sent]
+        weights = knowledge_coefficients(probs, rounds.uniformity_weight)
+        for client, row in zip(predictions.clients, weights, strict=True):
+            personalized[client] = mix_predictions(predictions, row)[:num_sent]
+    return Consensus(row_range, consensus[:num_sent], personalized, predictions.label_sets)
 
 
 def send_consensus(
@@ -64,13 +83,13 @@ def send_consensus(
     for start, stop in replace(public, query_range=consensus.row_range).chunks:
         requests = []
         for client in (client for client in active if client not in refusing):
-            probs = consensus.personalized.get(client, consensus.shared)
+            probs = consensus.for_client(client, start, stop)
             fields: dict[str, Scalar] = {
                 "transfer_id": public.id,
                 "first": first,
                 "last": last,
                 "start": start,
-                "probs": encode_membership(probs[start - first : stop - first].astype(np.float16)),
+                "probs": encode_membership(probs.astype(np.float16)),
             }
             requests.append(Request(client, "train.codistill", f"digest/{client}/{start}", fields))
         title = f"co-distilling on samples {start}–{stop}"

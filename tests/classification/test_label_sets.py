@@ -17,12 +17,12 @@ from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.task_type import get_task
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_sets import LabelSetConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
 from fedkd.losses import cost_matrix, knot_loss
+from server.classification.consensus import Consensus
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.topic_deployment import set_data
@@ -125,15 +125,35 @@ def test_unknown_or_overlapping_class_is_named(tmp_path: Path, extra: list, valu
         build_federation(scenario(tmp_path, [SIGN | {"other": extra}]), 0)
 
 
-def test_rounds_are_refused(tmp_path: Path) -> None:
-    config = scenario(tmp_path, [SIGN], rounds={"count": 2})
-    with raises(ScenarioError, key="labels.override", value="rounds"):
-        get_task(config).check(config)
+def test_consensus_is_conditioned_on_the_classes_that_a_client_knows() -> None:
+    shared = np.float32([[0.1, 0.1, 0.6, 0.2], [0, 0, 1, 0]])
+    consensus = Consensus((5, 7), shared, label_sets={"coarse": (0, 0, -1, 3)})
+    np.testing.assert_array_equal(consensus.for_client("fine", 5, 7), shared)
+    assert consensus.for_client("coarse", 5, 6)[0] == pytest.approx([0.5, 0, 0, 0.5])
+    assert consensus.for_client("coarse", 6, 7).sum() == pytest.approx(1)
 
 
 @pytest.mark.slow
-def test_deployment_with_own_class_names_matches_simulation(tmp_path: Path) -> None:
-    config = scenario(tmp_path, [SIGN], clients={"count": 2}, method=[{"name": "knot"}])
+@pytest.mark.parametrize("consensus", ["shared", "personalized"])
+def test_clients_codistill_in_their_own_label_sets(tmp_path: Path, consensus: str) -> None:
+    maps = [SIGN, {"low": 1, "middle": [2, 3]}]
+    rounds = {"count": 2, "consensus": consensus}
+    folder = run(scenario(tmp_path, maps, rounds=rounds, clients={"count": 3}))
+    for index, classes in enumerate([[0, 2], [0, 1], [0, 1, 2, 3]]):
+        files = list(folder.client(index).glob("rounds/1/digest/*.npy"))
+        received = np.concatenate([np.load(file) for file in files])
+        assert np.flatnonzero(received.any(axis=0)).tolist() == classes
+    result = read_result(folder)
+    assert all(scores["accuracy"] == 1 for scores in result.methods.values())
+    for scores in result.rounds[1]["clients"].values():
+        assert scores["accuracy"] == scores["personal_accuracy"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 2])
+def test_deployment_with_own_class_names_matches_simulation(tmp_path: Path, count: int) -> None:
+    tables = {"clients": {"count": 2}, "method": [{"name": "knot"}], "rounds": {"count": count}}
+    config = scenario(tmp_path, [SIGN], **tables)
     inline, root = run(config), tmp_path / "deployment"
     names = {"client-0": ["bad", "bad", "good", "good"], "client-1": "1234"}
     init_deployment(
@@ -143,4 +163,6 @@ def test_deployment_with_own_class_names_matches_simulation(tmp_path: Path) -> N
         rows, file = read_rows(inline.client(index) / "private.jsonl"), tmp_path / f"{client}.jsonl"
         write_rows(file, rows | {"label": [classes[label] for label in rows["label"]]})
         set_data(root / "clients" / client, str(file))
+        with (root / "clients" / client / "policy.toml").open("a") as policy:
+            policy.write("\nallow_codistillation = true\n")
     assert read_result(run_job(root, submit(root))).hashes == read_result(inline).hashes

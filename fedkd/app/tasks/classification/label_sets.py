@@ -24,7 +24,6 @@ def check_label_sets(scenario: Scenario, methods: Sequence[Method], *, deployed:
         "privacy.secure_aggregation": scenario.privacy and scenario.privacy.secure_aggregation,
         "bias": needs_bias(methods, scenario.aggregation),
         "geomloss_compat": any(getattr(m, "solver", "") == "geomloss_compat" for m in methods),
-        "rounds": scenario.rounds,
         **{method.key: method.requirements.follow_ups for method in methods},
     }
     for name in filter(conflicts.get, conflicts if clients else ()):
