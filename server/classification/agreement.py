@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from scipy.special import rel_entr
 
+from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.aggregation.means import mixture
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import MAJORITY_BASELINE
@@ -19,51 +21,100 @@ from fedkd.transport.ground_cost import LabelSpace
 
 from ..task import RunContext
 from .client_evaluation import ClientEvaluation
-from .result import client_metrics, result_hashes, write_labels
+from .result import client_metrics, epsilon_by_round, result_hashes, write_labels
 from .round import RoundOutcome
 
 
 def evaluate_agreement(
     context: RunContext,
-    outcome: RoundOutcome,
+    history: Sequence[RoundOutcome],
     space: LabelSpace,
+    server_predictions: Mapping[str, FloatArray],
     evaluation: ClientEvaluation | None,
 ) -> SeedResult:
-    """Compare the students with the teachers' size-weighted mean on held-out transfer samples.
+    """Compare the students with the clients' size-weighted mean on held-out transfer samples.
 
-    The mean ignores the aggregation settings, so all methods are scored against the same targets.
+    The mean ignores the aggregation settings and any server teacher, so all models are scored
+    against the same targets.
+
+    Args:
+        context: The run's settings and public data.
+        history: The completed rounds. The last one provides the students and the targets.
+        space: The classes and their ground cost.
+        server_predictions: Probabilities of the baselines trained on the server's data, each of
+            shape (num_transfer, num_classes).
+        evaluation: The clients' scores of the main student, if they were requested.
+
+    Raises:
+        DataError: If no teacher predicted any held-out sample.
     """
-    predictions = outcome.replies.transfer
-    stop = predictions.num_samples - context.manifest.num_augmented
-    start = held_out_start(stop)
-    covered = np.flatnonzero(predictions.read_mask(slice(0, stop)).any(axis=0))
-    train, held_out = covered[covered < start], covered[covered >= start]
+    outcome = history[-1]
+    start, train, held_out = _split_predicted(context, outcome)
     if not len(held_out):
         message = "No held-out sample has a teacher prediction. Predict more of the transfer set."
         raise DataError(message, code="no_held_out_predictions")
-    ensemble = mixture(predictions)
-    targets, classes = ensemble[held_out], ensemble[held_out].argmax(axis=1)
-    probs = {key: student[held_out - start] for key, student in outcome.students.items()}
-    counts = np.bincount(ensemble[train].argmax(axis=1), minlength=predictions.num_classes)
-    probs[MAJORITY_BASELINE] = np.broadcast_to(counts / counts.sum(), targets.shape)
+    ensemble = mixture(outcome.replies.transfer)
+    targets = ensemble[held_out]
+    classes = targets.argmax(axis=1)
+    offset, _ = context.rounds.get_row_range(len(history) - 1, len(context.transfer.inputs))
+    counts = np.bincount(ensemble[train].argmax(axis=1), minlength=ensemble.shape[1])
+    students = {key: probs[held_out - start] for key, probs in outcome.students.items()}
+    baselines = {key: probs[offset + held_out] for key, probs in server_predictions.items()}
+    baselines[MAJORITY_BASELINE] = np.broadcast_to(counts / counts.sum(), targets.shape)
+    models = {**students, **baselines}
     bootstrap = make_bootstrap(classes, space.cost, None)
     metrics: dict[str, dict[str, Any]] = {}
-    for key, errors in compute_bootstrap_errors(probs, list(outcome.students), bootstrap).items():
-        metrics[key] = {
-            "agreement": float((probs[key].argmax(axis=1) == classes).mean()),
-            "kl": float(rel_entr(targets, probs[key].clip(PROB_FLOOR)).sum(axis=1).mean()),
-            **{kind: {"agreement": widths["accuracy"]} for kind, widths in errors.items()},
-        }
+    for key, errors in compute_bootstrap_errors(models, list(students), bootstrap).items():
+        widths = {kind: {"agreement": width["accuracy"]} for kind, width in errors.items()}
+        metrics[key] = {**_compare(models[key], targets), **widths}
     write_labels(outcome.folder, space)
     reference = fingerprint([context.transfer.id, *map(str, classes)])
     return SeedResult(
         folder=outcome.folder,
         seed=context.seed,
-        methods={key: metrics[key] for key in outcome.students},
-        baselines={MAJORITY_BASELINE: metrics[MAJORITY_BASELINE]},
-        clients=client_metrics([outcome], evaluation),
+        methods={key: metrics[key] for key in students},
+        baselines={key: metrics[key] for key in baselines},
+        clients=client_metrics(history, evaluation),
         client_evaluation=evaluation.describe(outcome.methods[0].key) if evaluation else {},
         hashes=result_hashes(outcome) | {"held_out": reference},
         warnings=space.warnings,
+        rounds=_describe_rounds(context, history),
         num_held_out=len(held_out),
     )
+
+
+def _split_predicted(
+    context: RunContext, outcome: RoundOutcome
+) -> tuple[int, Int64Array, Int64Array]:
+    """Return a round's first held-out index, and its predicted training and held-out samples."""
+    predictions = outcome.replies.transfer
+    stop = predictions.num_samples - context.manifest.num_augmented
+    start = held_out_start(stop)
+    predicted = np.flatnonzero(predictions.read_mask(slice(0, stop)).any(axis=0))
+    return start, predicted[predicted < start], predicted[predicted >= start]
+
+
+def _compare(probs: FloatArray, targets: FloatArray) -> dict[str, float]:
+    """Return the top-1 agreement and the KL divergence in nats."""
+    return {
+        "agreement": float((probs.argmax(axis=1) == targets.argmax(axis=1)).mean()),
+        "kl": float(rel_entr(targets, probs.clip(PROB_FLOOR)).sum(axis=1).mean()),
+    }
+
+
+def _describe_rounds(context: RunContext, history: Sequence[RoundOutcome]) -> list[dict[str, Any]]:
+    """Score each round's students against that round's teachers; empty for a single round."""
+    if len(history) == 1:
+        return []
+    spent = epsilon_by_round(history[-1].folder, len(history))
+    records = []
+    for outcome, epsilon in zip(history, spent, strict=True):
+        start, _, held_out = _split_predicted(context, outcome)
+        students = {}
+        if len(held_out):
+            targets = mixture(outcome.replies.transfer)[held_out]
+            for key, probs in outcome.students.items():
+                students[key] = _compare(probs[held_out - start], targets)
+        clients = outcome.replies.teacher_metrics
+        records.append({"students": students, "clients": clients, "epsilon": epsilon})
+    return records

@@ -154,7 +154,7 @@ def describe_rounds(history: Sequence[RoundOutcome], folder: RunDirectory) -> li
     """
     if len(history) == 1:
         return []
-    spent = _epsilon_by_round(folder, len(history))
+    spent = epsilon_by_round(folder, len(history))
     y_true, metrics = read_arrays(folder.test_labels)["test"].astype(np.int64), []
     for index, outcome in enumerate(history):
         cost = 1.0 - np.eye(outcome.replies.transfer.num_classes)
@@ -175,7 +175,7 @@ def describe_rounds(history: Sequence[RoundOutcome], folder: RunDirectory) -> li
     return metrics
 
 
-def _epsilon_by_round(folder: RunDirectory, num_rounds: int) -> list[float | None]:
+def epsilon_by_round(folder: RunDirectory, num_rounds: int) -> list[float | None]:
     """Return the largest cumulative epsilon of any client at the end of each round."""
     spent: list[float | None] = [None] * num_rounds
     for entry in folder.records("ledger"):

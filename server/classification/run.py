@@ -75,7 +75,9 @@ class ClassificationServer:
         )
         columns = data.input_columns or ([data.text_column] if transfer.name == "text" else ())
         trainer = replace(trainer, input_columns=columns)
-        samples = StudentSamples.of(scenario, len(transfer), context.manifest.num_augmented)
+        num_queries = context.rounds.num_queries(len(transfer))
+        samples = StudentSamples.of(scenario, num_queries, context.manifest.num_augmented)
+        self.held_out = samples.held_out  # Indices into the samples of a round.
         trainer = replace(trainer, samples=samples, code_version=scenario.run.code_version)
         if held_out := samples.held_out:
             train = transfer[[i for i in range(len(transfer)) if i not in held_out]]
@@ -85,8 +87,10 @@ class ClassificationServer:
         self.trainer = trainer
         self.teacher: ServerTeacher | None = None
         if scenario.server is not None:
+            # Each round may hold out other samples, so the server's baselines predict them all.
+            evaluated = replace(trainer, test=transfer) if self.held_out else trainer
             with folder.stage("server model"):
-                self.teacher = ServerTeacher(scenario.server, scenario.release, trainer)
+                self.teacher = ServerTeacher(scenario.server, scenario.release, evaluated)
             self.trainer = self.teacher.configure_trainer(trainer)
 
     def run_round(self, sample: ClientSample, history: Sequence[RoundOutcome]) -> RoundOutcome:
@@ -99,10 +103,12 @@ class ClassificationServer:
         if settings.transfer.query_range is not None:
             rows = slice(*settings.transfer.query_range)
             trainer = replace(trainer, transfer=trainer.transfer[rows], fit_inputs=trainer.transfer)
+            if self.held_out:
+                trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         if self.uses_prototypes and trainer.init_from is None:
             trainer = start_from_prototypes(trainer, replies.transfer)
         students = trainer.distill_all(self.methods, views, self.method_spaces)
-        test = self._with_server_teacher(replies.test, "test")
+        test = replies.test if self.held_out else self._with_server_teacher(replies.test, "test")
         ensembles = method_ensembles(self.methods, test, views, self.method_spaces)
         return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)
 
@@ -112,7 +118,7 @@ class ClassificationServer:
         if stopping is not None and stopping.metric == "server":
             assert self.teacher is not None, "ensured by scenario validation"
             return self.teacher.score_student(outcome.folder.student(self.methods[0].key))
-        return mean_agreement(outcome.replies.transfer, self.trainer.samples.held_out)
+        return mean_agreement(outcome.replies.transfer, self.held_out)
 
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""
@@ -131,9 +137,9 @@ class ClassificationServer:
                     context.label_id,
                     report_metrics=report_metrics,
                 )
-        if not scenario.data.has_test_set:
-            return evaluate_agreement(context, history[-1], self.space, evaluation)
         baselines = self.teacher.baselines if self.teacher else {}
+        if not scenario.data.has_test_set:
+            return evaluate_agreement(context, history, self.space, baselines, evaluation)
         return evaluate_classifiers(context, history, self.space, baselines, evaluation)
 
     def _with_server_teacher(
@@ -161,8 +167,10 @@ class ClassificationServer:
                 last.method_predictions[method.key], self.method_spaces[method.key]
             )
             assert probs is not None, "ensured by scenario validation"
-            last_range = rounds.get_row_range(sample.round_index - 1, size)
-            consensus = build_consensus(rounds, last.replies.transfer, probs, last_range)
+            start, stop = rounds.get_row_range(sample.round_index - 1, size)
+            if self.held_out:  # Teachers must not train on the samples that evaluate the students.
+                stop = start + self.held_out.start
+            consensus = build_consensus(rounds, last.replies.transfer, probs, (start, stop))
         rows = rounds.get_row_range(sample.round_index, size) if rounds.samples_per_round else None
         return replace(
             self.settings,

@@ -119,11 +119,12 @@ class ServerTeacher:
         trainer = self.trainer
         # The seed label is fixed: changing it would change the trained weights.
         seed = derive_seed(trainer.seed, SERVER, 0, "global" if name == SERVER_MODEL else name)
+        public = trainer.transfer if trainer.fit_inputs is None else trainer.fit_inputs
         model = trainer.model.build(
             len(trainer.class_names),
             seed=seed,
-            public_inputs=trainer.transfer,
-            fit_inputs=concat_inputs([trainer.transfer, dataset.inputs]),
+            public_inputs=public,
+            fit_inputs=concat_inputs([public, dataset.inputs]),
             cache_dir=trainer.folder.cache.root,
         )
         loss = hard_label_loss(dataset.label)

@@ -116,6 +116,15 @@ def test_callable_teacher_is_distilled_on_a_dataframe(overrides):
     assert list(result.student.class_names) == overrides.get("labels.keep", ["good", "bad"])
 
 
+@pytest.mark.slow
+def test_pretrained_teacher_is_distilled_in_rounds_with_labeled_server_data():
+    labeled = {"text": [f"{text} today" for text in TEXTS], "label": ["good", "bad", "good"] * 33}
+    pd.DataFrame(labeled | {"text": labeled["text"][:99]}).to_csv("own.csv", index=False)
+    result = fedkd.run("texts.toml", {"server.source": "own.csv", "rounds.count": 2})
+    assert len(read_result(result.seeds[0]).rounds) == 2
+    assert result.metrics["agreement"]["server-model"] > 0.8
+
+
 def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     frame = pd.DataFrame({"text": TEXTS, "label": [text[0] for text in TEXTS]})
     data = {"source": frame, "test_size": 0, "transfer": {"max_samples": 40, "num_augmented": 0}}
@@ -131,7 +140,8 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     [
         ({"teacher": None}, "teacher.model"),
         ({"teacher.model": "sklearn", "teacher.path": None}, "teacher.model"),
-        ({"rounds.count": 2}, "rounds"),
+        ({"rounds.samples_per_round": 4}, "rounds.samples_per_round"),
+        ({"server.max_samples": 9}, "server.source"),
         ({"labels.keep": ["good", "good"]}, "labels.keep"),
         ({"labels.keep": ["yes", "no"]}, "teacher.label_map"),
         ({"labels.values": [0, 1]}, "labels.values"),

@@ -76,7 +76,10 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
     if results[0].num_held_out:
         rows = [(name, kind, size, sent) for name, kind, size, _, sent, *_ in _client_rows(results)]
         classes = results[0].class_names
-        return render("pages/agreement.html", results, classes=classes, client_rows=rows)
+        rounds = rounds_section(results, ("agreement",))
+        return render(
+            "pages/agreement.html", results, classes=classes, client_rows=rows, rounds=rounds
+        )
     predictions = predictions_to_plot(results, summary, labels)
     per_class = _per_class_tables(results)
     label_header, label_scores = _per_class_f1(per_class)

@@ -63,10 +63,15 @@ def _draw_history(metric: str, lines: Mapping[str, Mapping[int, float]]) -> SvgF
         panel.xaxis.set_major_locator(MaxNLocator(integer=True))
         panel.legend()
 
-    title = f"Test {metric} after each round"
-    local = " on their local test sets" if metric == "accuracy" else ""
+    if metric == "agreement":
+        title = "Held-out agreement with each round’s teachers"
+        note = "The teachers also learn from each other, so a rise need not mean higher accuracy."
+    else:
+        title = f"Test {metric} after each round"
+        local = " on their local test sets" if metric == "accuracy" else ""
+        note = f"The dashed line averages the clients’ models{local}."
     svg = draw_svg(f"rounds-{metric}", title, (PANEL_SIZE, 3.2), draw)
-    return SvgFigure(f"{title}. The dashed line averages the clients’ models{local}.", svg)
+    return SvgFigure(f"{title}. {note}", svg)
 
 
 def _round_row(number: int, seeds: Sequence[Record]) -> tuple[str, ...]:

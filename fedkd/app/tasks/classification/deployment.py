@@ -19,7 +19,12 @@ from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
-from fedkd.app.tasks.classification.unlabeled import check_classes, load_transfer_set
+from fedkd.app.tasks.classification.unlabeled import (
+    check_classes,
+    check_held_out,
+    load_server_data,
+    load_transfer_set,
+)
 from fedkd.data.corpus import load_corpus
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
@@ -198,7 +203,10 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     else:
         transfer, warnings = load_transfer_set(data, seed)
         test, classes = transfer.select([]), (check_classes(labels.keep or ()), None, None)
+        labeled, notes = load_server_data(scenario, classes[0], transfer, seed)
+        warnings = (*warnings, *notes)
     check_samples_per_round(scenario.rounds, len(transfer))
+    check_held_out(scenario, len(transfer))
     public = PublicSets(*classes, transfer, test, warnings)
     public = augment_transfer_set(public, test.inputs, scenario, seed)
     return ClassifierServerSetup(scenario, public, labeled)

@@ -112,7 +112,8 @@ def plan(scenario: Scenario) -> Plan:
     evaluation = f"{num_test} test samples"
     if not num_test:
         byte_counts.pop("for the public test set", None)
-        num_held_out = num_original - held_out_start(num_original)
+        num_queried = rounds.num_queries(num_original)
+        num_held_out = num_queried - held_out_start(num_queried)
         evaluation = f"no test set, so {num_held_out} are held out to measure teacher agreement"
     return Plan(
         scenario=scenario,

@@ -20,13 +20,12 @@ from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
-from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation
+from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation, check_held_out
 from fedkd.config import client_key_path
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.label_sets import LabelSet
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples
-from fedkd.data.transfer import held_out_start
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, Notice, rescope_error_key
@@ -114,8 +113,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         )
     else:
         federation = build_unlabeled_federation(scenario, seed)
-    if not scenario.data.has_test_set:
-        held_out_start(len(federation.transfer))  # raises if there are too few samples
+    check_held_out(scenario, len(federation.transfer))
     check_samples_per_round(scenario.rounds, len(federation.transfer))
     datasets = [federation.transfer, *(p.train for p in federation.clients)]
     datasets += [client.test for client in federation.clients]

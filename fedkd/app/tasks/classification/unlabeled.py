@@ -7,12 +7,14 @@ from typing import Any
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.config import DataConfig
-from fedkd.data.corpus import load_unlabeled
+from fedkd.data.corpus import Corpus, load_unlabeled
 from fedkd.data.federation import ClientDataset, Federation
 from fedkd.data.partition import numbered_clients
 from fedkd.data.samples import Samples
-from fedkd.data.transfer import unique_indices
-from fedkd.errors import ModelError, ScenarioError, rescope_error_key
+from fedkd.data.server_data import ServerDataset, split_server_data
+from fedkd.data.transfer import TransferSplit, held_out_start, unique_indices
+from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
+from fedkd.federation.rounds import RoundsConfig
 from fedkd.models import ModelConfig, parse_teachers
 from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher, model_errors
 
@@ -26,12 +28,13 @@ def check_without_test_set(scenario: Scenario, *, deployed: bool) -> None:
     if deployed and not data.labeled:
         check_classes(scenario.labels.keep or ())
     unsupported: dict[str, object] = {
-        "rounds": scenario.rounds,
         "baseline": scenario.baseline,
-        "server": scenario.server,
         "clients.evaluate_student": scenario.clients.evaluate_student and not deployed,
     }
     if not data.labeled:
+        if scenario.server is not None and scenario.server.source is None:
+            message = f"With `{cause}`, the server needs its own labeled file. Set $key."
+            raise ScenarioError(message, key="server.source")
         teachers = (scenario.teacher, *scenario.teacher.override)
         unsupported |= {
             "data.test_size": data.test_size not in (0, DataConfig(source="").test_size),
@@ -45,6 +48,19 @@ def check_without_test_set(scenario: Scenario, *, deployed: bool) -> None:
     for key, is_set in unsupported.items():
         if is_set:
             raise ScenarioError(f"$key is not supported with `{cause}`. Remove it.", key=key)
+
+
+def check_held_out(scenario: Scenario, num_transfer: int) -> None:
+    """Raise :class:`DataError` if a run without a test set has too few samples to hold some out."""
+    if scenario.data.has_test_set:
+        return
+    held_out_start(num_transfer)
+    try:
+        held_out_start((scenario.rounds or RoundsConfig(count=1)).num_queries(num_transfer))
+    except DataError as error:
+        message = "$key is $value, too few to hold out a fifth of them in place of a test set."
+        key = "rounds.samples_per_round"
+        raise DataError(message, key=key, value=error.value, hint="Increase it.") from error
 
 
 def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
@@ -66,7 +82,33 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
             message = "$key is a list, so `labels.keep` must define the order of the classes."
             raise ScenarioError(message, key=f"labels.{key}")
     clients = tuple(ClientDataset(name, transfer.select([]), transfer.select([])) for name in names)
-    return Federation(classes, None, None, clients, transfer, warnings)
+    server, notes = load_server_data(scenario, classes, transfer, seed)
+    return Federation(classes, None, None, clients, transfer, (*warnings, *notes), server)
+
+
+def load_server_data(
+    scenario: Scenario, classes: tuple[str, ...], transfer: Samples, seed: int
+) -> tuple[ServerDataset | None, tuple[str, ...]]:
+    """Read ``server.source`` in a run whose ``data.source`` is unlabeled.
+
+    Args:
+        scenario: The scenario.
+        classes: The class names, in label order.
+        transfer: The transfer set, whose duplicates the server skips.
+        seed: Random seed of the validation split.
+
+    Returns:
+        The server's labeled data, or None without a ``[server]`` table, and any warnings.
+    """
+    if scenario.server is None:
+        return None, ()
+    empty = transfer.select([])
+    corpus = Corpus(classes, {"train": transfer, "test": empty}, None, None, ())
+    public = TransferSplit(transfer, empty, ())
+    split = split_server_data(
+        corpus, public, scenario.data, scenario.labels, scenario.server, seed=seed
+    )
+    return split.dataset, split.warnings
 
 
 def load_transfer_set(data: DataConfig, seed: int) -> tuple[Samples, tuple[str, ...]]:

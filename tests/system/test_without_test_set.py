@@ -1,0 +1,94 @@
+"""Rounds and labeled server data in runs that have no test set."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from scipy.stats import entropy
+
+from fedkd._utils.files import read_json
+from fedkd.app.report.page import write_report
+from fedkd.app.report.results import read_result
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models import classifier
+from fedkd.models.training.trainer import predict_proba
+from tests.deploy.jobs import run_job, submit
+from tests.deploy.reviews import deploy_reviews, reviews, write_csv
+from tests.system.small import PowerCutError, power_cut, run, same_result, small
+
+pytestmark = pytest.mark.slow
+
+DATA = {
+    "source": "generated:moods",
+    "test_size": 0,
+    "max_samples": 600,
+    "transfer": {"max_samples": 150, "num_augmented": 0},
+}
+
+
+def scenario(out: Path, **tables: Any):
+    return small(out, data=DATA, clients={"count": 2}, method=[{"name": "knot"}], **tables)
+
+
+def expected_scores(folder: RunDirectory, model: Path, inputs: Any) -> dict[str, float]:
+    """Score a saved model against the clients' stored predictions for a round's last samples."""
+    sizes = read_json(folder.checkpoint)["sizes"]
+    stored = [np.load(folder.transfer_predictions / name / "probs.npy") for name in sizes]
+    targets = np.average(stored, axis=0, weights=list(sizes.values()))[-len(inputs) :]
+    probs = predict_proba(classifier.load_classifier(model), inputs)
+    return {
+        "agreement": np.mean(targets.argmax(1) == probs.argmax(1)),
+        "kl": entropy(targets, probs, axis=1).mean(),
+    }
+
+
+@pytest.mark.parametrize(
+    ("rounds", "held_out", "num_sent"),
+    [
+        ({}, [(120, 150), (120, 150)], 120),
+        ({"samples_per_round": 70, "consensus": "personalized"}, [(56, 70), (126, 140)], 56),
+    ],
+)
+def test_every_round_is_scored_on_samples_that_the_consensus_omits(
+    tmp_path, rounds, held_out, num_sent
+):
+    server = {"max_samples": 100, "use_as_teacher": "samples_per_round" not in rounds}
+    folder = run(scenario(tmp_path, rounds={"count": 2} | rounds, server=server))
+    result, transfer = read_result(folder), folder.public_inputs("transfer")
+    for index, rows in enumerate(held_out):
+        current, inputs = folder.at_round(index), transfer[slice(*rows)]
+        expected = expected_scores(current, current.student("knot"), inputs)
+        assert result.rounds[index]["students"]["knot"] == pytest.approx(expected, abs=1e-3)
+    assert result.methods["knot"]["kl"] == result.rounds[1]["students"]["knot"]["kl"]
+    baseline = expected_scores(current, folder.server / "model", inputs)
+    assert result.baselines["server-model"]["kl"] == pytest.approx(baseline["kl"], abs=1e-3)
+    received = folder.client(0).glob("rounds/1/digest/*.npy")
+    assert sum(len(np.load(file)) for file in received) == num_sent
+    assert '"accuracy' not in folder.result.read_text()
+    assert 'id="rounds"' in write_report(folder.root.parent).read_text()
+
+
+def test_interrupted_rounds_resume_to_the_same_result(tmp_path):
+    rounds = {"count": 3, "early_stopping": {"patience": 1}}
+    whole, cut = (scenario(tmp_path / name, rounds=rounds) for name in ("whole", "cut"))
+    with pytest.raises(PowerCutError):
+        run(cut, tap=power_cut(20))
+    assert same_result(run(whole), run(cut))
+
+
+def test_deployment_with_unlabeled_public_data_runs_rounds_with_server_labels(tmp_path):
+    root = tmp_path / "site"
+    deploy_reviews(root, "allow_codistillation = true\nallow_pretraining = true\n", ("a", "b"))
+    write_csv(tmp_path / "own.csv", reviews(40, "server"))
+    server = f"server.source={tmp_path / 'own.csv'}", "server.pretrain_teachers=true"
+    folder = run_job(root, submit(root, "rounds.count=2", *server))
+    result = read_result(folder)
+    assert len(result.rounds) == 2
+    assert all(client["student"]["num_samples"] == 20 for client in result.clients.values())
+    assert set(result.baselines) == {"server-model", "student-server-labels", "majority-class"}
+    for client in (root / "clients").iterdir():
+        assert any(client.rglob("pretrained")) and any(client.rglob("rounds/1/teacher"))
+    assert 'id="rounds"' in write_report(folder.root.parent).read_text()
