@@ -137,7 +137,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         warnings += server_split.warnings
     test = corpus.splits["test"]
     if clients.partition.by == "source":
-        clients = clients.model_copy(update={"names": _source_names(data, private)})
+        clients = clients.model_copy(update={"names": source_names(data, private)})
     partitions = partition(private, test, clients, seed)
     datasets = tuple(
         ClientDataset(part.name, private.select(part.train), test.select(part.test))
@@ -173,7 +173,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
     )
 
 
-def _source_names(data: DataConfig, private: Samples) -> tuple[str, ...]:
+def source_names(data: DataConfig, private: Samples) -> tuple[str, ...]:
     """Return the names of the sources in order, checking that each has private samples."""
     names = tuple(source.name for source in resolve_sources(data.source))
     if empty := sorted(set(names) - set(private.domain)):

@@ -63,7 +63,7 @@ def test_run_fails_if_too_few_teachers_train(tmp_path):
             {"data": {"source": "generated:topics", "transfer": {"max_samples": 5000}}},
             "data.transfer.max_samples",
         ),
-        ({"data": {"source": ["a", "b"]}}, "data.source"),
+        ({"clients": {"partition": {"by": "source"}}}, "clients.partition.by"),
         ({"clients": {"count": 2}, "topics": {"centralized": True}}, "clients.count"),
         ({"privacy": {"mechanism": {"name": "rounding", "decimals": 2}}}, "privacy.mechanism"),
     ],

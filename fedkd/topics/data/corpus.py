@@ -17,14 +17,16 @@ from fedkd._utils.files import list_files
 from fedkd._utils.text import alphabetic_words
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import find_dataset, load_catalog
-from fedkd.data.readers.sources import read_source, resolve_sources
+from fedkd.data.readers.sources import ResolvedSource, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, Notice, closest
 from fedkd.topics.config import PreprocessingConfig
-from fedkd.topics.data.documents import TokenizedDocuments, encode_labels
+from fedkd.topics.data.documents import TokenizedDocuments, concat_documents, encode_labels
 from fedkd.topics.data.generated import NAME, generate_topic_corpus
 from fedkd.topics.data.octis import CORPUS_FILE, VOCABULARY_FILE, is_octis, read_octis
+
+CorpusSource = str | Sequence[str] | dict[str, str]
 
 DEFAULT_LABEL_COLUMN = "label"
 _RAW_SPLITS = {"train": "train", "validation": "val", "test": "test"}
@@ -43,6 +45,7 @@ class TopicCorpus:
         topics: True topic-word distributions of a synthetic corpus, shape (num_topics, vocab_size).
         warnings: Warnings about dropped documents and unused words.
         dropped: Fraction of the words in raw texts that preprocessing removed.
+        sources: Name of each document's source. Empty for a preprocessed corpus.
     """
 
     texts: tuple[str, ...]
@@ -53,6 +56,7 @@ class TopicCorpus:
     topics: Float64Array | None
     warnings: tuple[str, ...]
     dropped: float = 0.0
+    sources: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         return len(self.texts)
@@ -76,7 +80,7 @@ def build_vectorizer(settings: PreprocessingConfig) -> Any:
 
 
 def load_corpus(
-    source: str,
+    source: CorpusSource,
     *,
     text: str = "text",
     label: str | None = "label",
@@ -93,6 +97,7 @@ def load_corpus(
     Args:
         source: ``generated:topics``, the path or catalog name of an OCTIS directory (used as is),
             or the path of a CSV, JSONL or Parquet file or of a directory of such files.
+            Raw texts can also be a list of such paths, or a table of files by split.
         text: Name of the text column.
         label: Name of the label column, or None. The default column is optional.
         delimiter: CSV delimiter. Detected from the header by default.
@@ -105,9 +110,8 @@ def load_corpus(
     """
     if source == NAME:
         return build_corpus(*generate_topic_corpus(seed))
-    entry = load_catalog().get(source)
-    folder = _octis_dir(source)
-    if folder is not None:
+    if isinstance(source, str) and (folder := _octis_dir(source)) is not None:
+        entry = load_catalog().get(source)
         name = source if entry else folder.resolve().name
         return build_corpus(*read_octis(folder, name, entry.labels if entry else None))
     settings = preprocessing or PreprocessingConfig()
@@ -118,19 +122,21 @@ def load_corpus(
     return build_corpus(documents, vocabulary, settings.min_doc_length)
 
 
-def corpus_files(source: str) -> dict[str, Path]:
+def corpus_files(source: CorpusSource) -> dict[str, Path]:
     """Return the files that :func:`load_corpus` reads, keyed by display name."""
     if source == NAME:
         return {}
-    folder = _octis_dir(source)
-    if folder is not None:
+    if isinstance(source, str) and (folder := _octis_dir(source)) is not None:
         return list_files(folder / name for name in (CORPUS_FILE, VOCABULARY_FILE, "labels.json"))
-    return resolve_sources(source)[0].input_files(_RAW_SPLITS)
+    files: dict[str, Path] = {}
+    for resolved in _resolve_raw(source):
+        files |= resolved.input_files(_RAW_SPLITS)
+    return files
 
 
-def is_pretokenized(source: str) -> bool:
+def is_pretokenized(source: CorpusSource) -> bool:
     """Return whether a corpus is already preprocessed, so that it is only split on whitespace."""
-    return source == NAME or _octis_dir(source) is not None
+    return isinstance(source, str) and (source == NAME or _octis_dir(source) is not None)
 
 
 def build_corpus(
@@ -160,6 +166,7 @@ def build_corpus(
         topics=documents.topics,
         warnings=tuple(warnings),
         dropped=1 - sum(len(tokens[i]) for i in indices) / sum(map(len, documents.tokens)),
+        sources=tuple(documents.sources[i] for i in indices) if documents.sources else (),
     )
 
 
@@ -169,10 +176,49 @@ def _octis_dir(source: str) -> Path | None:
     return folder if is_octis(folder) else None
 
 
+def _resolve_raw(source: CorpusSource) -> tuple[ResolvedSource, ...]:
+    """Locate raw texts. A preprocessed corpus has its own vocabulary, so it cannot be joined."""
+    if not isinstance(source, str | dict):
+        for entry in filter(is_pretokenized, source):
+            raise DataError(
+                "$key lists $value, a preprocessed corpus that can only be used alone.",
+                key="data.source",
+                value=entry,
+                hint="List CSV, JSONL or Parquet files, or give this corpus without a list.",
+            )
+    return resolve_sources(source)
+
+
 def _read_raw(
-    source: str, columns: ColumnNames, settings: PreprocessingConfig
+    source: CorpusSource, columns: ColumnNames, settings: PreprocessingConfig
 ) -> tuple[TokenizedDocuments, tuple[str, ...]]:
-    (resolved,) = resolve_sources(source)
+    """Read and tokenize raw texts, and build one vocabulary from all training splits."""
+    sources, parts, train = _resolve_raw(source), [], []
+    for resolved in sources:
+        documents, texts = _read_documents(resolved, columns)
+        parts.append(documents)
+        train += texts
+    vectorizer = build_vectorizer(settings)
+    try:
+        vectorizer.fit(train)
+    except ValueError as error:
+        key, hint = "min_df", "Lower `topics.preprocessing.min_df` or increase `max_df`."
+        if not any(map(vectorizer.build_analyzer(), train)):
+            key, hint = "min_word_length", "Lower `min_word_length` or use fewer `stop_words`."
+        name = format_truncated([resolved.name for resolved in sources])
+        raise DataError(
+            f"The vocabulary of {name} is empty after preprocessing ({error}).",
+            key=f"topics.preprocessing.{key}",
+            value=getattr(settings, key),
+            hint=hint,
+        ) from error
+    return concat_documents(parts), tuple(map(str, vectorizer.get_feature_names_out()))
+
+
+def _read_documents(
+    resolved: ResolvedSource, columns: ColumnNames
+) -> tuple[TokenizedDocuments, list[str]]:
+    """Return the tokenized documents of one source, and the raw texts of its training split."""
     content = read_source(resolved, columns, tuple(_RAW_SPLITS))
     tables = {split: content.tables[split] for split in _RAW_SPLITS if split in content.tables}
     texts = {split: tuple(table.inputs) for split, table in tables.items()}
@@ -190,23 +236,13 @@ def _read_raw(
     if all(table.label is not None for table in tables.values()):
         values = [label for table in tables.values() for label in table.label or ()]
         labels, names = encode_labels(values, content.class_names, origins)
-    vectorizer = build_vectorizer(settings)
-    try:
-        vectorizer.fit(texts["train"])
-    except ValueError as error:
-        key, hint = "min_df", "Lower `topics.preprocessing.min_df` or increase `max_df`."
-        if not any(map(vectorizer.build_analyzer(), texts["train"])):
-            key, hint = "min_word_length", "Lower `min_word_length` or use fewer `stop_words`."
-        raise DataError(
-            f"The vocabulary of {resolved.name} is empty after preprocessing ({error}).",
-            key=f"topics.preprocessing.{key}",
-            value=getattr(settings, key),
-            hint=hint,
-        ) from error
     tokens = tuple(tuple(alphabetic_words(text)) for rows in texts.values() for text in rows)
     splits = tuple(_RAW_SPLITS[split] for split, rows in texts.items() for _ in rows)
-    documents = TokenizedDocuments(tokens, splits, origins, labels, names, content.warnings)
-    return documents, tuple(map(str, vectorizer.get_feature_names_out()))
+    sources = (resolved.name,) * len(tokens)
+    documents = TokenizedDocuments(
+        tokens, splits, origins, labels, names, content.warnings, sources=sources
+    )
+    return documents, list(texts["train"])
 
 
 def _drop_warnings(

@@ -26,6 +26,7 @@ class TokenizedDocuments:
         class_names: Class names.
         warnings: Warnings from reading the source.
         topics: True topic-word distributions if known, shape (num_topics, vocab_size).
+        sources: Name of each document's source. Empty for a preprocessed corpus.
     """
 
     tokens: tuple[tuple[str, ...], ...]
@@ -35,6 +36,31 @@ class TokenizedDocuments:
     class_names: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     topics: Float64Array | None = None
+    sources: tuple[str, ...] = ()
+
+
+def concat_documents(parts: Sequence[TokenizedDocuments]) -> TokenizedDocuments:
+    """Join the documents of several sources, matching their classes by name.
+
+    The result is unlabeled unless every source has labels.
+    """
+    names = tuple(dict.fromkeys(name for part in parts for name in part.class_names))
+    labels = []
+    for part in parts:
+        if part.labels is not None:
+            # The last entry maps an unknown label, -1, to itself.
+            new_index = np.array([*map(names.index, part.class_names), -1], np.int64)
+            labels.append(new_index[part.labels])
+    labeled = len(labels) == len(parts)
+    return TokenizedDocuments(
+        tokens=tuple(row for part in parts for row in part.tokens),
+        splits=tuple(split for part in parts for split in part.splits),
+        origins=tuple(origin for part in parts for origin in part.origins),
+        labels=np.concatenate(labels) if labeled else None,
+        class_names=names if labeled else (),
+        warnings=tuple(warning for part in parts for warning in part.warnings),
+        sources=tuple(source for part in parts for source in part.sources),
+    )
 
 
 def encode_labels(

@@ -183,7 +183,7 @@ def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
         test=dataset.select(split.test),
         warnings=(*corpus.warnings, *split.warnings),
     )
-    return TopicServerSetup(topics, public, is_pretokenized(str(scenario.data.source)))
+    return TopicServerSetup(topics, public, is_pretokenized(scenario.data.source))
 
 
 def _check_topics(model: TopicModelSettings, texts: Sequence[str], noun: str, key: str) -> None:

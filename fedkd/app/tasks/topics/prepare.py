@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -17,7 +17,7 @@ from fedkd._utils.files import (
 from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import normalize_text
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.federation import ClientDataset, Federation
+from fedkd.data.federation import ClientDataset, Federation, source_names
 from fedkd.data.partition import partition
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
@@ -51,14 +51,9 @@ _BASE_REQUESTS: tuple[RequestKind, ...] = ("describe", "predict_transfer", "trai
 
 def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
     """Load the corpus of a topic modeling scenario."""
-    source = scenario.data.source
-    if not isinstance(source, str):
-        raise ScenarioError(
-            "$key must be a single corpus for topic modeling.", key="data.source", value=source
-        )
     topics, data = scenario.topics or TopicsConfig(), scenario.data
     return load_corpus(
-        source,
+        data.source,
         text=data.text_column,
         label=data.label_column if data.labeled else None,
         delimiter=data.delimiter,
@@ -74,7 +69,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     models = (topics.student, topics.teacher, *topics.teacher.override)
     encoders = [topics.encoder, *(model.encoder for model in models)]
     files = local_model_files(encoders)
-    return hash_files(corpus_files(str(scenario.data.source)) | files, scenario.run.input_dir)
+    return hash_files(corpus_files(scenario.data.source) | files, scenario.run.input_dir)
 
 
 @dataclass(frozen=True)
@@ -90,7 +85,7 @@ class CorpusSplit:
 def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSplit:
     """Split a corpus into public, test and private documents.
 
-    If the corpus has no test split, ``data.test_size`` of it is sampled. ``topics.public_fraction``
+    If a source has no test split, ``data.test_size`` of it is sampled. ``topics.public_fraction``
     is relative to the whole corpus. Duplicates of test documents are dropped to prevent leakage.
     With ``topics.centralized``, all documents are public and private, so metrics are in-sample.
     """
@@ -99,10 +94,7 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     if not scenario.data.has_test_set:  # Only in a deployment, whose whole corpus is public.
         public = np.sort(generator.permutation(count)[: scenario.data.transfer.max_samples])
         return CorpusSplit(public, public[:0], public[:0])
-    test = np.flatnonzero(corpus.splits == "test")
-    if not len(test):
-        size = max(1, round(scenario.data.test_size * count))
-        test = np.sort(generator.permutation(count)[:size])
+    test = _test_indices(corpus, scenario.data.test_size, generator)
     if topics.centralized:
         if scenario.clients.count != 1:
             raise ScenarioError(
@@ -140,11 +132,36 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     return CorpusSplit(public, test, np.setdiff1d(train, public), (warning,) if duplicates else ())
 
 
+def _test_indices(
+    corpus: TopicCorpus, test_size: float, generator: np.random.Generator
+) -> Int64Array:
+    """Return the sorted indices of each source's test split, or of a sample if it has none."""
+    sources = np.array(corpus.sources or [""] * len(corpus))
+    is_test = corpus.splits == "test"
+    for name in np.unique(sources):
+        indices = np.flatnonzero(sources == name)
+        if not is_test[indices].any():
+            size = max(1, round(test_size * len(indices)))
+            is_test[generator.permutation(indices)[:size]] = True
+    return np.flatnonzero(is_test)
+
+
 def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -> Federation:
     """Sample the public documents and partition the remaining ones across clients."""
     split, dataset = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
+    clients, warnings = scenario.clients, [*corpus.warnings, *split.warnings]
+    if clients.partition.by == "source":
+        if not corpus.sources:
+            message = "$key = $value needs a list of raw text files in `data.source`."
+            hint = "Split a preprocessed corpus with `by = 'dirichlet'`."
+            raise ScenarioError(message, key="clients.partition.by", value="source", hint=hint)
+        dataset = replace(dataset, domain=corpus.sources)
+        names = source_names(scenario.data, dataset.select(split.private))
+        clients = clients.model_copy(update={"names": names})
+        message = f"{len(split.public)} documents from the clients' files are treated as public."
+        warnings.append(Notice(message, code="public_from_client_files", count=len(split.public)))
     private, test = dataset.select(split.private), dataset.select(split.test)
-    shards = partition(private, test, scenario.clients, seed)
+    shards = partition(private, test, clients, seed)
     scenario.check_clients([shard.name for shard in shards])
     return Federation(
         class_names=corpus_class_names(corpus),
@@ -154,7 +171,7 @@ def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -
             ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shards
         ),
         transfer=dataset.select(split.public),
-        warnings=(*corpus.warnings, *split.warnings),
+        warnings=tuple(warnings),
     )
 
 

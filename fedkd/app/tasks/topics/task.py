@@ -51,8 +51,9 @@ class TopicTask:
         check_compatibility((), scenario.aggregation, None, scenario.adversary, topics=True)
         _check_unsupported_keys(scenario, deployed=deployed)
         _check_rounds(scenario)
-        if (by := scenario.clients.partition.by) in ("domain", "source"):
-            raise _unsupported("clients.partition.by", by, "Use `by = 'dirichlet'` instead.")
+        if scenario.clients.partition.by == "domain":
+            hint = "List one file per client in `data.source`, or use `by = 'dirichlet'`."
+            raise _unsupported("clients.partition.by", "domain", hint)
         if deployed and (scenario.topics or TopicsConfig()).centralized:
             raise DeployError(
                 "$key is only available in simulation.",
