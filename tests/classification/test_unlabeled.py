@@ -118,8 +118,9 @@ def test_callable_teacher_is_distilled_on_a_dataframe(overrides):
 
 @pytest.mark.slow
 def test_pretrained_teacher_is_distilled_in_rounds_with_labeled_server_data():
-    labeled = {"text": [f"{text} today" for text in TEXTS], "label": ["good", "bad", "good"] * 33}
-    pd.DataFrame(labeled | {"text": labeled["text"][:99]}).to_csv("own.csv", index=False)
+    labels = ["bad" if "cold" in text else "good" for text in TEXTS]
+    own = pd.DataFrame({"review": [f"{text} today" for text in TEXTS], "label": labels})
+    own.to_csv("own.csv", index=False)
     result = fedkd.run("texts.toml", {"server.source": "own.csv", "rounds.count": 2})
     assert len(read_result(result.seeds[0]).rounds) == 2
     assert result.metrics["agreement"]["server-model"] > 0.8

@@ -58,11 +58,12 @@ def test_every_round_is_scored_on_samples_that_the_consensus_omits(
     server = {"max_samples": 100, "use_as_teacher": "samples_per_round" not in rounds}
     folder = run(scenario(tmp_path, rounds={"count": 2} | rounds, server=server))
     result, transfer = read_result(folder), folder.public_inputs("transfer")
+    (key,) = result.methods
     for index, rows in enumerate(held_out):
         current, inputs = folder.at_round(index), transfer[slice(*rows)]
-        expected = expected_scores(current, current.student("knot"), inputs)
-        assert result.rounds[index]["students"]["knot"] == pytest.approx(expected, abs=1e-3)
-    assert result.methods["knot"]["kl"] == result.rounds[1]["students"]["knot"]["kl"]
+        expected = expected_scores(current, current.student(key), inputs)
+        assert result.rounds[index]["students"][key] == pytest.approx(expected, abs=1e-3)
+    assert result.methods[key]["kl"] == result.rounds[1]["students"][key]["kl"]
     baseline = expected_scores(current, folder.server / "model", inputs)
     assert result.baselines["server-model"]["kl"] == pytest.approx(baseline["kl"], abs=1e-3)
     received = folder.client(0).glob("rounds/1/digest/*.npy")
@@ -81,7 +82,8 @@ def test_interrupted_rounds_resume_to_the_same_result(tmp_path):
 
 def test_deployment_with_unlabeled_public_data_runs_rounds_with_server_labels(tmp_path):
     root = tmp_path / "site"
-    deploy_reviews(root, "allow_codistillation = true\nallow_pretraining = true\n", ("a", "b"))
+    features = ("codistillation", "pretraining", "student_evaluation")
+    deploy_reviews(root, "".join(f"allow_{name} = true\n" for name in features), ("a", "b"))
     write_csv(tmp_path / "own.csv", reviews(40, "server"))
     server = f"server.source={tmp_path / 'own.csv'}", "server.pretrain_teachers=true"
     folder = run_job(root, submit(root, "rounds.count=2", *server))
