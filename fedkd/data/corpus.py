@@ -102,6 +102,8 @@ def load_corpus(
     for source in renamed:
         datasets, dropped = _to_datasets(source, names, spec, data)
         warnings += dropped
+        if not data.test_size:  # Generated sources return all splits, even unrequested ones.
+            datasets.pop("test", None)
         if data.context_turns and data.test_size and "test" not in datasets:
             raise DataError(
                 f"$key requires a test split, but {source.name} has none.",

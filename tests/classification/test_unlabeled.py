@@ -123,7 +123,9 @@ def test_pretrained_teacher_is_distilled_in_rounds_with_labeled_server_data():
     own.to_csv("own.csv", index=False)
     result = fedkd.run("texts.toml", {"server.source": "own.csv", "rounds.count": 2})
     assert len(read_result(result.seeds[0]).rounds) == 2
-    assert result.metrics["agreement"]["server-model"] > 0.8
+    held_out = list(result.seeds[0].public_inputs("transfer"))[80:]
+    disputed = [text.endswith("7") and "cold" not in text for text in held_out]
+    assert result.metrics["agreement"]["server-model"] == pytest.approx(1 - np.mean(disputed))
 
 
 def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():

@@ -284,6 +284,11 @@ def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_
 @pytest.mark.parametrize(
     ("changes", "error", "key"),
     [
+        (
+            {"rounds": {"early_stopping": {}}, "privacy": {"secure_aggregation": True}},
+            ScenarioError,
+            "rounds.early_stopping.metric",
+        ),
         *(
             ({"rounds": rounds}, ScenarioError, "rounds.early_stopping.metric")
             for rounds in (

@@ -12,6 +12,7 @@ from scipy.stats import entropy
 from fedkd._utils.files import read_json
 from fedkd.app.report.page import write_report
 from fedkd.app.report.results import read_result
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import classifier
 from fedkd.models.training.trainer import predict_proba
@@ -69,7 +70,13 @@ def test_every_round_is_scored_on_samples_that_the_consensus_omits(
     received = folder.client(0).glob("rounds/1/digest/*.npy")
     assert sum(len(np.load(file)) for file in received) == num_sent
     assert '"accuracy' not in folder.result.read_text()
-    assert 'id="rounds"' in write_report(folder.root.parent).read_text()
+    assert "rounds-agreement" in write_report(folder.root.parent).read_text()
+
+
+def test_plan_ignores_the_test_split_and_counts_the_held_out_samples_of_a_round(tmp_path):
+    plan = make_plan(scenario(tmp_path, rounds={"count": 2, "samples_per_round": 70}))
+    assert plan.num_test == 0
+    assert " 14 " in dict(plan.data)["transfer"]
 
 
 def test_interrupted_rounds_resume_to_the_same_result(tmp_path):
@@ -93,4 +100,4 @@ def test_deployment_with_unlabeled_public_data_runs_rounds_with_server_labels(tm
     assert set(result.baselines) == {"server-model", "student-server-labels", "majority-class"}
     for client in (root / "clients").iterdir():
         assert any(client.rglob("pretrained")) and any(client.rglob("rounds/1/teacher"))
-    assert 'id="rounds"' in write_report(folder.root.parent).read_text()
+    assert "rounds-agreement" in write_report(folder.root.parent).read_text()

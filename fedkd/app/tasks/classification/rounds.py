@@ -91,6 +91,8 @@ def _check_early_stopping(scenario: Scenario, rounds: RoundsConfig) -> None:
         message = "$key = $value requires a [server] table. Add one, or use 'agreement'."
     elif metric == "agreement" and rounds.num_sampled(scenario.clients.count) < 2:
         message = "$key = $value needs two clients per round. Sample more, or use 'server'."
+    elif metric == "agreement" and scenario.privacy and scenario.privacy.secure_aggregation:
+        message = "$key = $value needs predictions that secure aggregation hides. Use 'server'."
     else:
         return
     raise ScenarioError(message, key="rounds.early_stopping.metric", value=metric)
