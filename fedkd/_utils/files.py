@@ -267,7 +267,8 @@ def read_jsonl(path: Path) -> Iterator[dict[str, Any]]:
 
 def write_rows(path: Path, columns: Mapping[str, Sequence[Any]]) -> None:
     """Write columns of equal length as JSON Lines, one row per line."""
-    names, encode = list(columns), json.JSONEncoder(ensure_ascii=False).encode
+    names = list(columns)
+    encode = json.JSONEncoder(ensure_ascii=False).encode
     rows = zip(*columns.values(), strict=True)
     lines = (encode(dict(zip(names, row, strict=True))) for row in rows)
     write_text(path, "".join(f"{line}\n" for line in lines))

@@ -23,8 +23,10 @@ class Activity:
 
     def reset(self) -> None:
         """Start measuring a new task."""
-        self.progress, self._busy = "", False
-        self._last, self._longest = _idle_clock(), 0.0
+        self.progress = ""
+        self._busy = False
+        self._last = _idle_clock()
+        self._longest = 0.0
 
     @property
     def max_idle(self) -> float:
@@ -37,7 +39,8 @@ class Activity:
     def report(self, progress: str = "") -> None:
         """Record that the task has advanced."""
         now = _idle_clock()  # a system call, made at every training step
-        self._longest, self._last = self._max_idle_at(now), now
+        self._longest = self._max_idle_at(now)
+        self._last = now
         self.progress = progress or self.progress
 
     @contextmanager

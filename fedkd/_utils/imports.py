@@ -13,5 +13,6 @@ def import_optional(name: str, extra: str) -> Any:
     try:
         return import_module(name)
     except ImportError as error:
-        message, hint = "Package $value is not installed.", f'Run `pip install "fedkd[{extra}]"`.'
+        message = "Package $value is not installed."
+        hint = f'Run `pip install "fedkd[{extra}]"`.'
         raise ModelError(message, value=name, code="missing_package", hint=hint) from error

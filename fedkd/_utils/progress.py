@@ -148,8 +148,9 @@ class Progress:
 
     def __enter__(self) -> Self:
         self._start = monotonic()
-        for listener in STAGE_LISTENERS if self._label else ():
-            listener(str(self._label))
+        if self._label:
+            for listener in STAGE_LISTENERS:
+                listener(str(self._label))
         return self
 
     def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> None:

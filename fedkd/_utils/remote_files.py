@@ -24,10 +24,12 @@ Changes = dict[str, tuple[os.stat_result, list[Any] | Path] | None]  # chunks, l
 
 def list_versions(root: Path) -> dict[str, Version]:
     """Return the version of each file and internal link at or below ``root``, by relative path."""
-    files, versions = [root], {}
+    files = [root]
+    versions = {}
     for file in files:
         with suppress(FileNotFoundError, NotADirectoryError):
-            if not (is_link := _is_internal_link(file, root)) and file.is_dir():
+            is_link = _is_internal_link(file, root)
+            if not is_link and file.is_dir():
                 files += file.iterdir()
             elif file.suffix not in (".lock", ".partial"):
                 stat = file.stat(follow_symlinks=not is_link)
@@ -176,18 +178,21 @@ MIRROR: ContextVar[Mirror | None] = ContextVar("mirror", default=None)
 
 def fetch(path: str | Path) -> Path:
     """Return an up-to-date local copy of a file or directory of the driver, which may not exist."""
-    return mirror.fetch(Path(path)) if (mirror := MIRROR.get()) else Path(path)
+    mirror = MIRROR.get()
+    return mirror.fetch(Path(path)) if mirror else Path(path)
 
 
 def publish(path: Path) -> None:
     """Apply the writes and deletions below a fetched path to the driver's disk."""
-    if (mirror := MIRROR.get()) is not None:
+    mirror = MIRROR.get()
+    if mirror is not None:
         mirror.publish(path)
 
 
 def call_on_driver(function: Callable[..., T], path: Path, *arguments: object) -> T:
     """Call a function on the driver's original of a file that concurrent tasks may update."""
-    if (mirror := MIRROR.get()) is None or not path.is_relative_to(mirror.root):
+    mirror = MIRROR.get()
+    if mirror is None or not path.is_relative_to(mirror.root):
         return function(path, *arguments)
     return cast("T", mirror.call(function, path, *arguments))
 

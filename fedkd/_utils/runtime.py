@@ -63,9 +63,11 @@ def default_device() -> torch.device:
     """Resolve ``run.device``, or raise :class:`ScenarioError` if it is unavailable."""
     import torch  # noqa: PLC0415 (slow to import)
 
-    key, name = "run.device", str(current_runtime().device)
+    key = "run.device"
+    name = str(current_runtime().device)
     if name == "auto":
-        key, name = "FEDKD_DEVICE", os.environ.get("FEDKD_DEVICE") or name
+        key = "FEDKD_DEVICE"
+        name = os.environ.get("FEDKD_DEVICE") or name
     available = [kind for kind in ("cuda", "mps", "cpu") if getattr(torch, kind).is_available()]
     # Ray's driver and CPU tasks do not see the GPUs, which are reserved for other tasks.
     on_ray = getattr(current_runtime(), "backend", None) == "ray"

@@ -45,7 +45,8 @@ def _locate(error: FedkdError, origin: str, text: str, overrides: Sequence[str])
     for leaf in error.flatten():
         location = leaf.key.split(".") if leaf.key else []
         if not is_overridden(location, overrides):
-            leaf.file, leaf.line = origin, find_line(text, location)
+            leaf.file = origin
+            leaf.line = find_line(text, location)
     return error
 
 
@@ -61,8 +62,11 @@ def find_line(text: str, location: Sequence[str]) -> int | None:
     For example, ``["method", "1", "weights"]`` is looked up under the second ``[[method]]``.
     """
     lines = [line.split("#")[0].strip() for line in text.splitlines()]
-    line, table = -1, ""
-    for part in location if lines else ():
+    if not lines:
+        return None
+    line = -1
+    table = ""
+    for part in location:
         if part.isdecimal():
             repeats = [i for i in range(line, len(lines)) if lines[i] == lines[line]]
             if lines[line].startswith("[[") and int(part) < len(repeats):
@@ -74,7 +78,8 @@ def find_line(text: str, location: Sequence[str]) -> int | None:
             if index > line and lines[index].startswith("["):
                 inside = table in lines[index]
             if inside and key.search(lines[index]):
-                line, table = index, part
+                line = index
+                table = part
                 break
         if line < 0:  # the table is not in the file; do not match the same key in another table
             return None

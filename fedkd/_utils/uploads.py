@@ -32,7 +32,8 @@ def check_output_dir(output_dir: str) -> None:
     if "://" in output_dir:
         with _open(output_dir) as (storage, root):
             storage.makedirs(root, exist_ok=True)
-            storage.pipe_file(probe := f"{root}/.fedkd-{uuid.uuid4().hex}", b"")
+            probe = f"{root}/.fedkd-{uuid.uuid4().hex}"
+            storage.pipe_file(probe, b"")
             storage.rm(probe)
 
 
@@ -49,7 +50,8 @@ def upload_results(folder: Path, output_dir: str, *, fresh: bool = False) -> Non
         if fresh and storage.exists(str(target)):
             storage.rm(str(target), recursive=True)
         for file in track(sorted(files, key=lambda file: file.name == "DONE"), "Uploading"):
-            storage.makedirs(str((path := target / file.relative_to(folder)).parent), exist_ok=True)
+            path = target / file.relative_to(folder)
+            storage.makedirs(str(path.parent), exist_ok=True)
             storage.put_file(str(file), str(path))
         announce(f"uploaded {storage.unstrip_protocol(str(target))}")
 

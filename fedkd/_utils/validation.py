@@ -15,7 +15,8 @@ from pydantic_core import ErrorDetails
 from fedkd.errors import ScenarioError, StructuredError, closest
 
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
-_LIST, _TABLE = "a list", "a table"
+_LIST = "a list"
+_TABLE = "a table"
 # Completes "... must be" for each pydantic error type; the fields come from the error's `ctx`.
 _REQUIREMENTS = {
     **dict.fromkeys(("int_type", "int_parsing", "int_from_float"), "an integer"),
@@ -69,11 +70,11 @@ def translate_errors(
 
 def suggest(word: str, choices: Collection[str]) -> str | None:
     """Return the choice that ``word`` probably means: a known synonym, else a similar spelling."""
-    synonyms = {
-        synonym: valid[0]
-        for synonym, names in _synonyms().items()
-        if (valid := [name for name in names if name in choices])
-    }
+    synonyms = {}
+    for synonym, names in _synonyms().items():
+        valid = [name for name in names if name in choices]
+        if valid:
+            synonyms[synonym] = valid[0]
     misspelled = closest(word, synonyms) or ""
     return synonyms.get(word.lower()) or closest(word, choices) or synonyms.get(misspelled)
 
@@ -142,7 +143,8 @@ def _translate(
 def _missing_key(key: str, values: Any, table: type[BaseModel] | None) -> ScenarioError:
     # pydantic does not report a misspelled required key if the table allows extra keys.
     if table and table.model_config.get("extra") == "allow" and isinstance(values, dict):
-        required, valid_keys = key.rpartition(".")[2], list(_annotations(table))
+        required = key.rpartition(".")[2]
+        valid_keys = list(_annotations(table))
         for name, value in values.items():
             # Stricter than `suggest`, since most extra keys are valid model or method settings.
             is_synonym = required in _synonyms().get(name, ())
@@ -187,7 +189,8 @@ def _suggest_for_table(key: str, table: dict[str, Any], requirement: str) -> str
     """Suggest the intended TOML syntax for a value that was parsed as a table by accident."""
     if requirement == _LIST:
         return f"[[{key}]]"
-    whole, decimals = key.rpartition(".")[2], "".join(map(str, table))
+    whole = key.rpartition(".")[2]
+    decimals = "".join(map(str, table))
     # TOML parses the unquoted key in `1.5 = 0` as `1 = { 5 = 0 }`.
     return f'"{whole}.{decimals}"' if whole.isdecimal() and decimals.isdecimal() else None
 
@@ -210,6 +213,7 @@ def _join_keys(table: str, key: str | None) -> str | None:
     """Join a config table's dotted path and a key relative to it, merging any overlap."""
     if not table or not key:
         return table or key
-    outer, inner = table.split("."), key.split(".")
+    outer = table.split(".")
+    inner = key.split(".")
     overlap = next((n for n in range(len(inner), 0, -1) if outer[-n:] == inner[:n]), 0)
     return ".".join([*outer, *inner[overlap:]])

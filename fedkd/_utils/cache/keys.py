@@ -88,7 +88,8 @@ def _describe(value: Any) -> object:  # noqa: PLR0911  # one return per type
         # After an edit, this process may be running either version.
         return [(_first_hash(file), hash_file(file)) for file in source_files(value)]
     if isinstance(value, BaseModel):
-        kind, files = type(value), list(getattr(value, "files", tuple)())
+        kind = type(value)
+        files = list(getattr(value, "files", tuple)())
         if not kind.__module__.startswith("fedkd."):
             files.append(inspect.getmodule(kind))
             names = (name for _, name in value if isinstance(name, str))
@@ -102,7 +103,8 @@ def _describe(value: Any) -> object:  # noqa: PLR0911  # one return per type
         return fields_except(value)
     if hasattr(value, "indptr"):  # a sparse matrix
         return value.shape, value.indptr, value.indices, value.data
-    if (array := np.asarray(value, order="C")).dtype.hasobject:
+    array = np.asarray(value, order="C")
+    if array.dtype.hasobject:
         raise TypeError(f"Cannot derive a cache key from {type(value).__name__}.")
     return array.dtype.str, array.shape, hashlib.sha256(array.data).hexdigest()
 
@@ -112,9 +114,11 @@ _first_hash = cache(hash_file)
 
 def source_files(root: ModuleType) -> list[Path]:
     """List a module's file and those it imports, except from fedkd and other installed packages."""
-    modules, files = [root], []
+    modules = [root]
+    files = []
     for module in modules:
-        file, package = Path(vars(module).get("__file__") or ""), module.__name__.partition(".")[0]
+        file = Path(vars(module).get("__file__") or "")
+        package = module.__name__.partition(".")[0]
         installed = "-packages/" in str(file) or file.is_relative_to(sysconfig.get_path("stdlib"))
         is_library = package == "fedkd" or (installed and not root.__name__.startswith(package))
         if not is_library and file.is_file():

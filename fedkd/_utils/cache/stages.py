@@ -28,7 +28,8 @@ from fedkd.errors import PolicyError
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
-CACHE_VARIABLE, STAMPS_DIR = "FEDKD_CACHE", ".stages"
+CACHE_VARIABLE = "FEDKD_CACHE"
+STAMPS_DIR = ".stages"
 DRY_RUN: ContextVar[bool] = ContextVar("dry_run", default=False)
 USED_DEVICES: ContextVar[set[str]] = ContextVar("used_devices")  # by the running stage
 _METADATA = ".stage.json"
@@ -66,7 +67,8 @@ class StageCache:
         """
         key = digest([environment_key(), stage, outputs, inputs])
         stamp = fetch(folder / STAMPS_DIR / f"{slugify(outputs[0])}.json")
-        paths, found = [fetch(folder / name) for name in outputs], read_json_or_none(stamp) or {}
+        paths = [fetch(folder / name) for name in outputs]
+        found = read_json_or_none(stamp) or {}
         if found.get("key") == key and all((folder / name).is_file() for name in found["files"]):
             return cast("T", found["value"])
         stamp.unlink(missing_ok=True)
@@ -77,7 +79,8 @@ class StageCache:
             if found is None:
                 refuse_in_dry_run()
                 start = time.perf_counter()
-                USED_DEVICES.set(devices := set[str]())
+                devices: set[str] = set()
+                USED_DEVICES.set(devices)
                 found = {"stage": stage, "key": key, "code": code_hash(), "value": compute()}
                 found |= {"seconds": time.perf_counter() - start, "devices": sorted(devices)}
                 found["files"] = [str(f.relative_to(folder)) for f in list_files(paths).values()]

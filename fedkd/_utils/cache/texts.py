@@ -85,7 +85,8 @@ def _insert(file: Path, rows: list[tuple[bytes, bytes, int]]) -> None:
 
 def read_results(file: Path, texts: Iterable[str]) -> dict[str, bytes]:
     """Return the intact stored results by text. A corrupt database is deleted."""
-    found, query = {}, "SELECT value, crc FROM results WHERE text = ?"
+    found = {}
+    query = "SELECT value, crc FROM results WHERE text = ?"
     try:
         os.utime(file)  # pruning goes by the last use
         with closing(sqlite3.connect(file, timeout=_LOCK_TIMEOUT)) as database:
