@@ -76,7 +76,8 @@ class StructuredError(Exception):
         self.hint = f"{self.hint} {sentence}" if self.hint else sentence
 
     def __str__(self) -> str:
-        message, location = self.message, self.file
+        message = self.message
+        location = self.file
         if self.line and "$key" in message:
             message = message.replace("$key", f"$key (line {self.line})", 1)
         elif self.line:
@@ -96,7 +97,8 @@ class StructuredError(Exception):
 
 
 def _short_repr(value: object) -> str:
-    text, half = repr(value), _MAX_VALUE_LENGTH // 2
+    text = repr(value)
+    half = _MAX_VALUE_LENGTH // 2
     return text if len(text) <= _MAX_VALUE_LENGTH else f"{text[:half]}…{text[-half:]}"
 
 
@@ -174,7 +176,8 @@ class Notice(str):
     def __new__(cls, text: str, code: str = "", **details: Any) -> Self:
         """Create a warning string that also carries a machine-readable code and details."""
         notice = super().__new__(cls, text)
-        notice.code, notice.details = code, details
+        notice.code = code
+        notice.details = details
         return notice
 
 
