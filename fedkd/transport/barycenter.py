@@ -58,18 +58,22 @@ def barycenter(
             key="epsilon",
             value=epsilon,
         )
-    p, w = probs.double().clamp(min=MIN_MASS), weights.double()[:, :, None]
-    p, w = p / p.sum(dim=2, keepdim=True), w / w.sum(dim=1, keepdim=True)
+    p = probs.double().clamp(min=MIN_MASS)
+    w = weights.double()[:, :, None]
+    p = p / p.sum(dim=2, keepdim=True)
+    w = w / w.sum(dim=1, keepdim=True)
     kernel = torch.exp(-cost / epsilon)
     invertible = bool(torch.linalg.cond(kernel) <= MAX_CONDITION_NUMBER)
     inverse = torch.linalg.inv(kernel) if invertible else torch.zeros_like(kernel)
-    d, r = _symmetric_scaling((w * p).sum(dim=1), kernel), torch.ones_like(p)
+    d = _symmetric_scaling((w * p).sum(dim=1), kernel)
+    r = torch.ones_like(p)
     if float(cost.max()) <= RANGE_FLOAT32 * epsilon and tolerance < FLOAT32_TOLERANCE:
         # Get close in float32, which is faster, and then refine in float64.
         problem = [tensor.float() for tensor in (p, w, kernel, inverse)]
         _, d32, r32, _ = _iterate(problem, d.float(), r.float(), iterations, FLOAT32_TOLERANCE)
         finite = (d32.isfinite() & r32.isfinite().all(dim=1)).all(dim=1)
-        d[finite], r[finite] = d32[finite].double(), r32[finite].double()
+        d[finite] = d32[finite].double()
+        r[finite] = r32[finite].double()
     q, _, _, unconverged = _iterate([p, w, kernel, inverse], d, r, iterations, tolerance)
     return q / q.sum(dim=1, keepdim=True), unconverged
 
@@ -88,9 +92,13 @@ def _iterate(
       always positive update d √(g / G d) from algorithm 1 of the paper is used.
     """
     p, w, kernel, inverse = problem
-    result, final_d, final_r = torch.empty_like(p[:, 0]), d.clone(), r.clone()
+    result = torch.empty_like(p[:, 0])
+    final_d = d.clone()
+    final_r = r.clone()
     rows = torch.arange(len(p), device=p.device)
-    last_q, last_r, u = torch.full_like(result, 2.0), r, p
+    last_q = torch.full_like(result, 2.0)
+    last_r = r
+    u = p
     for step in range(1, iterations + 1):
         plain_u = p / ((d[:, None] * r) @ kernel)
         if step <= UNACCELERATED_STEPS:
@@ -113,14 +121,23 @@ def _iterate(
         grows = ((r / last_r).log().abs() > SCALING_TOLERANCE).any(dim=(1, 2))
         grows |= (d > last_d * (1 + SCALING_TOLERANCE / CHECK_EVERY)).any(dim=1)
         active = ((q - last_q).abs().sum(dim=1) > tolerance) | grows
-        result[rows], final_d[rows], final_r[rows], last_q, last_r = q, d, r, q, r
+        result[rows] = q
+        final_d[rows] = d
+        final_r[rows] = r
+        last_q = q
+        last_r = r
         if step == iterations or not bool(active.any()):
             rows = rows[active]
             break
         if not bool(active.all()):
-            last_q, last_r = q[active], r[active]
-            rows, p, w = rows[active], p[active], w[active]
-            d, r, u = d[active], r[active], u[active]
+            last_q = q[active]
+            last_r = r[active]
+            rows = rows[active]
+            p = p[active]
+            w = w[active]
+            d = d[active]
+            r = r[active]
+            u = u[active]
     return result, final_d, final_r, len(rows)
 
 

@@ -75,7 +75,8 @@ class SinkhornDivergence(Transport):
         Returns:
             Costs of shape (batch_size,), differentiable in ``student``.
         """
-        num_classes, probs = student.shape[1], student.detach()
+        num_classes = student.shape[1]
+        probs = student.detach()
         batch = prepared[indices].to(student)
         num_teachers = batch.shape[1]
         value, gradient, _ = self._solve(probs, batch[..., :num_classes].reshape(-1, num_classes))
@@ -95,10 +96,12 @@ class SinkhornDivergence(Transport):
         return self._solve_unbalanced(a, b, self.reach)
 
     def _solve_unbalanced(self, a: Tensor, b: Tensor, reach: float) -> Gradients:
-        epsilon, cost = self.gibbs.epsilon, self.gibbs.cost.to(a)
+        epsilon = self.gibbs.epsilon
+        cost = self.gibbs.cost.to(a)
         log_a, log_b = (rows.clamp(min=MIN_MASS).log() for rows in (a, b))
         damping = reach / (reach + epsilon)
-        f, g = torch.zeros_like(a), torch.zeros_like(b)
+        f = torch.zeros_like(a)
+        g = torch.zeros_like(b)
         for _ in range(self.iterations):
             previous = f
             f = damping * softmin(log_b + g / epsilon, cost, epsilon)
@@ -106,7 +109,8 @@ class SinkhornDivergence(Transport):
             if float((f - previous).abs().max()) <= self.tolerance * epsilon:
                 break
         f = damping * softmin(log_b + g / epsilon, cost, epsilon)
-        lost_a, lost_b = 1 - (-f / reach).exp(), 1 - (-g / reach).exp()
+        lost_a = 1 - (-f / reach).exp()
+        lost_b = 1 - (-g / reach).exp()
         mass = (a * (1 - lost_a)).sum(dim=1)  # total mass of the transport plan
         value = reach * ((a * lost_a).sum(dim=1) + (b * lost_b).sum(dim=1)) - epsilon * (mass - 1)
         return value, (reach + epsilon) * lost_a, (reach + epsilon) * lost_b

@@ -37,11 +37,15 @@ class ExactTransport(Transport):
         """
         import ot  # noqa: PLC0415 (slow to import)
 
-        a, b, cost = _normalized(student), _normalized(prepared[indices]), self.cost.cpu().numpy()
-        f, value = np.empty(b.shape), np.empty(b.shape[:2])
+        a = _normalized(student)
+        b = _normalized(prepared[indices])
+        cost = self.cost.cpu().numpy()
+        f = np.empty(b.shape)
+        value = np.empty(b.shape[:2])
         for i, k in np.ndindex(b.shape[0], b.shape[1]):
             _, log = ot.emd(a[i], b[i, k], cost, numItermax=MAX_SIMPLEX_ITERATIONS, log=True)
-            f[i, k], value[i, k] = log["u"], log["cost"]
+            f[i, k] = log["u"]
+            value[i, k] = log["cost"]
         potentials, costs = (torch.from_numpy(x).to(student).flatten(0, 1) for x in (f, value))
         return weighted_costs(student, potentials, costs, weights[indices])
 

@@ -58,7 +58,9 @@ def geomloss_solve(
     Returns:
         The dual potential f, shape (num_pairs, num_classes), and the cost, shape (num_pairs,).
     """
-    log_a, log_b, transposed = _log(a), _log(b), cost.T
+    log_a = _log(a)
+    log_b = _log(b)
+    transposed = cost.T
     g = softmin(log_a, transposed, schedule[0])
     f = softmin(log_b, cost, schedule[0])
     for epsilon in schedule:

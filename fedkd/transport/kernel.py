@@ -106,7 +106,8 @@ def gibbs_kernel(cost: Tensor, epsilon: float) -> GibbsKernel:
 
 def _pack(kernel: Tensor | None) -> PackedKernel:
     assert kernel is not None
-    num_classes, num_lanes = len(kernel), VECTOR_BYTES // kernel.element_size()
+    num_classes = len(kernel)
+    num_lanes = VECTOR_BYTES // kernel.element_size()
     diagonal = kernel.diagonal()
     off_diagonal = kernel / diagonal - torch.eye(num_classes, dtype=kernel.dtype)
     pad = (0, -num_classes % num_lanes)

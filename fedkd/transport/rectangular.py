@@ -38,7 +38,8 @@ class RectangularTransport(Transport):
         squares = means @ cost**2 @ means.T
         squares -= (squares.diagonal() + squares.diagonal()[:, None]) / 2
         self.square = build(np.sqrt(squares.clip(min=0)))
-        self._columns, self._width = torch.tensor(columns), len(support)
+        self._columns = torch.tensor(columns)
+        self._width = len(support)
 
     def prepare(self, targets: Tensor) -> Tensor:
         """Move the mass of each group of classes to its center.

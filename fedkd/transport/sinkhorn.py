@@ -62,7 +62,8 @@ def solve(
     kernel = gibbs.kernel(a.dtype, tolerance)
     if kernel is None:
         return _solve_stable(a.repeat_interleave(repeat, 0), b, gibbs, iterations, tolerance)
-    x, y = a.detach().to(kernel.dtype), b.to(kernel.dtype)
+    x = a.detach().to(kernel.dtype)
+    y = b.to(kernel.dtype)
     parts = solve_compiled(x, y, gibbs, kernel, iterations=iterations, tolerance=tolerance)
     solution = _in_dtype(parts, a.dtype)
     if not math.isfinite(float(solution.value.sum())):
@@ -122,7 +123,8 @@ def _solve_closed_form(a: Tensor, b: Tensor, gibbs: GibbsKernel) -> SinkhornOutp
     if len(gibbs.cost) == 2 and len(b):
         f, g = (part.to(a) for part in _solve_two_classes(a, b, gibbs.cost, gibbs.epsilon))
     else:
-        f, g = torch.zeros_like(b), gibbs.cost[:1].to(b).expand_as(b)
+        f = torch.zeros_like(b)
+        g = gibbs.cost[:1].to(b).expand_as(b)
     zeros = a.new_zeros(len(b))
     return SinkhornOutput(f, g, dual_value(a, b, f, g), zeros.long(), zeros)
 
@@ -142,12 +144,15 @@ def _solve_two_classes(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tu
     costs = cost.cpu().double().numpy()
     distance = float(costs[0, 1] + costs[1, 0] - costs[0, 0] - costs[1, 1]) / epsilon
     r = math.exp(-distance)
-    difference, total = y[0] - x[0], x[0] + y[0]
-    bracket, slope = total * (2 - total), (1 - r) * difference
+    difference = y[0] - x[0]
+    total = x[0] + y[0]
+    bracket = total * (2 - total)
+    slope = (1 - r) * difference
     s = np.sqrt(slope * difference + r * (r + (1 - r) * bracket))
     diagonal = r + (1 - r) * (x + y)
     root = np.stack([diagonal[0], r + slope, r - slope, diagonal[1]]).reshape(2, 2, -1)
-    mass, denominator = x[:, None] * y, root + s
+    mass = x[:, None] * y
+    denominator = root + s
     with np.errstate(all="ignore"):  # np.where discards the invalid logarithms
         # If r underflows and a = b, B + S is √(r · bracket), or 2r if the bracket is 0 as well.
         log_limit = np.maximum((np.log(bracket) - distance) / 2, -distance)
@@ -171,7 +176,8 @@ def _solve_stable(
         a, b, gibbs.cost, gibbs.epsilon, iterations=iterations, tolerance=tolerance
     )
     mean = f.mean(dim=1, keepdim=True)
-    f, g = f - mean, g + mean
+    f = f - mean
+    g = g + mean
     return _in_dtype((f, g, dual_value(a.to(f.dtype), b.to(f.dtype), f, g), steps, error), a.dtype)
 
 

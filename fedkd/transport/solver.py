@@ -243,7 +243,8 @@ def l1_embedding(cost: Tensor) -> Tensor | None:
         The float64 matrix M, shape (num_classes, width), or None.
     """
     cost = cost.double()
-    num_classes, max_cost = len(cost), float(cost.max())
+    num_classes = len(cost)
+    max_cost = float(cost.max())
     if num_classes == 1:
         return torch.zeros(1, 1, dtype=torch.float64)
     if num_classes == 2 and abs(cost[0, 1] - cost[1, 0]) <= CLOSED_FORM_TOLERANCE * max_cost:

@@ -198,7 +198,8 @@ class _EliminationCode(SimdBuilder):
         width: Any,
     ) -> Any:
         """Emit LLVM code that updates one Sinkhorn scaling vector, optionally over-relaxed."""
-        b, zero = self.builder, ir.Constant(self.scalar_type, 0.0)
+        b = self.builder
+        zero = ir.Constant(self.scalar_type, 0.0)
         error = cgutils.alloca_once(b, self.vector_type)
         b.store(self.full(0.0), error)
         omega = self.splat(relaxation)
@@ -223,11 +224,13 @@ class _EliminationCode(SimdBuilder):
     def _loop(
         self, rows: Sequence[Any], operands: Sequence[Any], standard: bool, omega: Any, error: Any
     ) -> None:
-        b, (sums, other_sums, other_scaling, scaling) = self.builder, rows
+        b = self.builder
+        sums, other_sums, other_scaling, scaling = rows
         at, marginal, other_marginal, width = operands
         with self.loop_over(width) as i:
             offset = b.add(at, i)
-            s, x = self.load(sums, offset), self.load(marginal[0], b.add(marginal[1], i))
+            s = self.load(sums, offset)
+            x = self.load(marginal[0], b.add(marginal[1], i))
             y = self.load(other_marginal[0], b.add(other_marginal[1], i))
             q = self.load(other_sums, offset)
             old = self.load(scaling, offset) if omega is not None or self.with_error else None
@@ -307,7 +310,8 @@ class _EliminationCode(SimdBuilder):
         with self.loop_over(width) as i:
             offset = b.add(at, i)
             # Adding the padding mask makes the padded lanes log 1 = 0.
-            pad, vs = self.load(padding, i), self.load(v, offset)
+            pad = self.load(padding, i)
+            vs = self.load(v, offset)
             f = b.fmul(scale, self.log(b.fadd(b.fadd(self.load(s, offset), vs), pad)))
             y = self.load(other_marginal[0], b.add(other_marginal[1], i))
             empty = b.fadd(b.fadd(self.load(q, offset), self.load(u, offset)), pad)
@@ -336,7 +340,8 @@ class _EliminationCode(SimdBuilder):
         """
         b = self.builder
         min_sum = MIN_SUM[self.bits]
-        s, r = self.clamp(">", s, min_sum), self.clamp(">", r, min_sum)
+        s = self.clamp(">", s, min_sum)
+        r = self.clamp(">", r, min_sum)
         product = b.fmul(s, r)
         linear = b.fsub(b.fsub(marginal, other_marginal), product)
         double = b.fadd(marginal, marginal)

@@ -58,7 +58,9 @@ def _multiply(vectors: int) -> Any:
     return multiply
 
 
-multiply_three, multiply_two, multiply_one = _multiply(3), _multiply(2), _multiply(1)
+multiply_three = _multiply(3)
+multiply_two = _multiply(2)
+multiply_one = _multiply(1)
 
 
 class _ProductCode(SimdBuilder):
@@ -73,7 +75,8 @@ class _ProductCode(SimdBuilder):
         panel: Any,
         vectors: int,
     ) -> None:
-        b, (rows, slots, matrix, sums) = self.builder, arrays
+        b = self.builder
+        rows, slots, matrix, sums = arrays
         row_starts = [
             b.mul(
                 b.load(

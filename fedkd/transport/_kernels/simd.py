@@ -33,7 +33,8 @@ LOG_COEFFICIENTS = (
     3.3333331174e-1,
 )
 LOG_TWO = (0.693359375, -2.12194440e-4)
-ROOT_HALF_BITS, MANTISSA_BITS = 0x3F3504F3, 23
+ROOT_HALF_BITS = 0x3F3504F3
+MANTISSA_BITS = 23
 
 
 def data_pointers(
@@ -80,7 +81,8 @@ class SimdBuilder:
 
     def clamp(self, relation: str, value: Any, bound: float) -> Any:
         """Return the elementwise maximum (">") or minimum ("<") of a vector and a bound."""
-        b, limit = self.builder, self.full(bound)
+        b = self.builder
+        limit = self.full(bound)
         return b.select(b.fcmp_ordered(relation, value, limit), value, limit)
 
     def splat(self, value: Any) -> Any:
@@ -167,7 +169,8 @@ class SimdBuilder:
         """Return √z. For float32 on AVX-512, refine a 14-bit estimate with one Newton step."""
         if self.bits == 64 or not AVX512:
             return self.call("sqrt", z)
-        b, y = self.builder, self._avx512_estimate("rsqrt14", z)
+        b = self.builder
+        y = self._avx512_estimate("rsqrt14", z)
         estimate = b.fmul(z, y)
         error = self.fma(b.fneg(estimate), y, self.full(1.0))
         return self.fma(b.fmul(estimate, self.full(0.5)), error, estimate)
@@ -182,7 +185,8 @@ class SimdBuilder:
 
     def _log_float32(self, z: Any) -> Any:
         """Return log z = power · log 2 + log(mantissa), the latter by Cephes' polynomial."""
-        b, kind = self.builder, ir.VectorType(ir.IntType(32), self.num_lanes)
+        b = self.builder
+        kind = ir.VectorType(ir.IntType(32), self.num_lanes)
 
         def constant(value: int) -> Any:
             return ir.Constant(kind, [value] * self.num_lanes)
@@ -194,7 +198,8 @@ class SimdBuilder:
         series = self.full(LOG_COEFFICIENTS[0])
         for factor in LOG_COEFFICIENTS[1:]:
             series = self.fma(series, t, self.full(factor))
-        square, exponent = b.fmul(t, t), b.sitofp(power, self.vector_type)
+        square = b.fmul(t, t)
+        exponent = b.sitofp(power, self.vector_type)
         rest = self.fma(exponent, self.full(LOG_TWO[1]), b.fmul(b.fmul(series, t), square))
         rest = self.fma(square, self.full(-0.5), rest)
         return self.fma(exponent, self.full(LOG_TWO[0]), b.fadd(t, rest))

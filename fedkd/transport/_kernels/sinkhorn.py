@@ -41,13 +41,15 @@ multiply_three: Any = products.multiply_three
 
 # Smaller masses are flushed to zero, because denormals make products about 100 times slower.
 MIN_MASS = {torch.float32: 1e-25, torch.float64: 1e-200}
-MAX_RELAXATION, RELAXATION_DECAY = 0.75, 0.7
+MAX_RELAXATION = 0.75
+RELAXATION_DECAY = 0.7
 MAX_CONTRACTION_RATE = 0.9995
 NUM_SLOTS = 48
 STANDARD_UPDATE_THRESHOLD = (
     0.5  # switch to standard updates at an error of this times √(machine epsilon)
 )
-ROW_CHUNK_SIZE, PANEL_CHUNK_SIZE = products.ROW_CHUNK_SIZE, products.PANEL_CHUNK_SIZE
+ROW_CHUNK_SIZE = products.ROW_CHUNK_SIZE
+PANEL_CHUNK_SIZE = products.PANEL_CHUNK_SIZE
 
 
 def solve_compiled(
@@ -68,7 +70,9 @@ def solve_compiled(
         The fields of :class:`~fedkd.transport.sinkhorn.SinkhornOutput`, with NaN for pairs that
         overflow.
     """
-    packed, num_pairs, num_classes = gibbs.packed(kernel), len(b), len(gibbs.cost)
+    packed = gibbs.packed(kernel)
+    num_pairs = len(b)
+    num_classes = len(gibbs.cost)
     num_teachers = max(1, num_pairs // max(1, len(a)))
     check_shape("a", a.shape, (len(a), num_classes))
     check_shape("b", b.shape, (len(a) * num_teachers, num_classes))
@@ -139,7 +143,8 @@ def total_cost_compiled(
         The total cost, its gradient in ``a`` and the number of converged pairs, or None if any pair
         overflows.
     """
-    packed, gradient = gibbs.packed(a), torch.zeros_like(a)
+    packed = gibbs.packed(a)
+    gradient = torch.zeros_like(a)
     check_shape("indices", indices.shape, (len(a),))
     check_shape("a", a.shape, (len(a), len(gibbs.cost)))
     check_shape("targets", targets.shape, (*targets.shape[:2], len(packed.padding)))
@@ -164,7 +169,8 @@ def total_cost_compiled(
 @jit_compile
 def _padded(rows: FloatArray, width: int, min_mass: float) -> FloatArray:
     """Zero-pad rows to ``width``, flush values up to ``min_mass`` to zero and flatten."""
-    zero, threshold = rows.dtype.type(0), rows.dtype.type(min_mass)
+    zero = rows.dtype.type(0)
+    threshold = rows.dtype.type(min_mass)
     padded = np.empty((rows.shape[0], width), rows.dtype)
     for i in range(rows.shape[0]):
         for j in range(rows.shape[1]):
@@ -223,7 +229,7 @@ def _next_relaxation(
 
 
 @jit_compile
-def _solve(
+def _solve(  # noqa: PLR0915  # one compiled loop over shared state arrays
     a: FloatArray,
     b: FloatArray,
     b_rows: Int64Array,
@@ -249,7 +255,9 @@ def _solve(
     of ``a`` and row ``b_rows[k]`` of ``b``. If ``g`` is not needed, it can be a single scratch row.
     ``kernel`` to ``mean_entry`` are the fields of :class:`~fedkd.transport.kernel.PackedKernel`.
     """
-    scalar, width, num_pairs = b.dtype.type, padding.size, steps.size
+    scalar = b.dtype.type
+    width = padding.size
+    num_pairs = steps.size
     panels = width * b.itemsize // VECTOR_BYTES
     u, v, s, q = np.zeros((4, (NUM_SLOTS + 1) * width), b.dtype)
     relaxation, error_now, last_error, cap = np.zeros((4, NUM_SLOTS), b.dtype)
@@ -266,7 +274,8 @@ def _solve(
         for k in range(active):
             i = slots[k]
             if count[i] == 0:
-                b_at[i], a_at[i] = b_rows[pair[i]] * width, pair[i] // num_teachers * width
+                b_at[i] = b_rows[pair[i]] * width
+                a_at[i] = pair[i] // num_teachers * width
                 init_scalings(a, a_at[i], b, b_at[i], scalar(mean_entry), u, s, i * width, width)
         for first in range(0, active, ROW_CHUNK_SIZE):
             last = min(first + ROW_CHUNK_SIZE, active)
@@ -284,7 +293,9 @@ def _solve(
         while k < active:
             i = slots[k]
             count[i] += 1
-            step, error, k = count[i], error_now[i], k + 1
+            step = count[i]
+            error = error_now[i]
+            k += 1
             if step < iterations and error > tolerance:
                 if error > last_error[i] and step > 1:
                     # Lower the cap permanently, since raising it again can cause cycles.
@@ -314,13 +325,19 @@ def _solve(
                 g,
                 pair[i] * width if g.size > width else 0,
             )
-            steps[pair[i]], errors[pair[i]] = step, error
-            relaxation[i], cap[i], count[i] = 0, MAX_RELAXATION, 0
+            steps[pair[i]] = step
+            errors[pair[i]] = error
+            relaxation[i] = 0
+            cap[i] = MAX_RELAXATION
+            count[i] = 0
             if next_pair < num_pairs:
-                pair[i], next_pair = next_pair, next_pair + 1
+                pair[i] = next_pair
+                next_pair += 1
             else:  # move the last active slot into this position
-                k, active = k - 1, active - 1
-                slots[k], slots[active] = slots[active], NUM_SLOTS
+                k -= 1
+                active -= 1
+                slots[k] = slots[active]
+                slots[active] = NUM_SLOTS
 
 
 @jit_compile
@@ -344,13 +361,16 @@ def _total(
 
     Teachers are summed in a fixed order, so a sample's result does not depend on the batch.
     """
-    (batch_size, num_classes), num_teachers, width = a.shape, weights.shape[1], padding.size
+    batch_size, num_classes = a.shape
+    num_teachers = weights.shape[1]
+    width = padding.size
     num_pairs = batch_size * num_teachers
     target_rows = np.empty(num_pairs, np.int64)
     for i in range(batch_size):
         for k in range(num_teachers):
             target_rows[i * num_teachers + k] = indices[i] * num_teachers + k
-    f, g = np.empty(num_pairs * width, a.dtype), np.empty(width, a.dtype)
+    f = np.empty(num_pairs * width, a.dtype)
+    g = np.empty(width, a.dtype)
     values, errors = np.empty((2, num_pairs), a.dtype)
     _solve(
         _padded(a, width, min_mass),
@@ -372,10 +392,12 @@ def _total(
         np.empty(num_pairs, np.int64),
         errors,
     )
-    total, converged = 0.0, 0
+    total = 0.0
+    converged = 0
     for i in range(batch_size):
         for k in range(num_teachers):
-            pair, weight = i * num_teachers + k, weights[indices[i], k]
+            pair = i * num_teachers + k
+            weight = weights[indices[i], k]
             converged += errors[pair] <= tolerance
             total += weight * values[pair]
             for j in range(num_classes):

@@ -51,7 +51,8 @@ def solve_stabilized(
     check_shape("b", b.shape, (len(a), len(cost)))
     x, y = (rows.double().contiguous().numpy() for rows in (a, b))
     f, g = np.empty((2, *x.shape))
-    steps, errors = np.empty(len(x), np.int64), np.empty(len(x))
+    steps = np.empty(len(x), np.int64)
+    errors = np.empty(len(x))
     levels = np.array([*epsilon_schedule(float(cost.max()), epsilon), epsilon])
     matrix = np.ascontiguousarray(cost.double().numpy())
     _solve(x, y, matrix, levels, iterations, tolerance, f, g, steps, errors)
@@ -73,15 +74,23 @@ def _solve(
 ) -> None:
     """Run stabilized Sinkhorn on each pair of marginals, writing to the last four arguments."""
     n = len(cost)
-    kernel, transposed = np.empty((n, n)), np.empty((n, n))
-    x, y, sums = np.empty(n), np.empty(n), np.empty(n)
+    kernel = np.empty((n, n))
+    transposed = np.empty((n, n))
+    x = np.empty(n)
+    y = np.empty(n)
+    sums = np.empty(n)
     for pair in range(len(a)):
-        p, q, u, v = a[pair], b[pair], f[pair], g[pair]
+        p = a[pair]
+        q = b[pair]
+        u = f[pair]
+        v = g[pair]
         v[:] = 0.0
         _softmin(q, v, cost, levels[0], u)
-        steps[pair], error = 0, math.inf
+        steps[pair] = 0
+        error = math.inf
         for level in range(len(levels)):
-            epsilon, is_last = levels[level], level == len(levels) - 1
+            epsilon = levels[level]
+            is_last = level == len(levels) - 1
             x[:] = 1.0
             _fill_kernel(u, v, cost, epsilon, kernel, transposed)
             for _ in range(iterations if is_last else STEPS_PER_EPSILON):
@@ -90,7 +99,8 @@ def _solve(
                 for i in range(n):
                     y[i] = 1.0 / sums[i]
                 _multiply(transposed, q, y, sums)
-                error, largest = 0.0, 1.0
+                error = 0.0
+                largest = 1.0
                 for i in range(n):
                     error += p[i] * abs(x[i] * sums[i] - 1.0)
                     largest = max(largest, sums[i], 1.0 / sums[i], y[i], 1.0 / y[i])
@@ -100,7 +110,8 @@ def _solve(
                 else:  # also reached if a sum is 0 or NaN
                     error = _absorb(p, q, x, u, v, cost, epsilon)
                     _fill_kernel(u, v, cost, epsilon, kernel, transposed)
-                    x[:], y[:] = 1.0, 1.0
+                    x[:] = 1.0
+                    y[:] = 1.0
                 if is_last and error <= tolerance:
                     break
             for i in range(n):
