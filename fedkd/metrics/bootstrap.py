@@ -16,7 +16,8 @@ from fedkd.metrics.scores import get_baseline_method
 
 NUM_RESAMPLES = 200
 MAX_FLOATS = 2**25  # limits the weight matrix to 128 MiB
-BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR = "bootstrap_error", "paired_bootstrap_error"
+BOOTSTRAP_ERROR = "bootstrap_error"
+PAIRED_BOOTSTRAP_ERROR = "paired_bootstrap_error"
 
 Replicates = Mapping[str, Float64Array]
 
@@ -48,11 +49,14 @@ class BayesianBootstrap:
         Returns:
             Values of shape (num_resamples,) by metric name.
         """
-        indices, y_true = np.arange(len(self.y_true)), self.y_true
-        predicted, likelihood = probs.argmax(axis=1), probs[indices, y_true].astype(np.float64)
+        indices = np.arange(len(self.y_true))
+        y_true = self.y_true
+        predicted = probs.argmax(axis=1)
+        likelihood = probs[indices, y_true].astype(np.float64)
         correct = (predicted == y_true).astype(np.float64)
         total = self._sums(np.zeros_like(y_true))[0]
-        true_weight, pred_weight = self._sums(y_true), self._sums(predicted)
+        true_weight = self._sums(y_true)
+        pred_weight = self._sums(predicted)
         occurs = (true_weight + pred_weight).any(axis=1)
         f1 = 2 * self._sums(y_true, correct)[occurs] / (true_weight + pred_weight)[occurs]
         confidence = probs.max(axis=1).astype(np.float64)

@@ -67,7 +67,8 @@ class PairedDifference:
     @property
     def p_value(self) -> float:
         """The larger of the t-test and bootstrap p-values, or 1 without a variance estimate."""
-        mean, seeds = abs(self.interval.mean), self.interval.num_seeds
+        mean = abs(self.interval.mean)
+        seeds = self.interval.num_seeds
         if not self.interval.half_width:
             return 1.0
         quantile = special.stdtrit(seeds - 1, (1 + CONFIDENCE_LEVEL) / 2)

@@ -118,7 +118,8 @@ def distillation_gap(
         student: The student's test-set probabilities, shape (num_samples, num_classes).
         y_true: True labels, shape (num_samples,).
     """
-    y_ensemble, y_student = ensemble.argmax(axis=1), student.argmax(axis=1)
+    y_ensemble = ensemble.argmax(axis=1)
+    y_student = student.argmax(axis=1)
     gaps = (
         metric(y_true, y_ensemble) - metric(y_true, y_student) for metric in (accuracy, macro_f1)
     )

@@ -29,7 +29,8 @@ def semantic_distance(probs: ArrayLike, y_true: ArrayLike, coordinates: ArrayLik
         >>> semantic_distance([[0.5, 0.5, 0.0], [0.0, 0.0, 1.0]], [0, 2], coordinates=[1, 2, 3])
         0.25
     """
-    probs, y_true = as_array("probs", probs), as_array("y_true", y_true)
+    probs = as_array("probs", probs)
+    y_true = as_array("y_true", y_true)
     coordinates = as_array("coordinates", coordinates).astype(np.float64)
     if probs.ndim != 2 or not probs.size:
         message = "$key must have non-empty shape (num_samples, num_classes), got $value."

@@ -12,7 +12,8 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, softmax
 
 CONTROL_PREFIX = "entropy-matched/"  # followed by the name of the matched student in results
-MIN_POWER, MAX_POWER = 1e-3, 1e3
+MIN_POWER = 1e-3
+MAX_POWER = 1e3
 MAX_ITERATIONS = 60
 TOLERANCE = 1e-6
 
@@ -30,7 +31,8 @@ def match_entropy(probs: Float64Array, entropy: float) -> tuple[Float64Array, bo
         The new probabilities, with the shape of ``probs``, and whether they reach the entropy.
     """
     probs = np.asarray(probs, np.float64)
-    low, high = np.log(MIN_POWER), np.log(MAX_POWER)
+    low = np.log(MIN_POWER)
+    high = np.log(MAX_POWER)
     for _ in range(MAX_ITERATIONS):
         middle = (low + high) / 2
         if mean_entropy(sharpen(probs, float(np.exp(middle)))) > entropy:
