@@ -12,7 +12,8 @@ from sklearn.model_selection import cross_val_score
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.text import tokenize
 
-MIN_DOMAIN_SAMPLES, MAX_DOMAIN_SAMPLES = 50, 500
+MIN_DOMAIN_SAMPLES = 50
+MAX_DOMAIN_SAMPLES = 500
 
 
 def select_per_class(scores: FloatArray, count: int) -> Int64Array:
@@ -37,11 +38,13 @@ def domain_auc(first: Sequence[str], second: Sequence[str]) -> float:
 
     It is near 1 for texts from unrelated domains, and 0.5 for one domain or fewer than 50 texts.
     """
-    size, rng = min(len(first), len(second), MAX_DOMAIN_SAMPLES), np.random.default_rng(0)
+    size = min(len(first), len(second), MAX_DOMAIN_SAMPLES)
+    rng = np.random.default_rng(0)
     if size < MIN_DOMAIN_SAMPLES:
         return 0.5
     texts = [part[i] for part in (first, second) for i in rng.permutation(len(part))[:size]]
     words = ([t for t in tokenize(x) if t[1:] or (t.isalpha() and not t.isascii())] for x in texts)
     vectorizer = HashingVectorizer(n_features=2**14, analyzer=list)
-    features, y = vectorizer.transform(words), np.repeat([0, 1], size)
+    features = vectorizer.transform(words)
+    y = np.repeat([0, 1], size)
     return float(cross_val_score(RidgeClassifier(), features, y, cv=2, scoring="roc_auc").mean())

@@ -30,7 +30,8 @@ def get_class_names(source: Source) -> tuple[str, ...]:
 
 def merge_class_names(sources: Sequence[Source]) -> tuple[tuple[str, ...], bool]:
     """Return the union of the sources' classes, and whether their order is only alphabetical."""
-    first, names = sources[0], sort_class_names(name for s in sources for name in s.classes)
+    first = sources[0]
+    names = sort_class_names(name for s in sources for name in s.classes)
     if all(len(source.classes) == len(names) for source in sources):
         return first.classes, first.class_names is None and not all_numeric(names)
     return names, not all_numeric(names)

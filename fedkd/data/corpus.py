@@ -98,7 +98,8 @@ def load_corpus(
     if missing:
         message = f"The transfer split {transfer_split!r} is missing from {', '.join(missing)}."
         warnings.append(Notice(message, code="missing_transfer_split", sources=missing))
-    parts, spec = [], _input_spec(sources[0].tables["train"].inputs, data)
+    parts = []
+    spec = _input_spec(sources[0].tables["train"].inputs, data)
     for source in renamed:
         datasets, dropped = _to_datasets(source, names, spec, data)
         warnings += dropped
@@ -143,7 +144,8 @@ def load_unlabeled(
     source: str | Sequence[str] | dict[str, str], data: DataConfig, spec: InputSpec | None = None
 ) -> tuple[Samples, tuple[str, ...]]:
     """Read the training split of ``source`` without labels, conforming to ``spec`` if given."""
-    parts, warnings = [], list[str]()
+    parts = []
+    warnings: list[str] = []
     for resolved in resolve_sources(source):
         text = "text" if resolved.has_default_columns else data.text_column
         content = read_source(resolved, ColumnNames.of(data, text=text, label=None), ("train",))
@@ -223,7 +225,8 @@ def _to_datasets(
 ) -> tuple[dict[str, Samples], list[str]]:
     """Encode a source's labels as indices into ``names``, dropping all other classes."""
     index = {name: label for label, name in enumerate(names)}
-    splits, warnings = {}, list[str]()
+    splits = {}
+    warnings: list[str] = []
     for split, table in source.tables.items():
         label = np.array([index.get(name, -1) for name in table.label or ()], np.int64)
         domain = (source.name,) * len(label) if data.domain_column == "source" else table.domain
@@ -249,7 +252,8 @@ def _train_test_split(
     group = np.array(
         [groups.setdefault(k, len(groups)) for k in train.inputs.duplicate_keys()], int
     )
-    labels, held_out = np.full(len(groups), train.label.max(initial=0)), np.zeros(len(groups), bool)
+    labels = np.full(len(groups), train.label.max(initial=0))
+    held_out = np.zeros(len(groups), bool)
     np.minimum.at(labels, group, train.label)
     order = np.argsort(hash_texts(groups, seed, "test"))
     strata = [order[labels[order] == label] for label in np.unique(labels)]

@@ -126,10 +126,13 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
     server = None if tables[3] is None else ServerConfig.model_validate_json(tables[3])
     corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
     transfer_split = split_transfer_set(corpus, data, seed)
-    server_data, private, warnings = None, transfer_split.private, list(transfer_split.warnings)
+    server_data = None
+    private = transfer_split.private
+    warnings = list(transfer_split.warnings)
     if server is not None:
         server_split = split_server_data(corpus, transfer_split, data, labels, server, seed=seed)
-        server_data, private = server_split.dataset, server_split.private
+        server_data = server_split.dataset
+        private = server_split.private
         if not len(private):  # checked here because only simulations need private data
             message = "The server's data leaves no training samples for the clients. Lower $key."
             hint = f"Try {max(1, len(transfer_split.private) // 4)}."

@@ -74,7 +74,8 @@ class FrameWriter:
             message = "$key must be a pandas DataFrame or a Hugging Face Dataset, not $value."
             raise ArgumentTypeError(message, key=key, value=type(frame).__name__)
         if isinstance(frame, pd.DataFrame):
-            columns, metadata = list(frame.items()), None
+            columns = list(frame.items())
+            metadata = None
         else:
             embed_images = import_module("datasets.table").embed_table_storage
             table = embed_images(frame.with_format("arrow")[:])

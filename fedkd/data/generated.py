@@ -43,7 +43,8 @@ def generate_moods(
     for split, size in SPLIT_SIZES.items():
         samples = _sample_sentences(grammar, make_rng(seed, "moods", 0, split), seen)
         text, label, domain = zip(*islice(samples, size), strict=True)
-        rows, names = tuple(range(1, size + 1)), ("text", "label", "domain")
+        rows = tuple(range(1, size + 1))
+        names = ("text", "label", "domain")
         tables[split] = Table(f"generated:moods {split}", Texts(text), label, domain, rows, names)
     coordinates = {name: tuple(point) for name, point in grammar["coordinates"].items()}
     return tables, tuple(coordinates), coordinates
@@ -53,7 +54,8 @@ def _sample_sentences(
     grammar: dict[str, Any], rng: np.random.Generator, seen: set[str]
 ) -> Iterator[tuple[str, str, str]]:
     """Yield (sentence, emotion, domain) for sentences not yet in ``seen``, and add them to it."""
-    emotions, domains = list(grammar["coordinates"]), list(grammar["domains"].items())
+    emotions = list(grammar["coordinates"])
+    domains = list(grammar["domains"].items())
     points = np.array(list(grammar["coordinates"].values()))
     distance = np.linalg.norm(points[:, None] - points[None], axis=-1)
     neighbor_cdfs = [_cumulative_probs(row) for row in np.exp(-distance / NEIGHBOR_SCALE)]
@@ -74,7 +76,8 @@ def _sample_sentences(
                 words[index] = _pick(grammar["words"][emotion] + 2 * domain[emotion], rng)
             elif word in _SLOTS:
                 words[index] = _pick(domain[_SLOTS[word]], rng)
-        if (sentence := " ".join(words)) not in seen:
+        sentence = " ".join(words)
+        if sentence not in seen:
             seen.add(sentence)
             yield sentence, emotions[label], name
 

@@ -46,7 +46,9 @@ class LabelSetConfig(OverrideConfig, BaseConfig):
             raise ScenarioError("$key needs either `label_map` or `positions`.", key=key)
         if self.positions:
             return self._nearest(space, f"{key}.positions")
-        key, classes, groups = f"{key}.label_map", {}, np.full(len(space.names), -1)
+        key = f"{key}.label_map"
+        classes = {}
+        groups = np.full(len(space.names), -1)
         for name, value in self.label_map.items():
             covered = (value,) if isinstance(value, str) else value
             for unknown in (c for c in covered or ("",) if c not in space.names):
@@ -62,7 +64,8 @@ class LabelSetConfig(OverrideConfig, BaseConfig):
         return LabelSet(classes, tuple(groups.tolist()))
 
     def _nearest(self, space: LabelSpace, key: str) -> LabelSet:
-        points, student = [np.atleast_1d(p) for p in self.positions.values()], space.coordinates
+        points = [np.atleast_1d(p) for p in self.positions.values()]
+        student = space.coordinates
         if student is None or any(len(point) != student.shape[1] for point in points):
             message = "$key needs `labels.values` or `labels.coordinates` of the same dimension."
             raise ScenarioError(message, key=key, value=self.positions)

@@ -48,12 +48,14 @@ def build_label_space(
     names = tuple(names)
     geometry = geometry or labels_config.geometry
     if labels_config.values is not None or labels_config.coordinates is not None:
-        values, coordinates = labels_config.values, labels_config.coordinates
+        values = labels_config.values
+        coordinates = labels_config.coordinates
     ordinal = None if values is None else np.array([_in_order("values", values, names)], float).T
     coords = None if coordinates is None else _parse_coordinates(coordinates, names)
     semantic = ordinal if ordinal is not None else coords
     if geometry == "matrix":
-        points, cost = None, _read_matrix(labels_config, names)
+        points = None
+        cost = _read_matrix(labels_config, names)
     else:
         points = _points(geometry, names, ordinal, coords, embed)
         with np.errstate(over="ignore"):  # _check_cost reports overflows with the class names
@@ -110,7 +112,8 @@ def _in_order(
     for name, position in zip(names, positions, strict=True):
         if not np.isfinite(np.asarray(position, float)).all():
             message = f"$key must be finite, but it is $value for the class {name!r}."
-            raise ScenarioError(message, key=f"labels.{key}", value=np.ravel(position).tolist())
+            value = np.asarray(position).ravel().tolist()
+            raise ScenarioError(message, key=f"labels.{key}", value=value)
     return positions
 
 

@@ -120,11 +120,13 @@ def _by_domain(
         groups: list[tuple[str, ...]] = [(name,) for name in clients.names]
     else:
         groups = _merge_domains(sizes, min(clients.count, len(sizes)))
-    partitions, num_clients = [], _split_domains(sizes, clients.count)
+    partitions = []
+    num_clients = _split_domains(sizes, clients.count)
     for name, domains in zip(_client_names(groups), groups, strict=True):
         train = np.flatnonzero([domain in domains for domain in private.domain])
         pool = np.flatnonzero([domain in domains for domain in test.domain])
-        if (count := num_clients[domains[0]]) == 1:
+        count = num_clients[domains[0]]
+        if count == 1:
             partitions.append(ClientPartition(name, train, pool))
             continue
         shuffled = train[hash_order(private.select(train), seed, "partition")]

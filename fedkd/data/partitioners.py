@@ -39,7 +39,9 @@ def partition_indices(private: Samples, clients: ClientsConfig, seed: int) -> li
     """
     # The partitioners assign contiguous ranges, so shuffle first.
     order = hash_order(private, seed, "partition")
-    by, count, label = clients.partition.by, clients.count, private.label[order]
+    by = clients.partition.by
+    count = clients.count
+    label = private.label[order]
     rng = np.random.default_rng(derive_seed(seed, "", 0, "partition"))
     match by:
         case "dirichlet":
@@ -50,7 +52,8 @@ def partition_indices(private: Samples, clients: ClientsConfig, seed: int) -> li
             fractions = np.arange(1, count + 1) / (count * (count + 1) / 2)
             owner = _assign_ranges(len(label), (fractions * len(label)).astype(np.int64))
         case "custom":
-            if (assign := current_session().partition) is None:
+            assign = current_session().partition
+            if assign is None:
                 message = "$key is $value, which requires passing a partitioner to `fedkd.run`."
                 raise DataError(message, key="clients.partition.by", value=by)
             owner = assign(private.select(order), count)

@@ -102,30 +102,32 @@ def find_disjoint_sources(sources: Sequence[Source]) -> list[str]:
 
 def find_unknown_names(labels_config: LabelsConfig, names: Sequence[str]) -> list[str]:
     """Warn about unknown classes in ``labels.values`` and ``labels.coordinates``."""
-    return [
-        Notice(
-            f"`labels.{key}` has unknown classes: {format_truncated(unknown)}.", "unknown_classes"
-        )
-        for key in ("values", "coordinates")
-        if isinstance(positions := getattr(labels_config, key), Mapping)
-        and (unknown := [name for name in positions if to_class_name(name) not in names])
-    ]
+    warnings: list[str] = []
+    by_key = {"values": labels_config.values, "coordinates": labels_config.coordinates}
+    for key, positions in by_key.items():
+        if not isinstance(positions, Mapping):
+            continue
+        unknown = [name for name in positions if to_class_name(name) not in names]
+        if unknown:
+            message = f"`labels.{key}` has unknown classes: {format_truncated(unknown)}."
+            warnings.append(Notice(message, code="unknown_classes"))
+    return warnings
 
 
 def find_unused_splits(
     sources: Sequence[Source], read: Sequence[str], test_size: float
 ) -> list[str]:
     """Warn if a source has no "test" split but has unused splits that could serve as one."""
-    return [
-        Notice(
-            f"{source.name} has no 'test' split, so {test_size:.0%} of its training samples are "
-            f"held out. Unused splits: {format_truncated(unread)}.",
-            code="unused_splits",
-        )
-        for source in sources
-        if "test" not in source.splits
-        and (unread := [split for split in source.splits if split not in read])
-    ]
+    warnings: list[str] = []
+    for source in sources:
+        unread = [split for split in source.splits if split not in read]
+        if unread and "test" not in source.splits:
+            message = (
+                f"{source.name} has no 'test' split, so {test_size:.0%} of its training samples "
+                f"are held out. Unused splits: {format_truncated(unread)}."
+            )
+            warnings.append(Notice(message, code="unused_splits"))
+    return warnings
 
 
 def find_duplicates(train: Samples) -> list[str]:
@@ -137,13 +139,15 @@ def find_duplicates(train: Samples) -> list[str]:
         if labels.setdefault(text, label) != label
     }
     warnings: list[str] = []
-    if (count := len(train) - len(labels)) > _MAX_DUPLICATE_RATE * len(train):
+    count = len(train) - len(labels)
+    if count > _MAX_DUPLICATE_RATE * len(train):
         message = (
             f"{count} of {len(train)} training samples are duplicates. Clients may have samples in "
             "common, and a record-level privacy guarantee does not cover a sample's copies."
         )
         warnings.append(Notice(message, code="duplicate_samples", count=count))
-    if (count := len(conflicting)) > _MAX_CONFLICT_RATE * len(labels):
+    count = len(conflicting)
+    if count > _MAX_CONFLICT_RATE * len(labels):
         message = f"Conflicting labels on {count} of {len(labels)} training samples limit accuracy."
         warnings.append(Notice(message, code="conflicting_labels", count=count))
     return warnings

@@ -73,16 +73,20 @@ def split_server_data(
     """
     train = corpus.splits["train"]
     if server.source is not None:
-        spec, by_domain = InputSpec.of(train.inputs), server.domain is not None
+        spec = InputSpec.of(train.inputs)
+        by_domain = server.domain is not None
         candidates, load_warnings = load_labeled(
             server.source, data, labels_config, corpus.class_names, spec, domains=by_domain
         )
-        origin, warnings = repr(server.source), list(load_warnings)
+        origin = repr(server.source)
+        warnings = list(load_warnings)
     elif server.from_ == "test" or server.from_ not in corpus.splits:
         splits = [split for split in corpus.splits if split != "test"]
         raise unknown_name_error("non-test split", "server.from", server.from_, splits)
     else:
-        candidates, origin, warnings = corpus.splits[server.from_], repr(server.from_), []
+        candidates = corpus.splits[server.from_]
+        origin = repr(server.from_)
+        warnings = []
     if server.domain is not None:
         candidates = _select_domain(candidates, server.domain)
     excluded = {"the test set": corpus.splits["test"], "the transfer set": transfer_split.transfer}

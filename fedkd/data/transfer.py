@@ -40,15 +40,19 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     Raises:
         DataError: If the transfer set or the private data would be empty.
     """
-    train, config = corpus.splits["train"], data.transfer
+    train = corpus.splits["train"]
+    config = data.transfer
     if config.source is not None:
         candidates, load_warnings = load_unlabeled(config.source, data, InputSpec.of(train.inputs))
-        origin, warnings = repr(config.source), list(load_warnings)
+        origin = repr(config.source)
+        warnings = list(load_warnings)
     elif config.from_ == "test":
         message = "$key cannot be 'test', because the student would be trained on the test set."
         raise DataError(message, key="data.transfer.from", value="test", hint="Use 'train'.")
     else:
-        candidates, origin, warnings = corpus.splits[config.from_], repr(config.from_), []
+        candidates = corpus.splits[config.from_]
+        origin = repr(config.from_)
+        warnings = []
     excluded = {"the test set": corpus.splits["test"]}
     if config.source is not None:
         excluded["the private data"] = train
@@ -66,7 +70,8 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         warnings.append(Notice(message, code="small_transfer_set", count=len(pool)))
     transfer = candidates.select(pool[: config.max_samples])
     private = exclude_samples(train, duplicate_keys(transfer))
-    if candidates is not train and (count := len(train) - len(private)):
+    count = len(train) - len(private)
+    if count and candidates is not train:
         message = f"Dropped {count} private samples that also occur in the transfer set."
         warnings.append(Notice(message, code="private_transfer_overlap", count=count))
     if not len(private):
@@ -108,7 +113,8 @@ def unique_indices(
     Returns:
         The shuffled indices into ``dataset``, and the size of each non-empty overlap by name.
     """
-    keys, first = dataset.inputs.duplicate_keys(), dict[str, int]()
+    keys = dataset.inputs.duplicate_keys()
+    first: dict[str, int] = {}
     for index in hash_order(dataset, seed, purpose).tolist():
         first.setdefault(keys[index], index)
     overlaps = {name: first.keys() & duplicate_keys(other) for name, other in excluded.items()}

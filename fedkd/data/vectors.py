@@ -17,7 +17,8 @@ from fedkd.errors import DataError
 
 CLASS_NAMES = ("even", "odd")
 DATASET_NAMES = ("digits", "clusters", "round-clusters")
-NUM_CLUSTERS, NUM_FEATURES = 20, 20
+NUM_CLUSTERS = 20
+NUM_FEATURES = 20
 DIGIT_SPLITS = {"train": 800, "test": 600, "transfer": 397}
 CLUSTER_SPLITS = {"train": 3000, "test": 2000, "transfer": 1000}
 
@@ -41,12 +42,14 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
 
         pixels, digits = load_digits(return_X_y=True)
         order = rng.permutation(len(digits))
-        rows, subclasses = pixels[order] / 16.0, digits[order]
+        rows = pixels[order] / 16.0
+        subclasses = digits[order]
     elif name == "round-clusters":
         rows, subclasses = _clusters(rng, decay=1.0, norm=4.4, noise=1.0)
     else:
         rows, subclasses = _clusters(rng, decay=0.75, norm=3.2, noise=0.48)
-    tables, start = {}, 0
+    tables = {}
+    start = 0
     for split, size in sizes.items():
         part = slice(start, start + size)
         split_subclasses = subclasses[part].tolist()

@@ -99,7 +99,8 @@ _READERS = {
 def _clean(recipe: Recipe, frame: pd.DataFrame) -> pd.DataFrame:
     """Select the columns, normalize whitespace, encode the labels and drop long texts."""
     if recipe.columns:
-        rows, templates = frame.to_dict("records"), recipe.columns | {"split": "{split}"}
+        rows = frame.to_dict("records")
+        templates = recipe.columns | {"split": "{split}"}
         frame = pd.DataFrame({name: map(t.format_map, rows) for name, t in templates.items()})
     frame = frame.map(lambda cell: " ".join(_CONTROL_CHARACTERS.sub(" ", str(cell)).split()))
     indices = {key: i for i, name in enumerate(recipe.labels) for key in (str(i), name)}

@@ -25,11 +25,13 @@ def fetch_dataset(name: str) -> Path:
         return folder
     from fedkd.data.catalog.converters import convert  # noqa: PLC0415  # imports pandas
 
-    catalog, cache = recipes.load_catalog(), recipes.dataset_cache()
+    catalog = recipes.load_catalog()
+    cache = recipes.dataset_cache()
     if name not in catalog:
         raise unknown_name_error("dataset", "data.source", name, list(catalog))
     if not can_write(cache, is_dir=True):
-        message, hint = "Cannot write to the dataset cache $value.", "Set XDG_CACHE_HOME."
+        message = "Cannot write to the dataset cache $value."
+        hint = "Set XDG_CACHE_HOME."
         raise DataError(message, value=str(cache), code="not_writable", hint=hint)
     recipe = catalog[name]
     folder = cache / recipe.folder
@@ -55,10 +57,12 @@ def _download(recipe: recipes.Recipe, folder: Path) -> dict[recipes.RemoteFile, 
         try:
             pooch.retrieve(urls[file], file.sha256, path.name, folder, progressbar=is_interactive())
         except (OSError, ValueError) as error:  # pooch raises the latter for a wrong checksum
-            code, message = "download_failed", f"Cannot download $value ({type(error).__name__})."
+            code = "download_failed"
+            message = f"Cannot download $value ({type(error).__name__})."
             if path.exists() or not isinstance(error, OSError):
                 copy = path if isinstance(error, OSError) else "The download of $value"
-                code, message = "wrong_checksum", f"{copy} does not match SHA-256 {file.sha256}."
+                code = "wrong_checksum"
+                message = f"{copy} does not match SHA-256 {file.sha256}."
             files = "".join(f"\n  {urls[f]}\n    as {paths[f].name}" for f in missing[index:])
             hint = f"Check your connection and try again, or save these files in {folder}:{files}"
             raise DataError(message, value=urls[file], code=code, hint=hint) from error

@@ -13,7 +13,8 @@ from pydantic import Field
 from fedkd._utils.files import read_text_or_none
 from fedkd.config import BaseConfig
 
-DATA_ENV_VAR, FINGERPRINT_FILE = "FEDKD_DATA", ".recipe"
+DATA_ENV_VAR = "FEDKD_DATA"
+FINGERPRINT_FILE = ".recipe"
 
 
 class RemoteFile(BaseConfig):
@@ -78,9 +79,12 @@ def dataset_cache() -> Path:
 
 def find_dataset(name: str) -> Path | None:
     """Return a dataset's directory in ``$FEDKD_DATA`` or else in the cache, if there is one."""
-    recipe, root = load_catalog().get(name), os.environ.get(DATA_ENV_VAR)
-    if root and (folder := Path(root, recipe.folder if recipe else name).expanduser()).is_dir():
-        return folder
+    recipe = load_catalog().get(name)
+    root = os.environ.get(DATA_ENV_VAR)
+    if root:
+        folder = Path(root, recipe.folder if recipe else name).expanduser()
+        if folder.is_dir():
+            return folder
     if recipe is None:
         return None
     folder = dataset_cache() / recipe.folder

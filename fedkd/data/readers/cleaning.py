@@ -53,14 +53,17 @@ def clean_tables(
     names = match_class_names(set[str]().union(*labels.values()), declared)
     if not columns.label_required:
         names[""] = ""
-    tables, problems, warnings = {}, [], []
+    tables = {}
+    problems = []
+    warnings = []
     for split, raw_table in raw.items():
         built = _with_inputs(raw_table, origins[split], columns)
         tables[split], invalid = _clean(
             built, origins[split], labels.get(split), names, declared or ()
         )
         for reason, rows in invalid.items():
-            noun, numbers = "row" if len(rows) == 1 else "rows", format_truncated(rows)
+            noun = "row" if len(rows) == 1 else "rows"
+            numbers = format_truncated(rows)
             problem = f"{len(rows)} {noun} of {origins[split]} with {reason} ({noun} {numbers})"
             problems.append(problem)
             warnings.append(Notice(f"Dropped {problem}.", code="bad_rows", rows=rows[:MAX_LISTED]))
@@ -146,9 +149,11 @@ def _clean(
         if label not in names and row not in errors:
             unknown = f"the label {label!r}, which is not one of {format_truncated(declared)}"
             errors[row] = unknown if label else "no label"
-            if isinstance(cell := raw.values["label"][row], list) and len(cell) > 1:
+            cell = raw.values["label"][row]
+            if isinstance(cell, list) and len(cell) > 1:
                 errors[row] = "several labels"
-    valid, invalid = [row for row in range(len(raw)) if row not in errors], defaultdict(list)
+    valid = [row for row in range(len(raw)) if row not in errors]
+    invalid = defaultdict(list)
     for row in sorted(errors):
         invalid[errors[row]].append(row + 1)
     domains = _column(raw.values.get("domain", ()), "domain", origin, to_class_name)
@@ -178,7 +183,8 @@ def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:
         except TypeError as error:
             message = f"The columns $value of {origin} are not {kind.name!r} inputs ({error})."
             raise DataError(message, key="data.input_columns", value=list(cells)) from error
-    texts, invalid = _column(raw.values["text"], "text", origin), list[int]()
+    texts = _column(raw.values["text"], "text", origin)
+    invalid: list[int] = []
     if columns.context:
         dialogues, turns = (_column(raw.values[key], key, origin) for key in ("dialogue", "turn"))
         texts, invalid = join_context(texts, dialogues, turns, columns.context)

@@ -26,7 +26,8 @@ def join_context(
     Returns:
         The joined texts, and the indices of rows without a dialogue ID or turn number.
     """
-    joined, invalid = list(texts), []
+    joined = list(texts)
+    invalid = []
     members: dict[str, list[tuple[float, int]]] = defaultdict(list)
     for row, (dialogue, turn) in enumerate(zip(dialogues, turns, strict=True)):
         number = _parse_turn(turn)

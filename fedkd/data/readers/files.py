@@ -58,7 +58,9 @@ def read_files(paths: Sequence[Path], origin: str, columns: ColumnNames) -> RawT
     if not others:
         return first
     values = {key: list(column) for key, column in first.values.items()}
-    row_errors, start, inputs = dict(first.row_errors), len(first), first.inputs
+    row_errors = dict(first.row_errors)
+    start = len(first)
+    inputs = first.inputs
     for other in others:
         row_errors |= {start + row: reason for row, reason in other.row_errors.items()}
         start += len(other)
@@ -193,7 +195,8 @@ def _read_csv(lines: Iterator[str], origin: str, columns: ColumnNames) -> RawTab
     positions = _find_columns(names, origin, columns)
     values: dict[str, list[str | None]] = {key: [] for key in positions}
     row_errors: dict[int, str] = {}
-    index, heading = 0, [_normalize_name(name) for name in names]
+    index = 0
+    heading = [_normalize_name(name) for name in names]
     try:
         for row in rows:
             if not any(map(str.strip, row)):
@@ -255,7 +258,10 @@ def _split_rows(lines: Iterator[str], delimiter: str) -> Iterator[list[str]]:
     consumed: list[str] = []  # lines of the current row
 
     def feed() -> Iterator[str]:
-        while (line := pending.popleft() if pending else next(lines, None)) is not None:
+        while True:
+            line = pending.popleft() if pending else next(lines, None)
+            if line is None:
+                break
             consumed.append(line)
             yield line
 

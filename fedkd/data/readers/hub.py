@@ -49,7 +49,8 @@ def hub_commit(spec: str) -> str | None:
 
 def _load(spec: str) -> datasets.DatasetDict:
     """Load a dataset and verify that it is at the requested commit."""
-    if not (parts := _SPEC.fullmatch(spec)):
+    parts = _SPEC.fullmatch(spec)
+    if not parts:
         message = "$key must have the form hub:owner/name[:configuration][@revision], got $value."
         raise DataError(message, key="data.source", value=spec)
     try:

@@ -44,7 +44,8 @@ def read_image_folder(
     if not cells and any("/" in file for file in files):
         cells["label"] = [file.split("/")[0] if "/" in file else None for file in files]
     cells["image"] = [f"{folder}/{file}" for file in files]
-    names, selected = tuple(cells), replace(columns, inputs=("image",))
+    names = tuple(cells)
+    selected = replace(columns, inputs=("image",))
     values = {role: cells[names[index]] for role, index in selected.find(names, origin).items()}
     if "image" in values:  # `fedkd init` reads all columns, and recognizes images by this form.
         values["image"] = [{"bytes": None, "path": path} for path in cells["image"]]

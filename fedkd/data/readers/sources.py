@@ -24,7 +24,8 @@ _SHARD = re.compile(r"(.+)-\d{5}-of-(\d{5})(-[0-9a-f]+)?")
 _SPARK_PART = re.compile(r"part-\d{5}\b")
 _SPLIT_NAME = re.compile(r"(?<![a-z])(train|test)(ing|set)?(?![a-z])", re.IGNORECASE)
 _SPLIT_DIR = re.compile(r"(?:.*[_-])?(train|test)(ing)?([_-]?(set|data|images))?", re.IGNORECASE)
-_DATASET_DICT_MARKER, _DATASET_MARKER = "dataset_dict.json", "state.json"
+_DATASET_DICT_MARKER = "dataset_dict.json"
+_DATASET_MARKER = "state.json"
 _COMPRESSED = (".gz", ".zip", ".bz2", ".xz", ".zst")
 
 
@@ -181,12 +182,15 @@ def read_source(
         from fedkd.data.readers.hub import read_hub  # noqa: PLC0415  # imports datasets
 
         raw, available = read_hub(resolved.spec, columns, splits)
-        origins, names = {split: f"{resolved.spec}:{split}" for split in raw}, None
+        origins = {split: f"{resolved.spec}:{split}" for split in raw}
+        names = None
     else:
         origins = {split: resolved.origin(split) for split in resolved.files if split in splits}
         raw = {s: _read_split(s, resolved.files[s], origins[s], columns) for s in origins}
-        names, available = _read_label_names(resolved, columns, raw["train"]), tuple(resolved.files)
-    recipe, classes = resolved.entry if columns.label == "label" else None, raw["train"].classes
+        names = _read_label_names(resolved, columns, raw["train"])
+        available = tuple(resolved.files)
+    recipe = resolved.entry if columns.label == "label" else None
+    classes = raw["train"].classes
     names = names or (recipe.labels if recipe else None)
     if names and classes and len(names) == len(classes):  # the same classes, spelled differently
         raw = {split: replace(table, classes=names) for split, table in raw.items()}
@@ -262,7 +266,8 @@ def _resolve_source(spec: str) -> ResolvedSource:
         return ResolvedSource(path.stem, spec, {"train": (path,)})
     if path.is_dir():
         return ResolvedSource(path.resolve().name, spec, _find_splits(path))
-    similar, names = suggest_path(path), ["generated:moods", *load_catalog()]
+    similar = suggest_path(path)
+    names = ["generated:moods", *load_catalog()]
     hint = f"Use a path relative to the scenario, hub:owner/name, or one of: {', '.join(names)}."
     raise DataError(
         "$key is $value, but there is no such file, directory or dataset.",

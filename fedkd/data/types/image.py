@@ -39,7 +39,8 @@ class _Entry:
 
     def hashed(self, *, decode: bool) -> Self:
         if not (self.pixel_key if decode else self.key):
-            self.key = _hash(data := self.read())
+            data = self.read()
+            self.key = _hash(data)
             if decode:
                 self.pixel_key = self.key if data.ndim == 3 else _hash(np.asarray(_decode(data)))
         return self
@@ -136,8 +137,10 @@ class Images(Inputs):
     @classmethod
     def from_buffer(cls, buffer: memoryview) -> Self:
         """Return views of the buffer, which therefore cannot name a local file."""
-        entries, end = [], 0
-        while (start := end + _HEADER.size) < len(buffer):
+        entries = []
+        end = 0
+        while end + _HEADER.size < len(buffer):
+            start = end + _HEADER.size
             size, width, channels = shape = _HEADER.unpack_from(buffer, end)
             end = start + (size * width * channels if channels else size)
             if channels > 4 or not start < end <= len(buffer):
@@ -151,7 +154,8 @@ class Images(Inputs):
         """Resize to ``shape`` = (height, width, 1 or 3), as uint8 of shape (num_images, *shape)."""
         pixels = np.empty((len(self), *shape), np.uint8)
         for index, entry in enumerate(self._entries):
-            if (data := entry.read()).shape != pixels.shape[1:]:
+            data = entry.read()
+            if data.shape != pixels.shape[1:]:
                 image = _decode(data).convert("L" if shape[2] == 1 else "RGB")
                 data = np.asarray(image.resize((shape[1], shape[0]))).reshape(shape)
             pixels[index] = data
@@ -165,7 +169,8 @@ class Images(Inputs):
 
     def augment(self, count: int, rng: np.random.Generator) -> Self:
         """Blend random pairs of images (mixup, Zhang et al., 2018)."""
-        shape, pairs = self.typical_shape(224), rng.integers(len(self), size=(count, 2))
+        shape = self.typical_shape(224)
+        pairs = rng.integers(len(self), size=(count, 2))
         mixed = (np.average(self[p].to_array(shape), 0, rng.dirichlet((1, 1))) for p in pairs)
         return type(self)([_Entry(pixels.round().astype(np.uint8)) for pixels in mixed])
 

@@ -76,8 +76,10 @@ def column_names(data: Any) -> list[Any] | None:
 
 def select_samples(data: Any, columns: Sequence[str], key: str) -> Any:
     """Return a dict with a DataFrame's or Dataset's ``columns``, or else a list or an array."""
-    if (names := column_names(data)) is not None:
-        found, wanted = list(map(str, names)), list(map(str, columns))
+    names = column_names(data)
+    if names is not None:
+        found = list(map(str, names))
+        wanted = list(map(str, columns))
         if missing := [name for name in wanted or [""] if found.count(name) != 1]:
             message = f"$key must have one column named {missing[0]!r}, but its columns are $value."
             hint = "Rename it, or pass `input_column` to `distill`."

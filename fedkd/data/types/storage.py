@@ -42,7 +42,8 @@ def write_dataset(
         keys: One string per sample to store instead of its content key, or instead of its text.
         **columns: Further columns, such as ``label``, with one value per sample.
     """
-    if not (is_text := type(inputs) is Texts):
+    is_text = type(inputs) is Texts
+    if not is_text:
         with atomic_open(path.with_suffix(INPUTS_SUFFIX)) as file:
             _write(inputs, file)
     write_rows(path, {"text" if is_text else "key": keys or inputs.content_keys(), **columns})
@@ -50,7 +51,8 @@ def write_dataset(
 
 def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
     """Read a dataset. It is empty if the file is missing and ``missing_ok`` is set."""
-    rows, binary = read_rows(path, missing_ok=missing_ok), path.with_suffix(INPUTS_SUFFIX)
+    rows = read_rows(path, missing_ok=missing_ok)
+    binary = path.with_suffix(INPUTS_SUFFIX)
     inputs: Inputs = Texts(rows.get("text", ()))
     if "key" in rows or (not rows and binary.is_file()):
         with binary.open("rb") as file:
@@ -68,7 +70,8 @@ def encode_inputs(inputs: Inputs) -> Any:
     """Convert inputs to JSON: a list of texts, which an operator can read, or a base64 string."""
     if type(inputs) is Texts:
         return tuple(inputs)
-    _write(inputs, buffer := io.BytesIO())
+    buffer = io.BytesIO()
+    _write(inputs, buffer)
     return base64.b64encode(buffer.getbuffer()).decode()
 
 
@@ -101,7 +104,8 @@ def _parse(buffer: memoryview) -> Inputs:
 def fingerprint(items: Iterable[str]) -> str:
     """Return the SHA-256 hash of a sequence of length-prefixed strings, or of content keys."""
     hasher = hashlib.sha256()
-    for item in items.content_keys() if isinstance(items, Inputs) else items:
+    keys = items.content_keys() if isinstance(items, Inputs) else items
+    for item in keys:
         data = item.encode("utf-8")
         hasher.update(len(data).to_bytes(8, "big"))
         hasher.update(data)

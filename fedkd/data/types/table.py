@@ -40,7 +40,8 @@ class TableRows(Inputs):
         (nan, 'cook')
     """
 
-    name, default_model = "table", "mlp"
+    name = "table"
+    default_model = "mlp"
 
     columns: tuple[str, ...]
     categorical: tuple[str, ...]
@@ -92,7 +93,8 @@ class TableRows(Inputs):
         return cls(tuple(arrays), tuple(strings), numbers, categories)
 
     def _arrays(self) -> dict[str, AnyArray]:
-        numbers, strings = iter(self.numbers.T), iter(self.categories.T)
+        numbers = iter(self.numbers.T)
+        strings = iter(self.categories.T)
         return {n: next(strings if n in self.categorical else numbers) for n in self.columns}
 
     def __len__(self) -> int:
@@ -115,7 +117,8 @@ class TableRows(Inputs):
         """Give the columns the schema's order and types. Both must have the same names."""
         if schema == self.schema:
             return self
-        arrays, key = self._arrays(), "data.input_columns"
+        arrays = self._arrays()
+        key = "data.input_columns"
         for name in schema["columns"]:
             if name not in arrays:
                 raise DataError(f"{origin} lacks the input column $value.", key=key, value=name)
@@ -133,7 +136,8 @@ class TableRows(Inputs):
 
     def with_numeric(self, names: Sequence[str]) -> tuple[Self, list[str]]:
         """Make columns numeric, with NaN for invalid cells, and list the columns that had any."""
-        arrays, invalid = self._arrays(), []
+        arrays = self._arrays()
+        invalid = []
         for name in filter(set(names).__contains__, self.categorical):
             cells = [math.inf if n is None else n for n in map(_parse_number, arrays[name])]
             arrays[name] = np.where(np.isinf(cells), np.nan, cells)
@@ -142,7 +146,8 @@ class TableRows(Inputs):
 
     def invalid_samples(self) -> Mapping[int, str]:
         """Report rows with text or infinity in a numeric column."""
-        names, cells = self.numeric, np.argwhere(np.isinf(self.numbers)).tolist()
+        names = self.numeric
+        cells = np.argwhere(np.isinf(self.numbers)).tolist()
         return {row: f"an invalid number in the column {names[i]!r}" for row, i in cells}
 
     def sample(self, index: int) -> tuple[float | str, ...]:
@@ -210,7 +215,8 @@ def parse_column(cells: Any, *, infer: bool = True) -> AnyArray:
     texts = [str(cell).strip() for cell in cells]
     distinct = set(texts)
     comma = "." if infer and any(map(_DECIMAL_COMMA.fullmatch, distinct)) else ","
-    numbers = {t: n for t in distinct if (n := _parse_number(t.replace(",", comma))) is not None}
+    parsed = {text: _parse_number(text.replace(",", comma)) for text in distinct}
+    numbers = {text: number for text, number in parsed.items() if number is not None}
     if infer and len(numbers) >= MIN_NUMERIC_FRACTION * len(distinct):
         return np.array([numbers.get(text, math.inf) for text in texts], np.float64)
     return np.array([_category(numbers[t]) if t in numbers else t for t in texts], object)

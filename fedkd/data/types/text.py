@@ -65,7 +65,8 @@ class Texts(_TextInputs):
         ['b', 'a']
     """
 
-    name, columns = "text", ("text",)
+    name = "text"
+    columns = ("text",)
 
     @classmethod
     def from_python(cls, data: Any, origin: str) -> Self:
@@ -107,7 +108,8 @@ class Texts(_TextInputs):
 class TextPairs(_TextInputs):
     """A tuple of ordered pairs of strings, such as premises and hypotheses."""
 
-    name, columns = "pair", ("text", "text_pair")
+    name = "pair"
+    columns = ("text", "text_pair")
 
     @classmethod
     def from_python(cls, data: Any, origin: str) -> Self:
