@@ -116,6 +116,15 @@ class Classifier(Protocol):
         """Save the weights, class names and a model card for :meth:`TrainableModel.load`."""
 
 
+@runtime_checkable
+class ClassifierWrapper(Protocol):
+    """A classifier that transforms the outputs of another one, which it trains and saves."""
+
+    @property
+    def inner(self) -> Classifier:
+        """The wrapped classifier."""
+
+
 class ModelConfig(BaseConfig):
     """Base class for the validated settings of a ``[teacher]`` or ``[student]`` table.
 

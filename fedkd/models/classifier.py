@@ -22,7 +22,8 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     Raises:
         ModelError: If a file is missing or corrupt, or the model type is unknown.
     """
-    kind, subclasses = _model_class(folder), read_layout(folder)
+    kind = _model_class(folder)
+    subclasses = read_layout(folder)
     try:
         with fork_rng(0):  # building the layers must not advance the caller's random state
             classifier = kind.load(folder, cache_dir)
@@ -38,7 +39,8 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
 
 def load_class_names(folder: Path) -> tuple[str, ...]:
     """Return the class names of a saved classifier, in output order."""
-    metadata, subclasses = read_metadata(folder), read_layout(folder)
+    metadata = read_metadata(folder)
+    subclasses = read_layout(folder)
     return metadata.class_names if subclasses is None else subclasses[0]
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from fedkd._utils.text import tokenize
 from fedkd.errors import Notice
-from fedkd.models.base import ModelConfig
+from fedkd.models.base import ClassifierWrapper, ModelConfig
 from fedkd.models.classifier import load_classifier
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
@@ -16,7 +17,8 @@ from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.onnx import OnnxClassifier
 
 MAX_TEXTS = 500
-MAX_LOSS, MAX_BOW_LOSS = 0.05, 0.5  # Some words are always new to a bag of words.
+MAX_LOSS = 0.05
+MAX_BOW_LOSS = 0.5  # Some words are always new to a bag of words.
 MULTILINGUAL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
 
@@ -35,24 +37,33 @@ def measure_text_loss(
         At most one notice, with the code ``text_loss`` if it is a warning. Its details are the
         fractions of texts ``truncated``, tokens ``dropped`` and tokens per text ``unknown``.
     """
-    texts = other if model.model == "bow" else [*train, *other]
+    is_bow = model.model == "bow"
+    texts = other if is_bow else [*train, *other]
     texts = list(texts[:: len(texts) // MAX_TEXTS + 1])
-    if texts and model.model == "bow":
+    if not texts:
+        return
+    # Each row tells for each token of a text whether it is unknown.
+    if is_bow:
         known = set(tokenize(" ".join({word for text in train for word in text.split()})))
-        rows, limit = [[token not in known for token in tokenize(text)] for text in texts], None
-    elif texts and (loaded := _load_tokenizer(model, texts)):
-        tokenizer, unk_id = loaded[0], loaded[0].unk_token_id
+        rows = [[token not in known for token in tokenize(text)] for text in texts]
+        limit = None
+    else:
+        loaded = _load_tokenizer(model, texts)
+        if loaded is None:
+            return
+        tokenizer, max_tokens = loaded
+        unk_id = tokenizer.unk_token_id
         ids = tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"]
         rows = [[token == unk_id for token in row] for row in ids]
-        limit = loaded[1] - tokenizer.num_special_tokens_to_add()
-    else:
-        return
+        limit = max_tokens - tokenizer.num_special_tokens_to_add()
     cut = [len(row) - len(row[:limit]) for row in rows]
-    truncated, dropped = fmean(map(bool, cut)), sum(cut) / max(1, sum(map(len, rows)))
-    unknown, hint = fmean(fmean(row or [True]) for row in rows), ""
+    truncated = fmean(count > 0 for count in cut)
+    dropped = sum(cut) / max(1, sum(map(len, rows)))
+    unknown = fmean(fmean(row) if row else 1.0 for row in rows)
+    hint = ""
     if max(truncated, dropped) > MAX_LOSS:
         hint = f" Only {limit} text tokens fit. Raise any `max_length`, or use another model."
-    if unknown > (MAX_BOW_LOSS if limit is None else MAX_LOSS):
+    if unknown > (MAX_BOW_LOSS if is_bow else MAX_LOSS):
         hint += f" Try an encoder that knows this language, such as {MULTILINGUAL!r}."
     text = (
         f"{role} ({getattr(model, 'name', None) or model.model}): {truncated:.0%} of texts "
@@ -62,22 +73,38 @@ def measure_text_loss(
     yield Notice(text, "text_loss" if hint else "", **details)
 
 
-def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
+def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:  # noqa: PLR0911  # one return per format
     """Return a built-in model's Transformers tokenizer and length limit, if it has them."""
     if model.model == "encoder":
         own = load_sentence_encoder(model.name, model.max_length)
         return own.tokenizer, own.max_tokens
     if model.model not in ("transformer", "frozen", "prompt", "nli"):
         return None
-    if (path := next(iter(model.files()), None)) is None:  # trained from scratch
+    path = next(iter(model.files()), None)
+    if path is None:  # trained from scratch
         built = model.build(2, seed=0, public_inputs=texts, fit_inputs=texts)
-    elif (path / METADATA_FILE).is_file() and model.model == "frozen":
-        built = load_classifier(path)
-        built = getattr(inner := getattr(built, "inner", built), "encoder", inner)
-    elif path.suffix in (".onnx", ".skops"):
-        built = path.suffix == ".onnx" and OnnxClassifier(path, model.max_length, 1)
-        return (built.tokenizer, built.limit) if hasattr(built, "limit") else None
-    else:
-        tokenizer, config = load_tokenizer(path, model.name), load_config(path, model.name)
-        return tokenizer, token_limit(tokenizer, config.get_text_config(), model.max_length)
-    return (built.tokenizer, built.max_tokens) if hasattr(built, "tokenizer") else None
+        return (built.tokenizer, built.max_tokens) if hasattr(built, "tokenizer") else None
+    if (path / METADATA_FILE).is_file() and model.model == "frozen":
+        return _saved_tokenizer(path)
+    if path.suffix == ".onnx":
+        return _onnx_tokenizer(path, model.max_length)
+    if path.suffix == ".skops":
+        return None
+    tokenizer = load_tokenizer(path, model.name)
+    config = load_config(path, model.name)
+    return tokenizer, token_limit(tokenizer, config.get_text_config(), model.max_length)
+
+
+def _saved_tokenizer(folder: Path) -> tuple[Any, int] | None:
+    """Return the tokenizer and length limit of a classifier saved by fedkd, if it has them."""
+    classifier = load_classifier(folder)
+    if isinstance(classifier, ClassifierWrapper):
+        classifier = classifier.inner
+    owner: Any = getattr(classifier, "encoder", classifier)  # the classifier may be a plugin's
+    return (owner.tokenizer, owner.max_tokens) if hasattr(owner, "tokenizer") else None
+
+
+def _onnx_tokenizer(file: Path, max_length: int | None) -> tuple[Any, int] | None:
+    """Return the tokenizer and length limit of an ONNX model, if it takes token IDs."""
+    classifier = OnnxClassifier(file, max_length, 1)
+    return (classifier.tokenizer, classifier.limit) if hasattr(classifier, "limit") else None

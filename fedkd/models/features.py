@@ -32,10 +32,12 @@ class Head(nn.Module):
         self, dim: int, hidden_sizes: Sequence[int], num_classes: int, *, layer_norm: bool = True
     ) -> None:
         super().__init__()
-        self.hidden_sizes, self.layer_norm = tuple(hidden_sizes), layer_norm
+        self.hidden_sizes = tuple(hidden_sizes)
+        self.layer_norm = layer_norm
         sizes = (dim, *filter(None, hidden_sizes))
         layers = [layer for a, b in pairwise(sizes) for layer in (nn.Linear(a, b), nn.ReLU())]
-        self.hidden, self.out = nn.Sequential(*layers), nn.Linear(sizes[-1], num_classes)
+        self.hidden = nn.Sequential(*layers)
+        self.out = nn.Linear(sizes[-1], num_classes)
         nn.init.zeros_(self.out.bias)
         if not layers:
             nn.init.zeros_(self.out.weight)

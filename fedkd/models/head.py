@@ -16,7 +16,9 @@ from fedkd.models.inputs import ModelInputs
 def output_layer(module: nn.Module) -> nn.Linear | None:
     """Return the last linear layer outside a Transformers backbone, which may follow its head."""
     prefix = f"{getattr(module, 'base_model_prefix', '')}."
-    named = getattr(module, "get_base_model", lambda: module)().named_modules()  # unwraps PEFT
+    get_base_model = getattr(module, "get_base_model", None)  # unwraps a PEFT model
+    base = module if get_base_model is None else get_base_model()
+    named = base.named_modules()
     layers = [m for name, m in named if isinstance(m, nn.Linear) and not name.startswith(prefix)]
     return layers[-1] if layers else None
 
@@ -58,11 +60,13 @@ class LinearProbe(nn.Linear):
 
     def __init__(self, layer: nn.Linear, features: Tensor) -> None:
         super().__init__(layer.in_features, layer.out_features, layer.bias is not None)
-        self.num_classes, device = layer.out_features, layer.weight.device
+        self.num_classes = layer.out_features
+        device = layer.weight.device
         mean = features.mean(dim=0) * (layer.bias is not None)  # only a bias can absorb the mean
         std = (features - mean).square().mean(dim=0).sqrt()
         floor = 0.1 * features.abs().mean() + 1e-6  # or half-precision rounding would be amplified
-        self.mean, self.std = mean.to(device), ((std + std.mean()) / 2 + floor).to(device)
+        self.mean = mean.to(device)
+        self.std = ((std + std.mean()) / 2 + floor).to(device)
         for weight in self.to(device).parameters():
             weight.data *= 0.01  # not zero, which would keep the subclasses of a class identical
 

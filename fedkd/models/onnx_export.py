@@ -86,10 +86,13 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             or another model's tokenizer would be overwritten.
     """
     check_export_target(file)
-    model, names = classifier.load_classifier(student), classifier.load_class_names(student)
-    inner, layout = model, DEFAULT_LAYOUT
+    model = classifier.load_classifier(student)
+    names = classifier.load_class_names(student)
+    inner = model
+    layout = DEFAULT_LAYOUT
     if isinstance(model, MarginalizedClassifier):
-        inner, layout = model.inner, model.layout
+        inner = model.inner
+        layout = model.layout
     if not isinstance(inner, ExportableClassifier):
         raise ModelError(
             "The model type of the student $value does not support ONNX export.",
@@ -135,7 +138,8 @@ class ProbabilityWrapper(nn.Module):
 
     def __init__(self, network: nn.Module, layout: OutputLayout) -> None:
         super().__init__()
-        self.network, self.layout = network, layout
+        self.network = network
+        self.layout = layout
 
     def forward(self, *inputs: Tensor) -> Tensor:
         """Return probabilities, shape (batch_size, num_classes)."""

@@ -26,7 +26,8 @@ MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for
 
 def num_threads() -> int:
     """Resolve ``run.threads``, within ``OMP_NUM_THREADS``, CPU affinity and quotas by default."""
-    config, limit = current_runtime(), re.match(r"[1-9]\d*", os.environ.get("OMP_NUM_THREADS", ""))
+    config = current_runtime()
+    limit = re.match(r"[1-9]\d*", os.environ.get("OMP_NUM_THREADS", ""))
     if config.threads or config.deterministic:
         return config.threads or 1
     cores: int = joblib.cpu_count(only_physical_cores=not limit)
@@ -43,7 +44,8 @@ def worker_environment(index: int, count: int) -> dict[str, str]:
     variables = {"OMP_NUM_THREADS": str(max(1, num_threads() // count))}
     if total := torch.cuda.device_count():
         visible = os.environ.get("CUDA_VISIBLE_DEVICES") or ",".join(map(str, range(total)))
-        gpus, first = visible.split(","), index % total
+        gpus = visible.split(",")
+        first = index % total
         variables["CUDA_VISIBLE_DEVICES"] = ",".join(gpus[first:] + gpus[:first])
     return variables
 

@@ -88,7 +88,8 @@ def _check_weights(
         raise ReleaseError(message, key="weights", value=names, code="tensor_names")
     vocab_sizes = {weights[name].shape[:1] for name in vocab_weight_names}
     for name, reference in local.items():
-        tensor, shape = weights[name], tuple(reference.shape)
+        tensor = weights[name]
+        shape = tuple(reference.shape)
         if name in vocab_weight_names and len(vocab_sizes) == 1:  # the size depends on the data
             shape = (*next(iter(vocab_sizes)), *shape[1:])
         if (tensor.dtype, tuple(tensor.shape)) != (reference.dtype, shape):

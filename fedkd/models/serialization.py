@@ -72,7 +72,8 @@ def save_classifier(
     Raises:
         ModelError: If the number of class names is wrong.
     """
-    if len(names := list(class_names)) != model.num_classes:
+    names = list(class_names)
+    if len(names) != model.num_classes:
         message = f"$key must name each of the {model.num_classes} outputs, got $value."
         raise ModelError(message, key="class_names", value=names)
     header = {VERSION_KEY: FORMAT_VERSION, "kind": kind, "labels": names}
@@ -87,8 +88,10 @@ def write_classifier_readme(folder: Path, class_names: Sequence[str]) -> None:
     metadata = read_metadata(folder)
     about = f"Classes, in output order: {', '.join(class_names)}."
     texts = '[("a text", "its pair")]' if metadata.values.get("pairs") else '["a text"]'
-    modality, example = CARD["inputs"].get(kind := metadata.kind, ("text", texts))
-    title, code = f"{modality.title()} classifier ({kind})", CARD["classifier_usage"]
+    kind = metadata.kind
+    modality, example = CARD["inputs"].get(kind, ("text", texts))
+    title = f"{modality.title()} classifier ({kind})"
+    code = CARD["classifier_usage"]
     write_readme(folder, title, about, code.format(example), task=f"{modality}-classification")
 
 

@@ -31,7 +31,8 @@ def make_standalone(folder: Path) -> None:
 
     This copies the sentence encoder, if any, so it is only meant for final students.
     """
-    metadata, title = read_metadata(folder), "Usage without fedkd"
+    metadata = read_metadata(folder)
+    title = "Usage without fedkd"
     has_copy = metadata.values.get("encoder") == MODULES_DIR
     if (folder / MODULES_DIR).is_dir() and not has_copy:  # of a student that was saved here before
         (folder / _PROMPTS_FILE).unlink(missing_ok=True)
@@ -52,7 +53,8 @@ def make_standalone(folder: Path) -> None:
     if layout.label_head:
         lines.append("logits = logits[:, : len(labels)]  # drop the subclass logits")
     elif layout != DEFAULT_LAYOUT:
-        heads, subclasses = layout.num_heads, layout.num_subclasses
+        heads = layout.num_heads
+        subclasses = layout.num_subclasses
         lines += [
             f"logits = logits.reshape(-1, {heads}, len(labels), {subclasses})",
             f"tau = {layout.temperature}",
@@ -65,13 +67,17 @@ def make_standalone(folder: Path) -> None:
 @torch.no_grad()
 def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
     """Save sentence-transformers modules, and return whether they reproduce the student."""
-    entries, root, metadata = [], folder / MODULES_DIR, read_json(folder / METADATA_FILE)
+    entries = []
+    root = folder / MODULES_DIR
+    metadata = read_json(folder / METADATA_FILE)
     with quiet_transformers(), fork_rng(0):
         student = EncoderModel.load(folder)
-        encoder, head = list(student.encoder.network), _to_modules(student.module)
+        encoder = list(student.encoder.network)
+        head = _to_modules(student.module)
         # SentenceTransformer.save would overwrite the student's own model.safetensors.
         for index, module in enumerate(encoder + head):
-            name, kind = type(module).__name__, f"{module.__module__}.{type(module).__name__}"
+            name = type(module).__name__
+            kind = f"{module.__module__}.{type(module).__name__}"
             path = "" if name == "Transformer" else f"{index}_{name}"
             (root / path).mkdir(parents=True, exist_ok=True)
             if not has_copy or module in head:  # an interrupted write would lose the only copy
@@ -96,8 +102,9 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
 
 def _save_preprocessing(encoder: SentenceEncoder, root: Path) -> None:
     """Save the default prompt and lowercasing, which the modules do not save themselves."""
-    for file in (root / _PROMPTS_FILE, root.with_name(_PROMPTS_FILE)) if encoder.prompt else ():
-        write_json(file, {"prompts": {"text": encoder.prompt}, "default_prompt_name": "text"})
+    if encoder.prompt:
+        for file in (root / _PROMPTS_FILE, root.with_name(_PROMPTS_FILE)):
+            write_json(file, {"prompts": {"text": encoder.prompt}, "default_prompt_name": "text"})
     if getattr(encoder.network[0], "do_lower_case", False):
         file = root / "sentence_bert_config.json"
         write_json(file, read_json(file) | {"do_lower_case": True})

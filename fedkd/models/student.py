@@ -39,7 +39,8 @@ def find_text_column(student: Path) -> str:
     """Return ``data.text_column`` of the run that contains a student, or else "text"."""
     for folder in student.resolve().parents:
         is_run = (folder / "federation.json").is_file()
-        if is_run and (text := read_text_or_none(folder / "scenario.toml")):
+        text = read_text_or_none(folder / "scenario.toml") if is_run else None
+        if text:
             return str(tomllib.loads(text).get("data", {}).get("text_column", "text"))
     return "text"
 

@@ -114,7 +114,8 @@ class BagOfWords(TrainableModel):
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> BowClassifier:
         """Load a saved bag-of-words classifier."""
-        metadata, tensors = read_metadata(folder), read_weights(folder)
+        metadata = read_metadata(folder)
+        tensors = read_weights(folder)
         num_classes = len(metadata.class_names)
         if metadata.values.get("version") != FEATURES_VERSION:
             raise corrupt_model_error("version", folder, "it was trained on different features")
@@ -179,7 +180,8 @@ class BowClassifier:
 
     def extend_vocab(self, texts: Sequence[str]) -> BowClassifier:
         """Return a copy whose vocabulary also has the n-grams of ``texts``, with zero weights."""
-        old, new = self.features, TfIdf.fit(texts, self.features.num_features)
+        old = self.features
+        new = TfIdf.fit(texts, self.features.num_features)
         is_new = ~np.isin(new.buckets, old.buckets)
         buckets = np.concatenate([old.buckets, new.buckets[is_new]])
         order = np.argsort(buckets)
@@ -193,12 +195,15 @@ class BowClassifier:
 
     def as_dense(self) -> DenseNetwork:
         """Return ordinary linear layers that share this classifier's weights, for DP-SGD."""
-        module, (columns, width) = self.module, self.module.weight.shape
+        module = self.module
+        columns, width = self.module.weight.shape
         first = nn.Linear(columns, width, device="meta")
-        first.weight, first.bias = nn.Parameter(module.weight.T), nn.Parameter(module.bias)
+        first.weight = nn.Parameter(module.weight.T)
+        first.bias = nn.Parameter(module.bias)
 
         def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
-            batch, shape = inputs.batch(indices), (len(indices), columns)
+            batch = inputs.batch(indices)
+            shape = (len(indices), columns)
             sizes = torch.diff(batch["offsets"], append=torch.tensor([len(batch["columns"])]))
             positions = torch.stack([torch.repeat_interleave(sizes), batch["columns"]])
             return torch.sparse_coo_tensor(positions, batch["values"], shape, check_invariants=True)
@@ -208,7 +213,8 @@ class BowClassifier:
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, including the graph that featurizes texts."""
-        layers, features = self.as_dense().layers, self.features
+        layers = self.as_dense().layers
+        features = self.features
         weight = F.pad(self.module.weight.T, (0, 1))  # the last column takes unknown n-grams
         layers[0].weight = nn.Parameter(weight.contiguous())
         return ExportSpec(
@@ -222,7 +228,8 @@ class BowClassifier:
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, TF-IDF statistics, class names and a model card."""
-        features, weights = self.features, self.module.state_dict()
+        features = self.features
+        weights = self.module.state_dict()
         weights["features.buckets"] = torch.tensor(features.buckets)
         weights["features.idf"] = torch.tensor(features.idf)
         values = {"num_features": features.num_features, "hidden_size": self.module.hidden_size}

@@ -20,7 +20,8 @@ from fedkd.data.types.text import TextPairs
 
 FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were trained on
 PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"
-CACHE_SIZE, MAX_CACHED_TEXTS = 4, 100_000
+CACHE_SIZE = 4
+MAX_CACHED_TEXTS = 100_000
 
 
 def compare_pair(first: list[str], second: list[str]) -> str:
@@ -82,7 +83,8 @@ def ngram_graph(num_features: int, buckets: Int32Array, idf: Float32Array) -> An
             column with weight 0.
         idf: Their IDF weights, shape (num_columns,).
     """
-    onnx, parser = import_optional("onnx", "export"), import_optional("onnx.parser", "export")
+    onnx = import_optional("onnx", "export")
+    parser = import_optional("onnx.parser", "export")
     column_of_bucket = np.full(num_features, len(buckets), np.int64)
     column_of_bucket[buckets] = np.arange(len(buckets))
     model = parser.parse_model(Path(__file__).with_name("ngrams.onnxtxt").read_text("utf-8"))

@@ -107,6 +107,7 @@ def _subtract_product(
     for bag in range(len(offsets)):
         end = offsets[bag + 1] if bag + 1 < len(offsets) else len(columns)
         for entry in range(offsets[bag], end):
-            row, factor = weight[columns[entry]], scale * values[entry]
+            row = weight[columns[entry]]
+            factor = scale * values[entry]
             for k in range(len(row)):
                 row[k] -= factor * gradient[bag, k]

@@ -15,7 +15,8 @@ from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array
 from fedkd.models.bow.ngrams import as_documents, count_ngrams, word_buckets
 from fedkd.models.serialization import corrupt_model_error
 
-IDF_POWER, BIGRAM_WEIGHT = 1.5, 0.5
+IDF_POWER = 1.5
+BIGRAM_WEIGHT = 0.5
 
 
 @dataclass(frozen=True)

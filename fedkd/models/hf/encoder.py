@@ -121,7 +121,8 @@ class EncoderModel(TrainableModel):
         Raises:
             ModelError: If the encoder is missing or differs from the one used in training.
         """
-        metadata, bundled = read_metadata(folder), folder / "encoder"
+        metadata = read_metadata(folder)
+        bundled = folder / "encoder"
         name = str(bundled) if bundled.is_dir() else str(metadata.values.get("encoder"))
         if is_copy := metadata.values.get("encoder") == MODULES_DIR:
             # A warm start saves this name.
@@ -135,7 +136,8 @@ class EncoderModel(TrainableModel):
                 value=name,
                 hint=f"Copy the original encoder to {bundled}.",
             )
-        num_classes, pairs = len(metadata.class_names), bool(metadata.values.get("pairs"))
+        num_classes = len(metadata.class_names)
+        pairs = bool(metadata.values.get("pairs"))
         dim = encoder.embedding_dim * (4 if pairs else 1)
         module = Head(dim, [metadata.get_int("hidden_size")], num_classes)
         module.load_state_dict(read_weights(folder))
@@ -184,7 +186,8 @@ class EncoderWithHead(nn.Module):
     def __init__(self, encoder: SentenceEncoder, head: Head) -> None:
         super().__init__()
         self.table = encoder.network[0].embedding.weight if encoder.is_static else None
-        self.layers, self.head = nn.Sequential(*list(encoder.network)[encoder.is_static :]), head
+        self.layers = nn.Sequential(*list(encoder.network)[encoder.is_static :])
+        self.head = head
         features = encoder.preprocess(["a"]).items()
         self.constants = {key: value for key, value in features if not isinstance(value, Tensor)}
 

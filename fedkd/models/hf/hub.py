@@ -57,7 +57,8 @@ def model_files(name: str) -> tuple[Path, ...]:
 def auxiliary_files(path: Path) -> list[Path]:
     """List what a model reads outside its path: a base model, tokenizer or external ONNX data."""
     if path.suffix != ".onnx" or not path.is_file():
-        return [base] if (base := find_base_model(path)) else []
+        base = find_base_model(path)
+        return [base] if base else []
     homes = path.parents[: 2 if path.parent.name == "onnx" else 1]  # as in Hub repositories
     files = [home / name for home in homes for name in _ONNX_AUXILIARY_FILES]
     files += _external_data(path, path.stat().st_mtime_ns)
@@ -66,7 +67,8 @@ def auxiliary_files(path: Path) -> list[Path]:
 
 @lru_cache(maxsize=16)
 def _external_data(file: Path, mtime: int) -> list[Path]:
-    onnx, tensors = import_optional("onnx", "onnx"), []
+    onnx = import_optional("onnx", "onnx")
+    tensors = []
     with suppress(Exception):  # ONNX Runtime reports a corrupt file
         graph = onnx.load(file, load_external_data=False).graph
         tensors = [*graph.initializer, *(a.t for node in graph.node for a in node.attribute)]
@@ -94,7 +96,8 @@ def find_base_model(folder: Path) -> Path | None:
     config = read_json_or_none(folder / "adapter_config.json")
     if not isinstance(config, dict) or any((folder / file).is_file() for file in WEIGHTS):
         return None
-    name, revision = str(config.get("base_model_name_or_path")), config.get("revision")
+    name = str(config.get("base_model_name_or_path"))
+    revision = config.get("revision")
     try:
         if folder.parent.name == "snapshots":  # A downloaded adapter must not name local files.
             return download_model(name, revision)
@@ -108,7 +111,8 @@ def find_base_model(folder: Path) -> Path | None:
 
 def locate(name: str, revision: str | None = None) -> Path:
     """Return a local directory, or download the model with this Hub ID."""
-    if (path := fetch_input(name)).is_dir():
+    path = fetch_input(name)
+    if path.is_dir():
         return path
     if path.is_absolute() or name.startswith((".", "~")) or name.count("/") > 1:
         raise model_load_error(name, "the directory does not exist", code="missing_directory")

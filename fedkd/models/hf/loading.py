@@ -126,7 +126,8 @@ def _check_weights(
     model: Any, report: Any, name: str, adapter: Container[str], new_head: bool
 ) -> None:
     """Reject a model with randomly initialized weights, or fewer layers than its checkpoint."""
-    prefix, unused = f"{model.base_model_prefix}.", sorted(report["unexpected_keys"])
+    prefix = f"{model.base_model_prefix}."
+    unused = sorted(report["unexpected_keys"])
     keys = [*report["missing_keys"], *(key for key, *_ in report["mismatched_keys"])]
     if new_head:  # Masked language models are saved without a pooler.
         body = "" if model.base_model is model else prefix
@@ -174,10 +175,12 @@ class InferenceConfig(BaseConfig):
         Raises:
             ModelError: If the checkpoint cannot be loaded.
         """
-        device, dtype = default_device().type, getattr(torch, self.dtype)
+        device = default_device().type
+        dtype = getattr(torch, self.dtype)
         options: dict[str, Any] = {}
         if device != "cpu" or self.quantization:
-            options["device_map"] = (device != "cpu" and self.device_map) or device
+            use_device_map = device != "cpu" and self.device_map
+            options["device_map"] = self.device_map if use_device_map else device
         if self.quantization:
             import_optional("bitsandbytes", "quantization")
             bits = {f"load_in_{self.quantization}": True, "bnb_4bit_compute_dtype": dtype}

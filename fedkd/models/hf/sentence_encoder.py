@@ -122,7 +122,8 @@ class SentenceEncoder:
     ) -> Float32Array:
         """Embed batches of sample indices, each padded to the largest of its ``lengths``."""
         vectors = np.empty((len(texts), self.embedding_dim), np.float32)
-        device, dtype = self._device, getattr(torch, self.precision or "bfloat16")
+        device = self._device
+        dtype = getattr(torch, self.precision or "bfloat16")
         autocast = torch.autocast(device.type, dtype, self.precision is not None)
         with use_hardware(self.network, "model.max_length"), torch.no_grad(), autocast:
             self.network.to(device)
@@ -154,7 +155,8 @@ def fixed_shape_batches(lengths: Int64Array, tokens: int) -> Iterator[Int64Array
         tokens: Number of tokens per batch.
     """
     for length in np.unique(lengths)[::-1]:
-        indices, size = np.flatnonzero(lengths == length), max(1, tokens // int(length))
+        indices = np.flatnonzero(lengths == length)
+        size = max(1, tokens // int(length))
         for start in range(0, len(indices), size):
             yield np.resize(indices[start : start + size], size)
 
@@ -172,19 +174,25 @@ def _load_encoder(name: str, max_tokens: int | None, version: object) -> Sentenc
     folder = resolve_model_dir(name)
     with loading.quiet_transformers(), fork_rng(0), loading.wrap_load_errors(name, "encoder"):
         network = _load_network(folder, name)
-        if hasattr(first := network[0], "auto_model"):
+        first = network[0]
+        if hasattr(first, "auto_model"):
             # sentence-transformers discards the report of missing weights.
-            kind, config, tokenizer = type(first.model).__name__, first.config, first.tokenizer
+            kind = type(first.model).__name__
+            config = first.config
+            tokenizer = first.tokenizer
             checked = loading.load_model(kind, folder, name, config, new_head=True)
-            first.model = checked if find_base_model(folder) else first.model
+            if find_base_model(folder):
+                first.model = checked
             saved = loading.load_tokenizer(folder, name)
             own = first.processing_kwargs.get("text", {}).pop("max_length", first.max_seq_length)
             saved.model_max_length = max(saved.model_max_length, own)
             first.max_seq_length = limit = loading.token_limit(saved, config, max_tokens or own)
             # Left padding would shift the positions, and make a result depend on its batch.
-            tokenizer.pad_token, tokenizer.padding_side = saved.pad_token, "right"
+            tokenizer.pad_token = saved.pad_token
+            tokenizer.padding_side = "right"
         else:
-            tokenizer, own = static_tokenizer(first.tokenizer.to_str()), first.tokenizer.truncation
+            tokenizer = static_tokenizer(first.tokenizer.to_str())
+            own = first.tokenizer.truncation
             limit = max_tokens or (own["max_length"] if own else loading.NO_TOKEN_LIMIT)
             first.tokenizer.enable_truncation(limit)
         encoder = SentenceEncoder(name, tokenizer, limit, "", network, 0)
@@ -200,7 +208,8 @@ def _load_network(folder: Path, name: str) -> Any:
     loading.check_memory(folder, name)
     if (read_json_or_none(folder / "config.json") or {}).get("model_type") == MODEL2VEC:
         table = stock.StaticEmbedding.load(str(folder)).float()
-        if (unknown := static_tokenizer(table.tokenizer.to_str()).unk_token_id) is not None:
+        unknown = static_tokenizer(table.tokenizer.to_str()).unk_token_id
+        if unknown is not None:
             table.embedding.weight.data[unknown] = 0  # model2vec skips unknown tokens
         return build(modules=[table], device="cpu")
     if not (folder / "modules.json").is_file():  # The library's errors do not name a corrupt file.
@@ -223,10 +232,11 @@ def embed_texts(name: str, texts: Sequence[str], cache_dir: Path | None = None) 
 
 
 def _fingerprint(encoder: SentenceEncoder) -> str:
-    network, tokenizer = encoder.network, encoder.tokenizer
+    network = encoder.network
+    tokenizer = encoder.tokenizer
     settings = [(type(module).__name__, module.get_config_dict()) for module in network]
     text = encoder.prompt, encoder.max_tokens, tokenizer.chat_template, tokenizer.truncation_side
-    config = encoder.is_static or network[0].config.to_json_string()
+    config = True if encoder.is_static else network[0].config.to_json_string()
     hasher = hashlib.sha256(repr((settings, text, config)).encode())
     backend = getattr(tokenizer, "backend_tokenizer", None)
     vocabulary = str(sorted(tokenizer.get_vocab().items())) if backend is None else backend.to_str()

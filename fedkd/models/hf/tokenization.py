@@ -69,10 +69,12 @@ def tokenize(tokenizer: Any, texts: Sequence[str], max_tokens: int) -> TokenInpu
     """Tokenize texts or text pairs, truncating each sample to ``max_tokens``."""
     options = {"truncation": True, "max_length": max_tokens, "return_attention_mask": False}
     encoded = tokenizer(list(texts), **options) if texts else {"input_ids": []}
-    ids, pad = encoded["input_ids"], tokenizer.pad_token_id or 0
+    ids = encoded["input_ids"]
+    pad = tokenizer.pad_token_id or 0
     # An empty text gets one unmasked padding token, because fully masked attention gives NaN.
     fields = {"input_ids": [np.array(row or [pad], np.int32) for row in ids]}
-    if isinstance(texts, TextPairs) and (types := encoded.get("token_type_ids")):
+    types = encoded.get("token_type_ids")
+    if types and isinstance(texts, TextPairs):
         fields["token_type_ids"] = [np.array(row or [0], np.int32) for row in types]
     return TokenInputs(fields, np.array(list(map(len, ids)), np.int64), pad)
 
@@ -94,11 +96,13 @@ def unpadded_batches(
     Yields:
         The batch's indices into ``texts``, and arrays of shape (len(indices), num_tokens) by name.
     """
-    encoded, groups = tokenizer(list(texts), truncation=True, **options), dict[Any, list[int]]()
+    encoded = tokenizer(list(texts), truncation=True, **options)
+    groups: dict[Any, list[int]] = {}
     for index, ids in enumerate(encoded["input_ids"]):  # BART and T5 need equally many EOS tokens
         groups.setdefault((len(ids), ids.count(tokenizer.eos_token_id)), []).append(index)
     batches = [g[i : i + batch_size] for g in groups.values() for i in range(0, len(g), batch_size)]
-    empty = {key: [(key == "input_ids" and tokenizer.pad_token_id) or 0] for key in encoded}
+    empty = {key: [0] for key in encoded}
+    empty["input_ids"] = [tokenizer.pad_token_id or 0]
     for rows in track(batches, "Classifying texts"):
         yield rows, {k: np.array([v[i] or empty[k] for i in rows]) for k, v in encoded.items()}
 
@@ -125,14 +129,18 @@ def token_export_spec(
         pairs: Whether the two texts of a sample are one "joint" sequence or two "separate" ones.
             None for single texts.
     """
-    fields, texts = {"input_ids": "ids", "attention_mask": "attention_mask"}, '["a text"]'
+    fields = {"input_ids": "ids", "attention_mask": "attention_mask"}
+    texts = '["a text"]'
     sides = {"": "rows"}
     if pairs == "separate":
-        texts, sides = '["a text", "its pair"]', {"": "rows[::2]", "pair_": "rows[1::2]"}
+        texts = '["a text", "its pair"]'
+        sides = {"": "rows[::2]", "pair_": "rows[1::2]"}
     elif pairs:
         texts = '[("a text", "its pair")]'
-        fields |= {"token_type_ids": "type_ids"} if "token_type_ids" in tokenizer("a", "b") else {}
-    texts = f"[{prompt!r} + text for text in {texts}]" if prompt else texts
+        if "token_type_ids" in tokenizer("a", "b"):
+            fields["token_type_ids"] = "type_ids"
+    if prompt:
+        texts = f"[{prompt!r} + text for text in {texts}]"
     code = {
         prefix + name: f"np.array([row.{field} for row in {rows}], np.int64)"
         for prefix, rows in sides.items()

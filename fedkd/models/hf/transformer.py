@@ -211,22 +211,29 @@ class Transformer(TrainableModel):
             with fork_rng(seed):
                 module = import_transformers().BertForSequenceClassification(config)
         module = prepare_module(module, recompute=self.gradient_checkpointing)
-        kind, count = next(module.parameters()).device.type, self.num_devices
+        kind = next(module.parameters()).device.type
+        count = self.num_devices
         if kind in ("cuda", "mps") and count > getattr(torch, kind).device_count():
             message = "$key is $value, but fewer GPUs are visible. Lower it."
             raise ModelError(message, key="model.num_devices", value=count)
         if self.lora_rank is not None:
             module = add_lora_adapters(module, self.lora_rank, seed)
         microbatch = math.ceil(self.batch_size / self.num_microbatches / self.num_devices)
-        options = self.dtype, self.eval_batch_size or microbatch, pairs
         return TransformerClassifier(
-            num_classes, tokenizer, module, tokenizer.model_max_length, *options
+            num_classes,
+            tokenizer,
+            module,
+            max_tokens=tokenizer.model_max_length,
+            precision=self.dtype,
+            eval_batch_size=self.eval_batch_size or microbatch,
+            pairs=pairs,
         )
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> TransformerClassifier:
         """Load a saved transformer classifier."""
-        metadata, name = read_metadata(folder), str(resolve_model_dir(str(folder)))
+        metadata = read_metadata(folder)
+        name = str(resolve_model_dir(str(folder)))
         config = load_config(folder, name)
         if metadata.values.get("pooled"):
             module = PooledNetwork(folder, name, config, config.dtype, new=False)
@@ -259,7 +266,8 @@ def prepare_module(module: Any, *, recompute: bool) -> Any:
 
 def add_lora_adapters(module: Any, rank: int, seed: int) -> Any:
     """Train only the output layer and LoRA adapters (Hu et al., 2022) on other linear layers."""
-    peft, head = import_optional("peft", "lora"), output_layer(module)
+    peft = import_optional("peft", "lora")
+    head = output_layer(module)
     name = next(name for name, layer in module.named_modules() if layer is head)
     layers = {"target_modules": "all-linear", "exclude_modules": name}
     # PEFT warns when it detects the transposed weights of GPT-2.
@@ -331,7 +339,8 @@ class TransformerClassifier:
         if hasattr(module, "merge_and_unload"):  # merge LoRA adapters into the weights
             on_cpu = {id(p): nn.Parameter(p.to("cpu", copy=True)) for p in module.parameters()}
             module = copy.deepcopy(module, on_cpu).merge_and_unload()  # no second copy on the GPU
-        config, backbone = module.config, getattr(module, "backbone", module)
+        config = module.config
+        backbone = getattr(module, "backbone", module)
         values: dict[str, Any] = {"max_length": self.max_tokens, "pairs": self.pairs}
         values["eval_batch_size"] = self.eval_batch_size
         values["gradient_checkpointing"] = backbone.is_activation_checkpointing
@@ -359,14 +368,17 @@ class PooledNetwork(nn.Module):
 
     def __init__(self, folder: Path, name: str, config: Any, dtype: Any, new: bool = True) -> None:
         super().__init__()
-        stock, paths = import_module(_STOCK), [str(folder / path) for path in HEAD_DIRS]
+        stock = import_module(_STOCK)
+        paths = [str(folder / path) for path in HEAD_DIRS]
         self.backbone = load_model("AutoModel", folder, name, config, dtype, new_head=new)
         with wrap_load_errors(name, "pooling or head"):
-            dim = (pooling := stock.Pooling.load(paths[0])).get_embedding_dimension()
+            pooling = stock.Pooling.load(paths[0])
+            dim = pooling.get_embedding_dimension()
             layers = stock.LayerNorm(dim), stock.Dense(dim, config.num_labels, True, None)
             if not new:
                 layers = stock.LayerNorm.load(paths[1]), stock.Dense.load(paths[2])
-        self.head, self.config = nn.Sequential(pooling, *layers), self.backbone.config
+        self.head = nn.Sequential(pooling, *layers)
+        self.config = self.backbone.config
 
     def forward(self, **batch: Tensor) -> SimpleNamespace:
         """Return an object with ``logits``, shape (batch_size, num_classes)."""

@@ -35,7 +35,8 @@ ESTIMATORS = {
         naive_bayes.GaussianNB,
     )
 }
-_FILE, _MIN_PROBABILITY = "estimator.skops", 1e-6
+_FILE = "estimator.skops"
+_MIN_PROBABILITY = 1e-6
 _TRUSTED_TYPES = re.compile(r"sklearn\.[\w.]+(Tree|TreePredictor|Distance64)")
 
 
@@ -95,7 +96,8 @@ class SklearnTeacher(EstimatorModel):
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> EstimatorClassifier:
         """Load a saved estimator, refusing any type that the supported ones do not contain."""
-        metadata, skops = read_metadata(folder), import_module("skops.io")  # slow import
+        metadata = read_metadata(folder)
+        skops = import_module("skops.io")  # slow import
         trusted = filter(_TRUSTED_TYPES.fullmatch, skops.get_untrusted_types(file=folder / _FILE))
         estimator = skops.load(folder / _FILE, trusted=list(trusted))
         encoder = TableEncoder(**metadata.values)

@@ -58,7 +58,8 @@ class MLP(TrainableModel):
     def load(cls, folder: Path, cache_dir: Path | None = None) -> MLPClassifier:
         """Load a saved MLP with its preprocessing."""
         metadata = read_metadata(folder)
-        encoder, sizes = TableEncoder(**metadata.values), metadata.values["hidden_sizes"]
+        encoder = TableEncoder(**metadata.values)
+        sizes = metadata.values["hidden_sizes"]
         head = Head(encoder.dim, sizes, len(metadata.class_names), layer_norm=False)
         head.load_state_dict(read_weights(folder))
         return MLPClassifier(head.eval(), encoder)
@@ -76,7 +77,8 @@ class MLPClassifier(FeatureClassifier):
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, which includes the preprocessing."""
-        rows, lines = self.encoder.probe_rows(), ["inputs = {}"]
+        rows = self.encoder.probe_rows()
+        lines = ["inputs = {}"]
         if rows.numeric:
             lines.append(f"# Columns, NaN if missing: {rows.numeric}")
             lines.append(f'inputs["numbers"] = np.zeros((1, {len(rows.numeric)}))')

@@ -90,7 +90,8 @@ class TableEncoder(BaseModel, frozen=True):
 
     def probe_rows(self, count: int = 64) -> TableRows:
         """Return random rows with missing values and unseen categories, to verify an export."""
-        rng, std = np.random.default_rng(0), [1 / (scale or 1) for scale in self.scale]
+        rng = np.random.default_rng(0)
+        std = [1 / (scale or 1) for scale in self.scale]
         numbers = rng.normal(self.mean, std, (count, len(std)))
         numbers[rng.random(numbers.shape) < 0.1] = np.nan
         cells = [rng.choice([*known, "", "unseen"], count) for known in self.categories.values()]
@@ -99,15 +100,20 @@ class TableEncoder(BaseModel, frozen=True):
 
     def to_onnx(self) -> Any:
         """Express :meth:`transform` as an ONNX model of ``numbers`` and ``categories``."""
-        onnx, known = import_optional("onnx", "export"), list(self.categories.values())
-        inputs, body, constants = {}, "", dict[str, Any]()
+        onnx = import_optional("onnx", "export")
+        known = list(self.categories.values())
+        inputs = {}
+        body = ""
+        constants: dict[str, Any] = {}
         if self.mean:
-            inputs["numbers"], body = f"double[rows, {len(self.mean)}]", _NUMERIC_GRAPH
+            inputs["numbers"] = f"double[rows, {len(self.mean)}]"
+            body = _NUMERIC_GRAPH
             constants |= {"center": self.mean, "scale": self.scale, "zero": np.float32(0)}
             constants |= {"low": -MAX_Z_SCORE, "high": MAX_Z_SCORE}
             constants["incomplete"] = np.array(self.incomplete, np.int64)
         if known:
-            inputs["categories"], body = f"string[rows, {len(known)}]", body + _CATEGORICAL_GRAPH
+            inputs["categories"] = f"string[rows, {len(known)}]"
+            body += _CATEGORICAL_GRAPH
             constants["source"] = [index for index, names in enumerate(known) for _ in names]
             constants["names"] = np.concatenate(known, dtype=object)
         model = onnx.parser.parse_model(f"""<ir_version: 10, opset_import: ["" : 20]>

@@ -174,7 +174,8 @@ class LabelMappedTeacher(PretrainedTeacher):
 
 def require_file(name: str, key: str) -> Path:
     """Return the local path of the file in the setting ``key``, or raise :class:`ModelError`."""
-    if not (path := fetch_input(name)).is_file():
+    path = fetch_input(name)
+    if not path.is_file():
         message = "The file $value in $key does not exist."
         raise ModelError(message, key=key, value=name, code="missing_file")
     return path
@@ -267,9 +268,11 @@ def model_errors(model: ModelConfig) -> Iterator[None]:
     except FedkdError:
         raise
     except Exception as error:  # inconsistent model files can raise any exception
-        key, name = "model.name", getattr(model, "name", None)
+        key = "model.name"
+        name = getattr(model, "name", None)
         if name is None:
-            key, name = "model.model", model.model
+            key = "model.model"
+            name = model.model
         cause = f"{type(error).__name__}: {' '.join(str(error).split())}"
         if model.model == "callable":
             message = f"$key did not return probabilities for the inputs ({cause})."

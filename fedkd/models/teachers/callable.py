@@ -53,7 +53,8 @@ class CallableTeacher(LabelMappedTeacher):
             raise ModelError(
                 message, key="teacher.function", value=probs.shape, code="invalid_predictions"
             )
-        classes = getattr(getattr(function, "__self__", None), "classes_", ())  # scikit-learn
+        estimator = getattr(function, "__self__", None)  # set for a bound method
+        classes = getattr(estimator, "classes_", ())  # scikit-learn
         return names or tuple(map(str, classes)) or None, probs
 
     def _function(self) -> Callable[..., Any]:

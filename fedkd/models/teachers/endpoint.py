@@ -86,9 +86,11 @@ class EndpointTeacher(PromptedTeacher):
         results, errors = self._query_all(prompts, context)
         mass = np.zeros((len(texts), len(context.class_names)))
         for row, prompt in zip(mass, prompts, strict=True):
-            if not (result := json.loads(results[prompt] or "{}")):
+            result = json.loads(results[prompt] or "{}")
+            if not result:
                 continue
-            row[:], top = result["mass"], result["top"]
+            row[:] = result["mass"]
+            top = result["top"]
             if not row.all() and row.sum() < LOW_LABEL_MASS:
                 problem = f"put only {row.sum():.1g} of its probability on the labels"
                 problem += f" and started its reply with {max(top, key=top.get)!r}"
@@ -103,7 +105,8 @@ class EndpointTeacher(PromptedTeacher):
 
     def describe_usage(self, texts: Sequence[str], context: TeacherContext) -> str:
         """Describe the number of requests and tokens used for these texts."""
-        file, prompts = self._file(context), self.format_prompts(texts, context)
+        file = self._file(context)
+        prompts = self.format_prompts(texts, context)
         cached = call_on_driver(read_results, file, prompts) if file else {}
         usage = [tokens for result in cached.values() for tokens in json.loads(result)["usage"]]
         return f"{len(usage)} requests and {sum(usage)} tokens at an endpoint"
@@ -117,7 +120,8 @@ class EndpointTeacher(PromptedTeacher):
         self, prompts: Sequence[str], context: TeacherContext
     ) -> tuple[dict[str, bytes], list[ModelError]]:
         """Return each prompt's result as JSON (empty if it failed), and one error of each kind."""
-        file, spellings = self._file(context), self.spellings(context.class_names)
+        file = self._file(context)
+        spellings = self.spellings(context.class_names)
         errors: dict[str | None, ModelError] = {}
 
         def query(prompt: str) -> bytes:
@@ -155,7 +159,8 @@ class EndpointTeacher(PromptedTeacher):
             # A chat reply cannot be continued, so only the steps of the greedy reply are known.
             if start not in tops and not (self.chat and start):
                 body = self._complete(client, prompt + start, max(map(len, spellings)))
-                if not (steps := _parse_logprobs(body)):
+                steps = _parse_logprobs(body)
+                if not steps:
                     hint = f"Try `chat = {str(not self.chat).lower()}`, or another server."
                     problem = f"returned no log-probabilities at {self._route}"
                     raise self._error(problem, "no_logprobs", hint)
@@ -202,7 +207,8 @@ class EndpointTeacher(PromptedTeacher):
             if self.requests_per_minute is not None:
                 with _RATE_LIMIT:
                     time.sleep(60 / self.requests_per_minute)
-            wait, status = self.backoff * 2**attempt, 0
+            wait = self.backoff * 2**attempt
+            status = 0
             try:
                 reply = client.post(url, json=request)
             except httpx.RequestError as error:
@@ -212,7 +218,8 @@ class EndpointTeacher(PromptedTeacher):
                     with suppress(ValueError):
                         return reply.json()
                     return reply.text
-                status, retry_after = reply.status_code, reply.headers.get("retry-after", "")
+                status = reply.status_code
+                retry_after = reply.headers.get("retry-after", "")
                 reason = f"status {status}: {reply.text}"
                 if status < 500 and status not in RETRYABLE_STATUS_CODES:
                     break
@@ -260,10 +267,13 @@ def search_answers(
         top = next_tokens("".join(tokens)) if prob >= PROB_FLOOR else None
         if top is None and len(start) > 1 and start not in spellings:
             estimate[labels] += prob / len(labels)
-        for token in filter(None, top := top or {}):
+        if top is None:
+            top = {}
+        for token in filter(None, top):
             longer = (*tokens, token)
             pending.append((prob * top[token], longer))
-            if (answer := "".join(longer).removeprefix(" ")) in spellings:
+            answer = "".join(longer).removeprefix(" ")
+            if answer in spellings:
                 found[longer] = spellings[answer], prob * top[token]
         mass = class_mass(found, len(mass))
     return np.maximum(mass, estimate if found else 0)
@@ -288,8 +298,10 @@ def _parse_logprobs(response: Any) -> dict[str, dict[str, float]]:
     """Map each start of the reply to its next tokens' probabilities. Return {} if malformed."""
     steps: dict[str, dict[str, float]] = {}
     try:
-        logprobs, start = response["choices"][0]["logprobs"], ""
-        if not (content := logprobs.get("content")):  # the legacy completions format
+        logprobs = response["choices"][0]["logprobs"]
+        start = ""
+        content = logprobs.get("content")
+        if not content:  # the legacy completions format
             entries = [{"token": t, "logprob": p} for t, p in logprobs["top_logprobs"][0].items()]
             content = [{"top_logprobs": entries}]
         for step in content:

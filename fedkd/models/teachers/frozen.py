@@ -89,15 +89,18 @@ def _open(path: Path, version: object, settings: str) -> PredictFunction:
     if path.suffix == ".skops":
         return _open_skops(path, teacher.trusted_types)
     if (path / METADATA_FILE).is_file():
-        student, names = classifier.load_classifier(path), classifier.load_class_names(path)
-        read, size = InputSpec.load(path).read, teacher.batch_size
+        student = classifier.load_classifier(path)
+        names = classifier.load_class_names(path)
+        read = InputSpec.load(path).read
+        size = teacher.batch_size
         return lambda x: (names, trainer.predict_proba(student, read(x, "The dataset"), size))
     return _open_transformer(path, teacher)
 
 
 def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
     name = teacher.name
-    config, tokenizer = load_config(folder, name), load_tokenizer(folder, name)
+    config = load_config(folder, name)
+    tokenizer = load_tokenizer(folder, name)
     kinds = config.architectures or ["no architecture"]
     is_regression = config.num_labels < 2 or config.problem_type == "regression"
     if not kinds[0].endswith("ForSequenceClassification") or is_regression:
@@ -109,9 +112,11 @@ def _open_transformer(folder: Path, teacher: FrozenTeacher) -> PredictFunction:
             code="not_a_classifier",
         )
     module = teacher.load_on_device(AUTO_CLASS, folder, name, config)
-    if getattr(text_config := module.config.get_text_config(), "pad_token_id", None) is None:
+    text_config = module.config.get_text_config()
+    if getattr(text_config, "pad_token_id", None) is None:
         text_config.pad_token_id = -1  # Decoders refuse batches without one, even unpadded ones.
-    limit, size = token_limit(tokenizer, config, teacher.max_length), teacher.batch_size
+    limit = token_limit(tokenizer, config, teacher.max_length)
+    size = teacher.batch_size
 
     def predict(texts: Sequence[str]) -> NamedProbs:
         logits = np.empty((len(texts), config.num_labels))

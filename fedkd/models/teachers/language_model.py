@@ -104,7 +104,8 @@ class PromptedTeacher(VerbalizedTeacher):
         ordered = sorted(texts, key=len)
         mass, warnings = self.score([ordered[i] for i in (0, len(texts) // 2, -1)], context)
         require_predictions(self, mass)
-        if (total := float(mass.sum(axis=1).max())) < LOW_LABEL_MASS:
+        total = float(mass.sum(axis=1).max())
+        if total < LOW_LABEL_MASS:
             text = f"The language model puts only {total:.1g} of its probability on the labels. "
             text += "Change `instruction`, `verbalizer`, `choices` or `chat`."
             warnings.append(Notice(text, code="low_label_mass", mass=total))
@@ -112,7 +113,8 @@ class PromptedTeacher(VerbalizedTeacher):
 
     def answers(self, class_names: Sequence[str]) -> list[str]:
         """Return the reply that stands for each class: its label, letter or number."""
-        labels, count = self.verbalize(class_names), len(class_names)
+        labels = self.verbalize(class_names)
+        count = len(class_names)
         few = count <= len(ascii_uppercase)
         # APIs cannot continue from a part of a character, or from a given start of a chat reply.
         multibyte = max("".join(labels)) > "ÿ"
@@ -129,8 +131,10 @@ class PromptedTeacher(VerbalizedTeacher):
 
     def format_prompts(self, texts: Sequence[str], context: TeacherContext) -> list[str]:
         """Return each text's prompt: the instruction, the few-shot examples and the text."""
-        labels, answers = self.verbalize(context.class_names), self.answers(context.class_names)
-        start, kind = self.instruction, "label"
+        labels = self.verbalize(context.class_names)
+        answers = self.answers(context.class_names)
+        start = self.instruction
+        kind = "label"
         if answers != labels:
             labels = [f"{answer} ({label})" for answer, label in zip(answers, labels, strict=True)]
             kind = "letter" if answers[0] == "A" else "number"

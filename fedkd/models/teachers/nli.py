@@ -44,7 +44,8 @@ class NLITeacher(loading.InferenceConfig, VerbalizedTeacher):
         Raises:
             ModelError: If the model has no entailment class.
         """
-        labels, folder = self.verbalize(context.class_names), hub.resolve_model_dir(self.name)
+        labels = self.verbalize(context.class_names)
+        folder = hub.resolve_model_dir(self.name)
         config = loading.load_config(folder, self.name)
         config.label2id = {str(name): i for i, name in config.id2label.items()}
         if not any(name.lower().startswith("entail") for name in config.label2id):

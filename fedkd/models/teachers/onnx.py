@@ -73,9 +73,8 @@ class OnnxClassifier:
             config = load_config(folder, str(folder))
             self.names = self.names or tuple(str(n) for _, n in sorted(config.id2label.items()))
         self.tokenizer = load_tokenizer(folder, str(folder))
-        self.limit = (self.shape and self.shape[-1]) or token_limit(
-            self.tokenizer, config, max_tokens
-        )
+        fixed_length = self.shape[-1] if self.shape else None
+        self.limit = fixed_length or token_limit(self.tokenizer, config, max_tokens)
 
     @explain_out_of_memory("teacher.batch_size")
     def predict(self, texts: Sequence[str]) -> tuple[tuple[str, ...] | None, Float64Array]:
@@ -83,7 +82,8 @@ class OnnxClassifier:
         USED_DEVICES.get(set()).add(self.session.get_providers()[0])
         outputs: dict[int, Any] = {}
         for rows, batch in self._batches(texts):
-            size = (self.shape and self.shape[0]) or len(rows)  # fills a fixed-size batch
+            fixed_size = self.shape[0] if self.shape else None
+            size = fixed_size or len(rows)  # fills a fixed-size batch
             feed = {name: np.resize(v, (size, *v.shape[1:])) for name, v in batch.items()}
             outputs.update(zip(rows, self.session.run([self.output], feed)[0], strict=False))
         names, scores = parse_predictions([outputs[row] for row in range(len(texts))])
@@ -109,7 +109,8 @@ class OnnxClassifier:
         if "input_ids" in self.inputs:
             texts = [prompt + text for text in texts] if prompt else texts
             options: dict[str, Any] = {f"return_{n}": True for n in self.inputs if n != "input_ids"}
-            options.update(max_length=width or self.limit, padding=bool(width) and "max_length")
+            options["max_length"] = width or self.limit
+            options["padding"] = "max_length" if width else False
             for rows, batch in unpadded_batches(self.tokenizer, texts, self.batch_size, **options):
                 types = ((n, "float32" if t == "float" else t) for n, t in self.inputs.items())
                 yield rows, {name: batch[name].astype(kind) for name, kind in types}
@@ -147,7 +148,8 @@ def _choose_output(nodes: Sequence[Any], file: Path) -> str:
     """Return the name of the class scores, skipping predicted labels and hidden states."""
     nodes = [n for n in nodes if re.search("float|double", n.type) and len(n.shape) in (0, 2)]
     for pattern in (_PROBABILITIES, "(?i)logit", "(?i)score|softmax", ""):
-        if len(found := [node.name for node in nodes if re.search(pattern, node.name)]) == 1:
+        found = [node.name for node in nodes if re.search(pattern, node.name)]
+        if len(found) == 1:
             return str(found[0])
     message = "The ONNX model $value needs one output named 'logits' or 'probabilities'."
     raise ModelError(message, key="teacher.name", value=str(file), code="not_a_classifier")

@@ -42,7 +42,8 @@ class PredictionsFileTeacher(LabelMappedTeacher):
     the remaining probability of their row equally. Texts without a row have no prediction.
     """
 
-    input_types, cpu_only = None, True
+    input_types = None
+    cpu_only = True
     accepts_any_text = False
     is_self_contained = True
 
@@ -113,7 +114,8 @@ def _read_table(file: Path, mtime: int, output_type: ValueScale) -> PredictionTa
     try:
         columns = _read_columns(file)
         by_text = "text" in columns
-        ids, texts = columns.pop("id", ()), columns.pop("text", ())
+        ids = columns.pop("id", ())
+        texts = columns.pop("text", ())
         keys = list[str | int](
             map(to_text, texts) if by_text else map(int, map(to_class_name, ids))
         )
@@ -127,7 +129,8 @@ def _read_table(file: Path, mtime: int, output_type: ValueScale) -> PredictionTa
             value=file.name,
             hint="It needs a `text` or `id` column, a numeric column per class, and no others.",
         ) from error
-    probs, rows = _to_probs(scores, output_type, file.name), dict[str | int, int]()
+    probs = _to_probs(scores, output_type, file.name)
+    rows: dict[str | int, int] = {}
     for row, key in enumerate(keys):
         first = rows.setdefault(key, row)
         if first != row and not np.array_equal(probs[first], probs[row]):
@@ -145,14 +148,16 @@ def _to_probs(scores: Float64Array, output_type: ValueScale, name: str) -> Float
             scores = scores - np.logaddexp.reduce(scores, axis=1, keepdims=True, initial=MIN_LOGIT)
         scores = np.exp(scores)
     probs = np.where(present, scores, 0.0)
-    sums, missing = probs.sum(axis=1), (~present).sum(axis=1)
+    sums = probs.sum(axis=1)
+    missing = (~present).sum(axis=1)
     # Each rounded value is off by up to half a unit in the last place.
     digits = next((d for d in range(1, 6) if np.allclose(probs, probs.round(d))), 6)
     tolerance = np.clip(present.sum(axis=1) * 0.501 * 10.0**-digits, MIN_TOLERANCE, 0.5)
     bad = (probs < 0).any(axis=1) | ~(sums <= 1 + tolerance)
     bad |= (missing == 0) & (sums < 1 - tolerance)
     if bad.any():
-        row, hint = int(bad.argmax()), "Each row must sum to 1."
+        row = int(bad.argmax())
+        hint = "Each row must sum to 1."
         if (probs < 0).any():  # a softmax would silently distort percentages or sigmoid outputs
             hint = "If the values are 'logits' or 'log-probabilities', set `output_type`."
         raise ModelError(
@@ -174,7 +179,8 @@ def _read_columns(file: Path) -> dict[str, Any]:
         columns |= {name: arrays[name].tolist() for name in ("text", "id") if name in arrays}
     else:
         table = read_files([file], file.name, AllColumns())
-        names, columns = table.columns, dict(table.values)
+        names = table.columns
+        columns = dict(table.values)
         for row, reason in table.row_errors.items():
             raise ValueError(f"row {row + 1} has {reason}")
     if any(names.count(name) > 1 for name in columns) or len({*map(len, columns.values())}) > 1:

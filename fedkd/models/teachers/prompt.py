@@ -65,7 +65,8 @@ class CausalLMTeacher(InferenceConfig, PromptedTeacher):
 
     def files(self) -> Iterable[Path]:
         """Return the model's GGUF file or directory, and an adapter's base model."""
-        return (path := _locate(self.name), *auxiliary_files(path))
+        path = _locate(self.name)
+        return (path, *auxiliary_files(path))
 
     def check(self, texts: Sequence[str], context: TeacherContext) -> Sequence[str]:
         """Raise :class:`ModelError` if few-shot examples are missing or prediction fails."""
@@ -90,7 +91,8 @@ class CausalLMTeacher(InferenceConfig, PromptedTeacher):
             raise ModelError(message, key="teacher.chat", value=self.name)
         answers = self._encode_answers(lm, context)
         context, limit = self._fit_examples(lm, context, max(map(len, answers)))
-        short, mass = [lm.truncate(text, limit) for text in texts], []
+        short = [lm.truncate(text, limit) for text in texts]
+        mass = []
         with use_hardware(lm.module, "teacher.batch_size"), torch.inference_mode():
             for start in track(range(0, len(texts), _CHUNK_SIZE), "prompting"):
                 prompts = self.format_prompts(short[start : start + _CHUNK_SIZE], context)
@@ -103,13 +105,15 @@ class CausalLMTeacher(InferenceConfig, PromptedTeacher):
 
     def _encode_answers(self, lm: CausalLM, context: TeacherContext) -> dict[tuple[int, ...], int]:
         """Map the tokens of each spelling, as they are after a prompt, to its class index."""
-        prompt, space = self.format_prompts(["text"], context)[0][-100:], self.separator
+        prompt = self.format_prompts(["text"], context)[0][-100:]
+        space = self.separator
         if lm.module.config.is_encoder_decoder:
             prompt = space = ""
         elif self.chat:
             prompt = lm.render_chat("text")
             space = " " if lm.render_chat("text", "A").startswith(prompt + " ") else ""
-        before, exact = lm.encode(prompt), self.answers(context.class_names)
+        before = lm.encode(prompt)
+        exact = self.answers(context.class_names)
         answers: dict[tuple[int, ...], int] = {}
         for text, label in self.spellings(context.class_names).items():
             ids = lm.encode(prompt + space + text)
@@ -168,7 +172,8 @@ class CausalLM:
         if chat:
             return self.encode(self.render_chat(prompt))
         encoded = self.tokenizer(prompt, return_special_tokens_mask=True, verbose=False)
-        ids, special = list(encoded["input_ids"]), encoded["special_tokens_mask"]
+        ids = list(encoded["input_ids"])
+        special = encoded["special_tokens_mask"]
         while len(ids) > 1 and special[len(ids) - 1] and not self.module.config.is_encoder_decoder:
             ids.pop()
         return ids or [self.tokenizer.eos_token_id]
@@ -182,7 +187,8 @@ class CausalLM:
         for column, answer in sorted(enumerate(answers), key=lambda item: -len(item[1])):
             stem = next((s for s in stems if s[: len(answer) - 1] == answer[:-1]), answer[:-1])
             stems.setdefault(stem, []).append(column)
-        probs, shared = np.zeros((len(prompts), len(answers))), self._prefill(prompts, None)
+        probs = np.zeros((len(prompts), len(answers)))
+        shared = self._prefill(prompts, None)
         # With many stems, caching each text saves more than batching different texts.
         for group in np.split(np.arange(len(prompts)), len(prompts) if len(stems) > 2 else 1):
             cache = None if shared is None else self._prefill([prompts[i] for i in group], shared)
@@ -222,13 +228,15 @@ class CausalLM:
             output = self._forward([p for p, _ in rows], None, attention_mask=mask, labels=labels)
             return list(output.logits[:, len(first) :])
         start = 0 if cache is None else cache.get_seq_length()
-        if (cache := copy.deepcopy(cache)) is not None:
+        cache = copy.deepcopy(cache)
+        if cache is not None:
             cache.batch_repeat_interleave(len(rows))
         ids = [[*prompt[start:], *stem] for prompt, stem in rows]
         spans = [torch.arange(len(stem) + 1) + len(prompt) - start - 1 for prompt, stem in rows]
         keep = torch.unique(torch.cat(spans))
         logits = self._forward(ids, cache, use_cache=start > 0, logits_to_keep=keep).logits
-        logits = logits if logits.shape[1] == len(keep) else logits[:, keep]
+        if logits.shape[1] != len(keep):  # the model ignored logits_to_keep
+            logits = logits[:, keep]
         return [logits[i, torch.searchsorted(keep, span)] for i, span in enumerate(spans)]
 
     def _forward(self, ids: list[list[int]], cache: Any, **options: Any) -> Any:
@@ -239,7 +247,8 @@ class CausalLM:
 
     def _pad(self, rows: list[list[int]]) -> torch.Tensor:
         """Pad on the right, which a causal decoder ignores."""
-        width, device = max(map(len, rows)), self.module.device
+        width = max(map(len, rows))
+        device = self.module.device
         return torch.tensor([row + [0] * (width - len(row)) for row in rows], device=device)
 
 

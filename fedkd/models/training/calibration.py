@@ -96,7 +96,8 @@ def fold_temperature(classifier: Classifier, temperature: float) -> Classifier:
         if (isinstance(layer, nn.Linear) and layer.out_features == classifier.num_classes)
         or (isinstance(layer, SparseEmbeddingBag) and len(layer.bias) == classifier.num_classes)
     ]
-    with torch.no_grad():
-        for weights in layers[-1].parameters(recurse=False) if layers else ():
-            weights.div_(temperature)
+    if layers:
+        with torch.no_grad():
+            for weights in layers[-1].parameters(recurse=False):
+                weights.div_(temperature)
     return classifier

@@ -50,11 +50,16 @@ class Checkpoint:
     """
 
     def __init__(self, name: object, module: nn.Module, optimizer: Any) -> None:
-        self._module, self._optimizer = module, optimizer
-        self._due, device = monotonic() + MIN_INTERVAL, next(module.parameters()).device.type
-        self._generators = [torch, *([getattr(torch, device)] if device in ("cuda", "mps") else [])]
+        self._module = module
+        self._optimizer = optimizer
+        self._due = monotonic() + MIN_INTERVAL
+        device = next(module.parameters()).device.type
+        self._generators: list[Any] = [torch]
+        if device in ("cuda", "mps"):
+            self._generators.append(getattr(torch, device))
         self._file: Path | None = None
-        if (stage := _STAGE.get()) is not None:
+        stage = _STAGE.get()
+        if stage is not None:
             folder, inputs, files = stage
             parts = name, (inputs(), device)
             stem, self._key = (hashlib.sha256(repr(part).encode()).hexdigest() for part in parts)
@@ -84,10 +89,14 @@ class Checkpoint:
 
     def save(self, variables: object) -> None:
         """Save the state with the loop's variables (tensors and built-in types), if it is due."""
-        if self._file is None or (start := monotonic()) < self._due:
+        if self._file is None:
+            return
+        start = monotonic()
+        if start < self._due:
             return
         random = [generator.get_rng_state() for generator in self._generators]
-        weights, optimizer = copy_weights(self._module), self._optimizer.state_dict()
+        weights = copy_weights(self._module)
+        optimizer = self._optimizer.state_dict()
         with atomic_open(self._file, 0o600) as file:
             torch.save((self._key, weights, optimizer, random, variables), file)
         publish(self._file)

@@ -34,7 +34,8 @@ Step = Callable[..., None]
 @contextmanager
 def replicate(step: Step, module: torch.nn.Module, count: int) -> Iterator[Step]:
     """Yield a function that calls ``step(*arguments, accelerator)`` in ``count`` processes."""
-    kind, key = next(module.parameters()).device.type, "model.num_devices"
+    kind = next(module.parameters()).device.type
+    key = "model.num_devices"
     runtime = current_runtime().model_copy(update={"threads": max(1, num_threads() // count)})
     with socket.create_server(("127.0.0.1", 0)) as probe:
         group = {"world_size": count, "master_port": probe.getsockname()[1]}
@@ -89,7 +90,8 @@ def _join(device_type: str, group: dict[str, int]) -> Iterator[Accelerator]:
 
 
 def _serve(pipe: Connection) -> None:
-    load_plugins(plugins := pipe.recv(), copies=plugins)
+    plugins = pipe.recv()
+    load_plugins(plugins, copies=plugins)
     step, module, runtime, group = pipe.recv()
     device = next(module.train().parameters()).device
     pipe.send("ready")

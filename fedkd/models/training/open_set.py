@@ -21,7 +21,8 @@ from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
 
-MIN_BACKGROUND, BACKGROUND_RATIO = 500, 4  # background samples, in total and per private sample
+MIN_BACKGROUND = 500  # background samples in total
+BACKGROUND_RATIO = 4  # background samples per private sample
 MIN_EPOCHS = 8
 
 

@@ -20,7 +20,7 @@ from fedkd._utils.progress import Progress, track
 from fedkd._utils.runtime import current_runtime
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
-from fedkd.models.base import Classifier, StepConfig, TrainableModel
+from fedkd.models.base import Classifier, ClassifierWrapper, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
 from fedkd.models.hf.encoder import EncoderModel
@@ -138,8 +138,8 @@ def _fit_new_head(
     classifier: Any, inputs: ModelInputs, loss: LossFunction, settings: TrainableModel, seed: int
 ) -> bool:
     """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022)."""
-    inner = getattr(classifier, "inner", classifier)
-    is_wrapped = inner is not classifier
+    is_wrapped = isinstance(classifier, ClassifierWrapper)
+    inner = classifier.inner if is_wrapped else classifier
     layer = output_layer(inner.module)
     if layer is None or not vars(layer).get("needs_probe"):
         return False
@@ -415,8 +415,8 @@ def autocast(classifier: Classifier) -> AbstractContextManager[object]:
 
 
 def _unwrap(classifier: Classifier) -> Classifier:
-    """Return the classifier inside any wrappers, which keep it in their ``inner`` field."""
-    while hasattr(classifier, "inner"):
+    """Return the classifier inside any wrappers."""
+    while isinstance(classifier, ClassifierWrapper):
         classifier = classifier.inner
     return classifier
 

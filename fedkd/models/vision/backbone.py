@@ -109,7 +109,9 @@ class Backbone(nn.Module):
 
     def __init__(self, name: str, size: int | None, fingerprint: str) -> None:
         super().__init__()
-        self.name, self.fingerprint, folder = name, fingerprint, hub.locate(name)
+        self.name = name
+        self.fingerprint = fingerprint
+        folder = hub.locate(name)
         if "pretrained_cfg" in (read_json_or_none(folder / "config.json") or {}):
             import_optional("timm", "images")
         config = loading.load_config(folder, name)
@@ -143,7 +145,8 @@ class Backbone(nn.Module):
         options = inspect.signature(model.forward).parameters.keys() & {"interpolate_pos_encoding"}
         pixels = (images.float() @ self.mixing + self.offset).permute(0, 3, 1, 2)
         output = model(pixels, **dict.fromkeys(options, True))
-        if (pooled := output.get("pooler_output")) is None:
+        pooled = output.get("pooler_output")
+        if pooled is None:
             pooled = output[0][:, 0] if output[0].ndim == 3 else output[0].mean((2, 3))
         return torch.flatten(pooled, 1)
 
@@ -171,11 +174,14 @@ class FrozenClassifier(FeatureClassifier):
 
     def embed(self, samples: Images) -> Float32Array:
         """Embed images, reusing cached embeddings."""
-        backbone, keys, device = self.backbone, samples.content_keys(), default_device()
+        backbone = self.backbone
+        keys = samples.content_keys()
+        device = default_device()
         rows = {key: row for row, key in enumerate(keys)}
 
         def compute(missing: Sequence[str]) -> Float32Array:
-            images, size = samples[[rows[key] for key in missing]], EVAL_BATCH_SIZE
+            images = samples[[rows[key] for key in missing]]
+            size = EVAL_BATCH_SIZE
             vectors = np.empty((len(images), backbone.dim), np.float32)
             batches = list(eval_batches(np.arange(len(images)), None, size))
             with use_hardware(backbone.to(device), "model.image_size"), torch.no_grad():

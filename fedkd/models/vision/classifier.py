@@ -25,7 +25,8 @@ class PixelInputs:
 
     def __init__(self, images: Images, shape: tuple[int, ...]) -> None:
         fits = len(images) * math.prod(shape) <= MAX_DECODED_BYTES
-        self.images, self.shape = images.to_array(shape) if fits else images, shape
+        self.images = images.to_array(shape) if fits else images
+        self.shape = shape
 
     def __len__(self) -> int:
         return len(self.images)

@@ -61,7 +61,8 @@ class CNN(TrainableModel):
             return self._build(num_classes, shape, Normalize(pixels.mean(), max(pixels.std(), 1)))
 
     def _build(self, num_classes: int, shape: Sequence[int], first: Normalize) -> CNNClassifier:
-        module, widths = nn.Sequential(first), (shape[2], *self.channels)
+        module = nn.Sequential(first)
+        widths = (shape[2], *self.channels)
         for before, after in pairwise(widths):  # Striding is twice as fast as max pooling.
             module.extend([nn.Conv2d(before, after, 3, stride=2, padding=1), nn.ReLU()])
         area = math.prod(math.ceil(side / 2 ** len(self.channels)) for side in shape[:2])
