@@ -48,7 +48,8 @@ class TopicAggregator:
     """
 
     def __init__(self, num_documents: int, vocab_size: int, num_topics: int = 0) -> None:
-        self._weight, self._coverage = 0.0, np.zeros(num_topics)
+        self._weight = 0.0
+        self._coverage = np.zeros(num_topics)
         self._words = np.zeros((num_documents, vocab_size))
         self._mean, self._std = np.zeros((2, num_documents, num_topics))
 

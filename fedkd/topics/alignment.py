@@ -77,7 +77,8 @@ def topic_cost(a: TopicFeatures, b: TopicFeatures) -> Float64Array:
     The cost is the correlation distance of ``activity`` plus the squared Hellinger distance of
     ``words``, each divided by its median.
     """
-    activity, words = 1 - _cosine(a.activity, b.activity), hellinger(a.words, b.words) ** 2
+    activity = 1 - _cosine(a.activity, b.activity)
+    words = hellinger(a.words, b.words) ** 2
     return _scale_by_median(activity) + _scale_by_median(words)
 
 
@@ -117,7 +118,8 @@ def match_topics(
         matching[pairs] = 1 / count
         return matching
     scaled = _scale_by_median(cost)
-    mass_a, mass_b = a.mass / a.mass.sum(), b.mass / b.mass.sum()
+    mass_a = a.mass / a.mass.sum()
+    mass_b = b.mass / b.mass.sum()
     if plan == "soft":
         # The marginal error is below 1e-6 by then, and users could not act on POT's warning.
         coupling = ot.sinkhorn(

@@ -63,7 +63,8 @@ class TopicDistillationLoss:
             indices: Document indices of the batch, shape (batch_size,).
         """
         elbo_loss, terms = negative_elbo(network, output, bags, indices)
-        targets, method = self.targets, self.method
+        targets = self.targets
+        method = self.method
         probs = targets.word_probs[indices].to(output.logits.device)
         terms["cross_entropy"] = tempered_cross_entropy(
             output.logits, probs, method.temperature, "sum"
@@ -79,5 +80,6 @@ class TopicDistillationLoss:
         """Return each document's student-teacher posterior distance over the matched topics."""
         covered = slice(None) if self.targets.covered is None else self.targets.covered
         mean, std = (x[:, covered].to(output.mean) for x in (mean, std))
-        student_mean, log_variance = output.mean[:, covered], output.log_variance[:, covered]
+        student_mean = output.mean[:, covered]
+        log_variance = output.log_variance[:, covered]
         return squared_w2(student_mean, torch.exp(0.5 * log_variance), mean, std)

@@ -66,10 +66,8 @@ def merge_topics(
         ValueError: If there are no models, shapes do not match, a vocabulary is a dict or has
             duplicates, a value is negative or not finite, or a topic is all zero or has size 0.
     """
-    word_lists, inputs = (
-        [_as_word_list(vocabulary) for vocabulary in vocabularies],
-        list(word_probs),
-    )
+    word_lists = [_as_word_list(vocabulary) for vocabulary in vocabularies]
+    inputs = list(word_probs)
     if not inputs:
         raise ArgumentError("$key must contain at least one model.", key="word_probs")
     if len(word_lists) != len(inputs):
@@ -88,7 +86,8 @@ def merge_topics(
     weights = [np.ones(len(matrix)) for matrix in matrices]
     if sizes is not None:
         weights = [np.asarray(size, np.float64) for size in sizes]
-    shapes, required = [weight.shape for weight in weights], [(len(matrix),) for matrix in matrices]
+    shapes = [weight.shape for weight in weights]
+    required = [(len(matrix),) for matrix in matrices]
     if shapes != required:
         raise ArgumentError(f"$key needs shapes {required}, got $value.", key="sizes", value=shapes)
     if not all((np.isfinite(weight) & (weight > 0)).all() for weight in weights):
@@ -98,7 +97,8 @@ def merge_topics(
 
     vocabulary = tuple(sorted(set().union(*word_lists)))
     columns = {word: column for column, word in enumerate(vocabulary)}
-    merged, total = np.zeros((0, len(vocabulary))), np.zeros(0)
+    merged = np.zeros((0, len(vocabulary)))
+    total = np.zeros(0)
     mapping = [np.zeros(0, np.int64)] * len(matrices)
     for model in sorted(range(len(matrices)), key=lambda model: -weights[model].sum()):
         expanded = np.zeros((len(matrices[model]), len(vocabulary)))

@@ -65,7 +65,8 @@ class TopicCorpus:
 def build_vectorizer(settings: PreprocessingConfig) -> Any:
     """Return an unfitted scikit-learn ``CountVectorizer`` with the given settings."""
     listed = ENGLISH_STOP_WORDS if settings.stop_words is True else settings.stop_words or ()
-    stop_words, size = set(alphabetic_words(" ".join(listed))), settings.min_word_length
+    stop_words = set(alphabetic_words(" ".join(listed)))
+    size = settings.min_word_length
 
     def keep(word: str) -> bool:
         width = 2 if east_asian_width(word[0]) == "W" else 1  # a syllable rather than a letter
@@ -202,9 +203,11 @@ def _read_raw(
     try:
         vectorizer.fit(train)
     except ValueError as error:
-        key, hint = "min_df", "Lower `topics.preprocessing.min_df` or increase `max_df`."
+        key = "min_df"
+        hint = "Lower `topics.preprocessing.min_df` or increase `max_df`."
         if not any(map(vectorizer.build_analyzer(), train)):
-            key, hint = "min_word_length", "Lower `min_word_length` or use fewer `stop_words`."
+            key = "min_word_length"
+            hint = "Lower `min_word_length` or use fewer `stop_words`."
         name = format_truncated([resolved.name for resolved in sources])
         raise DataError(
             f"The vocabulary of {name} is empty after preprocessing ({error}).",

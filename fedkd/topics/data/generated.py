@@ -16,7 +16,9 @@ NAME = "generated:topics"
 SPLIT_SIZES = {"train": 1400, "val": 300, "test": 300}
 MEAN_DOCUMENT_LENGTH = 30
 BACKGROUND_WEIGHT = 0.15  # Mass of each topic on common words. The rest follows Zipf's law.
-CLASS_TOPIC_ALPHA, OTHER_TOPIC_ALPHA = 1.5, 0.04  # Dirichlet prior of the topic proportions.
+# The Dirichlet prior of the topic proportions.
+CLASS_TOPIC_ALPHA = 1.5
+OTHER_TOPIC_ALPHA = 0.04
 
 
 def generate_topic_corpus(seed: int = 0) -> tuple[TokenizedDocuments, tuple[str, ...]]:

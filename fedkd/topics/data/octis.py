@@ -11,7 +11,8 @@ from fedkd.data.readers.sources import read_class_names
 from fedkd.errors import DataError
 from fedkd.topics.data.documents import SPLITS, TokenizedDocuments, encode_labels
 
-CORPUS_FILE, VOCABULARY_FILE = "corpus.tsv", "vocabulary.txt"
+CORPUS_FILE = "corpus.tsv"
+VOCABULARY_FILE = "vocabulary.txt"
 
 
 def is_octis(folder: Path) -> bool:

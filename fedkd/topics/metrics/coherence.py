@@ -10,7 +10,8 @@ from fedkd._utils.arrays import BoolArray, Float64Array, IntegerArray
 from fedkd.topics.metrics.windows import Cooccurrence
 
 # Standard sliding window sizes (Röder et al., WSDM 2015).
-NPMI_WINDOW, C_V_WINDOW = 10, 110
+NPMI_WINDOW = 10
+C_V_WINDOW = 110
 _EPSILON = 1e-12
 
 

@@ -77,7 +77,9 @@ def _enter(
     """Add a word to the sliding window's set of distinct words and return the set's size."""
     if slot[word] >= 0:
         return size
-    since[word], slot[word], present[size] = step, size, word
+    since[word] = step
+    slot[word] = size
+    present[size] = word
     return size + 1
 
 
@@ -94,7 +96,8 @@ def _leave(
     """Drop a word from the coherence sliding window, count co-occurrences; return the new size."""
     size -= 1
     last = present[size]
-    present[slot[word]], slot[last] = last, slot[word]
+    present[slot[word]] = last
+    slot[last] = slot[word]
     slot[word] = -1
     half[word, word] += step - since[word]
     for other in present[:size]:
@@ -125,7 +128,8 @@ def _slide(ids: Int32Array, start: Int64Array, window: int, half: UInt32Array) -
             if word >= 0:
                 size = _enter(word, 0, size, since, slot, present)
         for step in range(1, steps):
-            outgoing, incoming = text[step - 1], text[step + window - 1]
+            outgoing = text[step - 1]
+            incoming = text[step + window - 1]
             if outgoing >= 0 and slot[outgoing] >= 0:
                 size = _leave(outgoing, step, size, since, slot, present, half)
             if incoming >= 0:

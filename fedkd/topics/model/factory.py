@@ -103,7 +103,8 @@ def train_model(
     Raises:
         DataError: If there are fewer non-empty documents or allowed words than topics.
     """
-    bags, vectors = documents.bags, documents.embeddings
+    bags = documents.bags
+    vectors = documents.embeddings
     non_empty = np.flatnonzero(np.diff(bags.indptr))
     words = bags.shape[1] if support is None else int(support.sum())
     sizes = {"non-empty documents": len(non_empty), "distinct in-vocabulary words": words}

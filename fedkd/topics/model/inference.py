@@ -48,7 +48,9 @@ def expected_proportions(
     Returns:
         Topic proportions, shape (num_docs, num_topics).
     """
-    std, total, samples = np.exp(0.5 * log_variance), np.zeros(mean.shape), 0
+    std = np.exp(0.5 * log_variance)
+    total = np.zeros(mean.shape)
+    samples = 0
     for epsilon in noise:
         total += softmax(mean + std * epsilon)
         samples += 1

@@ -67,7 +67,8 @@ class DocumentInputs:
         device: torch.device | str = "cpu",
     ) -> Iterator[tuple[slice, SparseBowBatch, Tensor | None]]:
         """Yield the index slice, word counts and embeddings of each consecutive minibatch."""
-        bags, (count, words) = self.bags, self.bags.shape
+        bags = self.bags
+        count, words = self.bags.shape
         row = torch.from_numpy(np.repeat(np.arange(count) % batch_size, np.diff(bags.indptr)))
         word = torch.from_numpy(bags.indices.astype(np.int64))
         value = torch.from_numpy(bags.data).to(dtype)
@@ -75,7 +76,8 @@ class DocumentInputs:
         row, word, value, length = (part.to(device) for part in (row, word, value, length))
         for start in range(0, count, batch_size):
             stop = min(start + batch_size, count)
-            a, b = int(bags.indptr[start]), int(bags.indptr[stop])
+            a = int(bags.indptr[start])
+            b = int(bags.indptr[stop])
             vectors = None
             if self.embeddings is not None:
                 vectors = torch.from_numpy(np.array(self.embeddings[start:stop])).to(device, dtype)

@@ -14,7 +14,8 @@ from fedkd._utils.imports import import_optional
 from fedkd.errors import ModelError
 from fedkd.topics.model.settings import check_num_topics
 
-ITERATIONS, FOLD_IN_STEPS = 500, 50
+ITERATIONS = 500
+FOLD_IN_STEPS = 50
 _CHUNK_SIZE = 1024
 
 

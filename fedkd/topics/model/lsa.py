@@ -18,7 +18,8 @@ from fedkd.errors import ModelError
 from fedkd.models.bow.tfidf import normalized_tfidf
 from fedkd.topics.data.vocabulary import Vocabulary
 
-WEIGHTS_FILE, VOCABULARY_FILE = "encoder.safetensors", "encoder-words.txt"
+WEIGHTS_FILE = "encoder.safetensors"
+VOCABULARY_FILE = "encoder-words.txt"
 
 
 @dataclass(frozen=True)
@@ -80,7 +81,8 @@ def load_lsa(folder: Path) -> LSA:
     try:
         arrays = load_file(folder / WEIGHTS_FILE)
         words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())
-        idf, components = arrays["idf"], arrays["components"]
+        idf = arrays["idf"]
+        components = arrays["components"]
         if not idf.shape == (len(words),) == components.shape[1:]:
             raise ValueError(f"{len(words)} words, but IDF {idf.shape} and SVD {components.shape}")
     except (OSError, ValueError, KeyError, safetensors.SafetensorError) as error:

@@ -54,7 +54,9 @@ class TopicNetwork(nn.Module):
     def __init__(self, config: TopicArchitecture) -> None:
         super().__init__()
         self.config = config
-        first, last, topics = config.hidden_sizes[0], config.hidden_sizes[-1], config.num_topics
+        first = config.hidden_sizes[0]
+        last = config.hidden_sizes[-1]
+        topics = config.num_topics
         vector_dim = config.vocab_size if config.project_embeddings else config.embedding_dim
         fan_in = config.embedding_dim if config.inputs == "zero-shot" else config.vocab_size
         if config.inputs == "combined":
@@ -70,7 +72,8 @@ class TopicNetwork(nn.Module):
         self.vector_in = _uniform(fan_in, vector_dim, first) if config.inputs != "bow" else None
         self.first_bias = _uniform(fan_in, first)
         self.layers = nn.ModuleList([nn.Linear(a, b) for a, b in pairwise(config.hidden_sizes)])
-        self.to_mean, self.to_log_variance = nn.Linear(last, topics), nn.Linear(last, topics)
+        self.to_mean = nn.Linear(last, topics)
+        self.to_log_variance = nn.Linear(last, topics)
         self.prior_mean = nn.Parameter(torch.zeros(topics))
         self.prior_variance = nn.Parameter(torch.full((topics,), 1 - 1 / topics))
         self.beta = nn.Parameter(nn.init.xavier_uniform_(torch.empty(topics, config.vocab_size)))
@@ -161,7 +164,8 @@ class TopicNetwork(nn.Module):
         return 0.5 * (ratio.sum() - log_variance.sum() + constant)
 
     def _batch_norm(self, name: str, values: Tensor) -> Tensor:
-        center, scale = getattr(self, f"{name}_center"), getattr(self, f"{name}_scale")
+        center = getattr(self, f"{name}_center")
+        scale = getattr(self, f"{name}_scale")
         return F.batch_norm(values, center, scale, training=self.training)
 
 
@@ -176,7 +180,8 @@ def build_network(
 @contextmanager
 def on_device(network: TopicNetwork) -> Iterator[torch.device]:
     """Move a network to ``run.device`` for the duration of the block, and yield that device."""
-    home, device = network.support.device, default_device()
+    home = network.support.device
+    device = default_device()
     if device.type == "mps" and network.first_bias.dtype == torch.float64:  # unsupported
         device = home
     try:

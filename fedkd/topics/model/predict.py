@@ -98,7 +98,8 @@ def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> li
 def format_predictions(prediction: Prediction, texts: Sequence[str]) -> list[str]:
     """Format each text's three largest topics for the terminal, numbering topics from 1."""
     lines = []
-    digits, width = len(str(len(prediction.classes))), max(map(len, prediction.classes))
+    digits = len(str(len(prediction.classes)))
+    width = max(map(len, prediction.classes))
     for proportions, full_text in zip(prediction.probabilities, texts, strict=True):
         text = sanitize(shorten(full_text, MAX_PREVIEW_CHARS, placeholder=" …"))
         if np.isnan(proportions).any():

@@ -10,7 +10,8 @@ from fedkd.topics.config import TopicInputs, TopicModelConfig
 
 # Default minimum numbers of steps. With fewer, topics stay incoherent even on a small corpus.
 # Teachers with few documents do not improve on test data when trained longer.
-STUDENT_STEPS, TEACHER_STEPS = 6000, 500
+STUDENT_STEPS = 6000
+TEACHER_STEPS = 500
 
 
 @dataclass(frozen=True)

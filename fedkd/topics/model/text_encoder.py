@@ -116,7 +116,8 @@ def embed_documents(
 
 def check_encoder(encoder: str, fit_inputs: Sequence[str]) -> list[Notice]:
     """Check that an encoder can be loaded or fitted, and return how much text it loses."""
-    if (dim := parse_lsa_dim(encoder)) is None:
+    dim = parse_lsa_dim(encoder)
+    if dim is None:
         with rescope_error_key("model.name", "topics.encoder"):
             return list(measure_text_loss("encoder", EncoderModel(name=encoder), fit_inputs, ()))
     words = {word for text in fit_inputs for word in text.split()}

@@ -27,7 +27,8 @@ from fedkd.topics.model.network import (
 from fedkd.topics.model.settings import TrainingSettings
 
 LossTerms = dict[str, Tensor]
-VALIDATION_FRACTION, EVAL_BATCH_SIZE = 0.1, 1024
+VALIDATION_FRACTION = 0.1
+EVAL_BATCH_SIZE = 1024
 ADAM_BETAS = (0.99, 0.99)  # As in the original implementation.
 Objective = Callable[
     [TopicNetwork, ForwardOutput, SparseBowBatch, Tensor], tuple[Tensor, LossTerms]
@@ -82,18 +83,21 @@ def train_network(
         ModelError: If the input dimensions do not match the network or the loss is not finite.
     """
     check_documents(network, documents)
-    train_indices, validation = np.arange(len(documents)), None
+    train_indices = np.arange(len(documents))
+    validation = None
     if len(documents) < 2:
         raise DataError("Training a topic model needs at least 2 documents.", key="documents")
     if settings.patience is not None:
         train_indices, val_indices = train_val_split(len(documents), VALIDATION_FRACTION, seed)
         validation = documents.select(val_indices)
-    count, batch = len(train_indices), min(settings.batch_size, len(train_indices))
+    count = len(train_indices)
+    batch = min(settings.batch_size, len(train_indices))
     size = count - count % batch
     epochs = max(settings.epochs, math.ceil(settings.min_steps * batch / size))
     rng = np.random.default_rng(seed)
     with on_device(network) as device, fork_rng(seed, device), Progress(progress, epochs) as bar:
-        rate, fused = settings.learning_rate, device.type in ("cpu", "cuda", "mps")
+        rate = settings.learning_rate
+        fused = device.type in ("cpu", "cuda", "mps")
         optimizer = torch.optim.Adam(network.parameters(), rate, ADAM_BETAS, fused=fused)
         name = progress, type(network), network.config, settings, seed, count
         checkpoint = Checkpoint(name, network, optimizer)
@@ -107,7 +111,8 @@ def train_network(
             if validation is not None and settings.patience is not None:
                 loss = validation_loss(network, validation, seed)
                 if loss < best[0] or not weights:
-                    best, weights = (loss, epoch), copy_weights(network)
+                    best = (loss, epoch)
+                    weights = copy_weights(network)
                 if epoch - best[1] >= settings.patience:
                     break
             checkpoint.save((history, best, weights, rng.bit_generator.state))
@@ -123,7 +128,8 @@ def _train_epoch(
     optimizer: torch.optim.Optimizer,
 ) -> dict[str, float]:
     """Take a step for each row of document indices in ``order``; return the mean loss terms."""
-    like, sums = network.train().first_bias, dict[str, Tensor]()
+    like = network.train().first_bias
+    sums: dict[str, Tensor] = {}
     batches = documents.select(order.ravel()).batches(order.shape[1], like.dtype, like.device)
     for indices, (_, bags, vectors) in zip(torch.from_numpy(order), batches, strict=True):
         loss, terms = objective(network, network(bags, vectors), bags, indices)
@@ -142,7 +148,8 @@ def _train_epoch(
 @torch.no_grad()
 def validation_loss(network: TopicNetwork, documents: DocumentInputs, seed: int) -> float:
     """Return the mean negative ELBO per document in eval mode, sampling latents with ``seed``."""
-    like, total = network.eval().first_bias, 0.0
+    like = network.eval().first_bias
+    total = 0.0
     with fork_rng(seed, like.device):
         for span, bags, vectors in documents.batches(EVAL_BATCH_SIZE, like.dtype, like.device):
             indices = torch.arange(span.start, span.stop)
