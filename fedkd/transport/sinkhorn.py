@@ -80,7 +80,7 @@ def attach_gradient(a: Tensor, value: Tensor | float, gradient: Tensor) -> Tenso
 
     Args:
         a: The tensor to differentiate by, shape (batch_size, num_classes).
-        value: The value of the loss.
+        value: The loss, a scalar.
         gradient: Its gradient, with the shape of ``a``.
     """
     surrogate = torch.dot(a.reshape(-1), gradient.reshape(-1))
