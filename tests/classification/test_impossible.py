@@ -146,3 +146,10 @@ def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
     assert forecast["seed_cost"] == pytest.approx({"count": 50, "epsilon": per_seed}, abs=0.1)
     code = "shared_budget" if backend == "remote" else "separate_budgets"
     assert forecast[code]["epsilon"] == pytest.approx(total, abs=0.1)
+
+
+@pytest.mark.parametrize("mechanism", ["prototypes", "none"])
+def test_single_round_conflicts_with_nothing(mechanism: str) -> None:
+    privacy = {"mechanism": {"name": mechanism}, "epsilon": None if mechanism == "none" else 1}
+    rounds = {"count": 1, "samples_per_round": 4, "early_stopping": {"metric": "coherence"}}
+    assert plan(privacy=privacy, rounds=rounds).releases == plan(privacy=privacy).releases

@@ -185,7 +185,7 @@ class Scenario(BaseConfig):
         conflicts: dict[str, object] = {
             "teacher.override": self.teacher.override,
             "labels.override": self.labels.override,
-            "rounds": rounds and (rounds.count > 1 or rounds.samples_per_round),
+            "rounds": rounds and rounds.count > 1,
             "adversary": self.adversary,
             "server.pretrain_teachers": self.server and self.server.pretrain_teachers,
             "aggregation.robust": any(table.robust != "none" for table in tables),
