@@ -66,13 +66,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
             {"name": "knot", "objective": "sum", "solver": "geomloss_compat", "weights": "norm"},
             {"name": "knot", "objective": "sum", "weights": "bias"},
             {"name": "knot", "objective": "sum", "weights": "entropy"},
-            *(
-                {"name": name}
-                for name in (
-                    *("cross-entropy", "kd", "dkd", "dist"),
-                    *("symmetric-kl", "feddf", "ds-fl"),
-                )
-            ),
+            *({"name": name} for name in ("cross-entropy", "kd", "symmetric-kl", "feddf", "ds-fl")),
         ],
     },
     "embeddings": {
@@ -88,7 +82,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "method": [
             *({"name": "lelp", "display_name": d, "split_at": d} for d in ("client", "server")),
             {"name": "lelp", "display_name": "joint", "objective": "joint", "beta": 1.0},
-            *({"name": name} for name in ("embedding-distillation", "fitnet", "vid", "rkd", "crd")),
+            {"name": "embedding-distillation"},
         ],
     },
     "secure": {

@@ -7,13 +7,10 @@ from typing import Annotated, Any, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationInfo, field_validator
 
-from fedkd._utils.files import MAX_NAME_LENGTH
-from fedkd._utils.validation import NAME_PATTERN
 from fedkd.errors import ScenarioError, closest
 
 PositiveInt = Annotated[int, Field(ge=1)]
 PositiveFloat = Annotated[float, Field(gt=0)]
-FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=MAX_NAME_LENGTH)]
 Fraction = Annotated[float, Field(gt=0, lt=1)]
 ClientKeys = tuple[StrictInt | str, ...]  # client indices or names
 

@@ -13,7 +13,7 @@ from onnxruntime import InferenceSession
 from fedkd._utils import text as text_module
 from fedkd._utils.text import TOKEN, alphabetic_words, normalize, normalize_text, tokenize
 from fedkd.app.report.parts import render_template
-from fedkd.data.augmentation import domain_auc
+from fedkd.data.domain_shift import domain_auc
 from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
 from fedkd.topics.config import PreprocessingConfig

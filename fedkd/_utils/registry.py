@@ -12,7 +12,7 @@ import importlib.util
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from importlib import metadata
 from pathlib import Path
 from pkgutil import resolve_name
@@ -50,12 +50,14 @@ class Registry(Generic[T]):
         base: Base class of all registered classes.
         builtin_paths: The ``"module:Class"`` path of each built-in class, by name.
         key: Field that declares the name, as in ``name: Literal["majority"] = "majority"``.
+        hints: Advice for names that are no longer built in.
     """
 
     package: str
     base: type[T]
     builtin_paths: Mapping[str, str]
     key: str = "name"
+    hints: Mapping[str, str] = field(default_factory=dict)
 
     def find(self, name: str) -> type[T] | None:
         """Return the class registered under ``name``, or None if there is none.
@@ -95,8 +97,8 @@ class Registry(Generic[T]):
                 key=key,
                 value=name,
                 code="unknown_name",
-                suggestion=suggest(name, self.names()),
-                hint=f"Available {noun}s: {', '.join(self.names())}.",
+                suggestion=None if name in self.hints else suggest(name, self.names()),
+                hint=self.hints.get(name, f"Available {noun}s: {', '.join(self.names())}."),
             )
         return kind
 

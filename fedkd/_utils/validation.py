@@ -7,14 +7,16 @@ import tomllib
 from collections.abc import Collection, Iterable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from pydantic_core import ErrorDetails
 
+from fedkd._utils.files import MAX_NAME_LENGTH
 from fedkd.errors import ScenarioError, StructuredError, closest
 
 NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
+FolderName = Annotated[str, Field(pattern=NAME_PATTERN, max_length=MAX_NAME_LENGTH)]
 _LIST = "a list"
 _TABLE = "a table"
 # Completes "... must be" for each pydantic error type; the fields come from the error's `ctx`.

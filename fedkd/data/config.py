@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, Self
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -28,11 +29,18 @@ class TransferConfig(BaseConfig):
         "sample, up to 8,000, in one-shot runs with at most 100 bow, mlp or sklearn teachers "
         "and no DP or quotas.",
     )
-    num_selected: PositiveInt | None = Field(
-        None,
-        description="Treat the transfer set as a pool: teachers predict all of it, and students "
-        "train on this many samples, those with the highest summed odds for each class.",
-    )
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_pool_selection(cls, table: Any) -> Any:
+        if isinstance(table, Mapping) and "num_selected" in table:
+            raise ScenarioError(
+                "$key was removed, since training on the whole transfer set is more accurate.",
+                key="num_selected",
+                value=table["num_selected"],
+                hint="Delete the key. To limit the number of samples, set `max_samples`.",
+            )
+        return table
 
 
 class ReaderConfig(BaseConfig):

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.array_checks import as_cost, check_literal
-from fedkd.aggregation.functional import Solver, barycenter
+from fedkd.aggregation.functional import Solver, barycenter, merge_label_sets
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
@@ -40,6 +40,7 @@ def knot_loss(
     weights: TensorLike | None = None,
     groups: TensorLike | None = None,
     objective: Objective = "mixture",
+    ce_weight: float | None = None,
     solver: Solver = "auto",
     relative_reg: float = 0.05,
     debias: bool = False,
@@ -65,6 +66,9 @@ def knot_loss(
             :func:`~fedkd.aggregation.merge_label_sets`. A coarse class lies at its group's center.
         objective: ``mixture`` for OT(s, Σ_k w_k p_k), ``sum`` for Σ_k w_k OT(s, p_k), or
             ``barycenter`` for the cross-entropy to the teachers' Wasserstein barycenter.
+        ce_weight: Weight of an added cross-entropy to the teachers' weighted mean, without which
+            a class whose probability approaches 0 never recovers. As in the ``knot`` method, the
+            default is 1 for ``mixture`` and 0 for ``sum``. It suits a largest cost of about 1.
         solver: ``sinkhorn``, ``pot`` for exact transport with POT, or ``auto``, which uses an exact
             closed form for ordinal and uniform costs and Sinkhorn otherwise.
         relative_reg: Sinkhorn's regularization ε, as a fraction of the largest cost.
@@ -79,13 +83,17 @@ def knot_loss(
 
     Example:
         >>> cost = [[0, 1, 2], [1, 0, 1], [2, 1, 0]]
-        >>> knot_loss(torch.zeros(2, 3), [0, 1], cost, reduction="none")
+        >>> knot_loss(torch.zeros(2, 3), [0, 1], cost, ce_weight=0, reduction="none")
         tensor([1.0000, 0.6667])
     """
     check_literal("objective", objective, Objective)
     check_literal("solver", solver, Solver)
     check_literal("reduction", reduction, Reduction)
     check_positive(relative_reg=relative_reg, max_iter=max_iter, tolerance=tolerance)
+    if ce_weight is None:
+        ce_weight = default_ce_weight(objective)
+    if as_float("ce_weight", ce_weight, minimum=0) and objective == "barycenter":
+        raise ArgumentError("$key does not apply to `objective='barycenter'`.", key="ce_weight")
     if groups is not None and objective != "sum":
         raise ArgumentError("$key requires `objective='sum'`.", key="groups")
     logits = as_float("logits", logits)
@@ -101,6 +109,9 @@ def knot_loss(
             center = barycenter(probs, weights, cost=cost, solver=solver, relative_reg=relative_reg)
             losses = tempered_cross_entropy(logits, center, 1.0, "none")
             return reduce(losses.view(batch_shape), reduction).to(device)
+        mean = (weights[:, :, None] * probs).sum(dim=1)
+        if ce_weight and groups is not None:
+            mean = merge_label_sets(probs, groups, weights) * weights.sum(dim=1, keepdim=True)
         if groups is not None:  # A teacher agrees with the student on classes it does not know.
             groups = as_groups(groups, tuple(probs.shape[1:]))
             known, own = torch.tensor(groups >= 0).to(probs), logits.detach().softmax(1)[:, None]
@@ -116,8 +127,20 @@ def knot_loss(
             tolerance=tolerance,
             debias=debias,
         )
-        loss = _transport_loss(transport, logits, probs, weights, reduction).to(device)
-    return loss.view(batch_shape) if reduction == "none" else loss
+        loss = _transport_loss(transport, logits, probs, weights, reduction)
+        if ce_weight:
+            loss = loss + ce_weight * reduce(
+                tempered_cross_entropy(logits, mean, 1.0, "none"), reduction
+            )
+    return (loss.view(batch_shape) if reduction == "none" else loss).to(device)
+
+
+def default_ce_weight(objective: Objective) -> float:
+    """Return the weight of KNOT's cross-entropy term for an objective.
+
+    ``sum`` is the paper's pure loss, whose median-like optimum this term would pull away.
+    """
+    return 1.0 if objective == "mixture" else 0.0
 
 
 def _teachers(

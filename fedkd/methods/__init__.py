@@ -18,22 +18,21 @@ METHODS = Registry(
     "fedkd.methods",
     Method,
     {
-        "crd": "fedkd.methods.feature_distillation:CRD",
         "cross-entropy": "fedkd.methods.baselines:CrossEntropy",
-        "dist": "fedkd.methods.dkd_dist:DIST",
-        "dkd": "fedkd.methods.dkd_dist:DKD",
         "ds-fl": "fedkd.methods.baselines:DSFL",
         "embedding-distillation": "fedkd.methods.feature_distillation:EmbeddingDistillation",
         "feddf": "fedkd.methods.baselines:FedDF",
         "fedmd": "fedkd.methods.baselines:FedMD",
-        "fitnet": "fedkd.methods.feature_distillation:FitNet",
         "kd": "fedkd.methods.kd:KD",
         "knot": "fedkd.methods.knot:KNOT",
         "lelp": "fedkd.methods.lelp:LELP",
-        "rkd": "fedkd.methods.feature_distillation:RKD",
         "symmetric-kl": "fedkd.methods.baselines:SymmetricKL",
-        "vid": "fedkd.methods.feature_distillation:VID",
     },
+    hints=dict.fromkeys(
+        ("crd", "dist", "dkd", "fitnet", "rkd", "vid"),
+        "It is now a plugin. Copy examples/extra_methods.py from fedkd's repository, and list the "
+        "file in `plugins`.",
+    ),
 )
 
 

@@ -3,11 +3,12 @@
 Each method adds a loss on the student's last hidden layer, averaged over teachers, to standard
 distillation. Embeddings are standardized per teacher, so ``feature_weight`` is scale-independent.
 Clients release unprojected embeddings, from which, together with the probabilities, the server
-can recover the weights of a teacher's last layer.
+can recover the weights of a teacher's last layer. ``examples/extra_methods.py`` has further losses.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -18,10 +19,8 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import GenericArray
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods import feature_losses
 from fedkd.methods.base import FollowUpMixin, Requirements, Targets
-from fedkd.methods.dkd_dist import LossWeight, TemperatureMethod
-from fedkd.methods.kd import soft_cross_entropy
+from fedkd.methods.kd import LossWeight, TemperatureMethod, soft_cross_entropy
 from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.models.base import Classifier
 from fedkd.models.training.embeddings import last_layer
@@ -66,11 +65,20 @@ class FeatureMethod(TemperatureMethod, FollowUpMixin):
         terms = [
             self.feature_loss(dim, teacher) for teacher in teachers if teacher.isfinite().any()
         ]
-        return feature_losses.MeanOverTeachers(terms, self.feature_weight)
+        return MeanOverTeachers(terms, self.feature_weight)
 
     def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Build the loss (MSE by default) against a teacher's embeddings; missing rows are NaN."""
-        return feature_losses.HintLoss(student_dim, teacher)
+        """Build the loss against one teacher's embeddings, by default the mean squared error.
+
+        Args:
+            student_dim: Size of the student's last hidden layer.
+            teacher: Standardized embeddings, shape (num_samples, dim). Missing rows are NaN.
+
+        Returns:
+            A module that maps student features, shape (batch_size, student_dim), and their
+            transfer set indices, shape (batch_size,), to a scalar.
+        """
+        return HintLoss(student_dim, teacher)
 
 
 class EmbeddingDistillation(FeatureMethod):
@@ -83,61 +91,45 @@ class EmbeddingDistillation(FeatureMethod):
     name: Literal["embedding-distillation"] = "embedding-distillation"
 
 
-class FitNet(FeatureMethod):
-    """FitNets with the last hidden layer as the hint layer (Romero et al., ICLR 2015).
+class MeanOverTeachers(nn.Module):
+    """The mean of per-teacher feature losses, scaled by ``weight``."""
 
-    The student first regresses the teacher embeddings and is then trained by standard
-    distillation. It may forget class-irrelevant features in the second stage.
-    """
+    def __init__(self, terms: Sequence[nn.Module], weight: float) -> None:
+        super().__init__()
+        self.terms = nn.ModuleList(terms)
+        self.weight = weight
 
-    name: Literal["fitnet"] = "fitnet"
-    pretrain_auxiliary = True
-
-
-class VID(FeatureMethod):
-    """Variational information distillation (Ahn et al., CVPR 2019, equation 5).
-
-    Regresses the teacher embeddings with a learned variance per channel. With few classes, many
-    channels only encode the class. They get a low variance but add no information.
-    """
-
-    name: Literal["vid"] = "vid"
-
-    def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Build the Gaussian negative log-likelihood loss for one teacher's embeddings."""
-        return feature_losses.VIDLoss(student_dim, teacher)
+    def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
+        """Return ``weight`` times the mean per-teacher feature loss, or 0 without teachers."""
+        total = sum((term(hidden, indices) for term in self.terms), hidden.new_zeros(()))
+        return total * (self.weight / max(1, len(self.terms)))
 
 
-class RKD(FeatureMethod):
-    """Relational knowledge distillation of distances and angles (Park et al., CVPR 2019).
+class HintLoss(nn.Module):
+    """Mean squared error between linearly projected student features and teacher embeddings."""
 
-    With few classes, distances mostly encode whether two samples share a class. The time and
-    memory of the angle loss are cubic in the batch size.
-    """
+    teacher: Tensor
 
-    name: Literal["rkd"] = "rkd"
-    distance_weight: LossWeight = Field(25.0, description="Weight of the pairwise distance loss.")
-    angle_weight: LossWeight = Field(50.0, description="Weight of the triplet angle loss.")
+    def __init__(self, student_dim: int, teacher: Tensor) -> None:
+        super().__init__()
+        self.projection = nn.Linear(student_dim, teacher.shape[1])
+        self.register_buffer("teacher", teacher, persistent=False)
 
-    def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Build the distance and angle loss for one teacher's embeddings."""
-        return feature_losses.RKDLoss(teacher, self.distance_weight, self.angle_weight)
+    def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
+        """Project the student features and return their regression loss."""
+        student, teacher = select_available(hidden, self.teacher, indices)
+        return self.error(self.projection(student), teacher)
+
+    def error(self, projected: Tensor, teacher: Tensor) -> Tensor:
+        """Return the mean squared error of the projected student features."""
+        return (projected - teacher).square().sum() / max(1, teacher.numel())
 
 
-class CRD(FeatureMethod):
-    """Contrastive representation distillation (Tian et al., ICLR 2020, equations 11 to 19).
-
-    Fixed and in-batch negatives replace the paper's 16,384 memory bank negatives (see
-    :class:`~fedkd.methods.feature_losses.CRDLoss`). With few classes, many negatives share the
-    anchor's class. The paper also relies on data augmentation, which is not used for text.
-    """
-
-    name: Literal["crd"] = "crd"
-    feature_weight: LossWeight = Field(0.8, description="Weight of the contrastive loss.")
-
-    def feature_loss(self, student_dim: int, teacher: Tensor) -> nn.Module:
-        """Build the contrastive loss for one teacher's embeddings."""
-        return feature_losses.CRDLoss(student_dim, teacher)
+def select_available(hidden: Tensor, teacher: Tensor, indices: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the student and teacher features of the samples that have a teacher embedding."""
+    embeddings = teacher[indices.to(teacher.device)].to(hidden.dtype)
+    present = embeddings[:, 0].isfinite()
+    return hidden[present], embeddings[present]
 
 
 def standardize(embeddings: GenericArray) -> Tensor:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Annotated, Literal
 
 import torch
 from pydantic import Field
@@ -19,6 +19,7 @@ from fedkd.methods.baselines import AveragingMethod
 from fedkd.transport.ground_cost import LabelSpace
 
 TEMPERATURE_GRID = (1.0, 2.0, 4.0, 8.0)
+LossWeight = Annotated[float, Field(ge=0)]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,6 +57,16 @@ class ConsensusMethod(AveragingMethod):
         """Average the teachers into positive probabilities, shape (num_samples, num_classes)."""
         mean = mixture if self.class_targets == "mean" else geometric_mean
         return mean(predictions, self.weights)
+
+
+class TemperatureMethod(ConsensusMethod):
+    """Base class for methods that distill the teachers' average at a fixed softmax temperature."""
+
+    temperature: PositiveFloat = Field(4.0, description="Softmax temperature for distillation.")
+
+    def build_targets(self, predictions: Ensemble, space: LabelSpace) -> SoftTargets:
+        """Return the teachers' aggregated soft labels and their temperature-softened version."""
+        return SoftTargets.from_consensus(self.consensus(predictions), self.temperature)
 
 
 class KD(ConsensusMethod, TunableMixin):

@@ -21,6 +21,7 @@ from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import Notice, ScenarioError, rescope_error_key
+from fedkd.losses.knot import default_ce_weight
 from fedkd.methods.base import Method, Requirements, Targets, cross_entropy
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
@@ -167,9 +168,7 @@ class KNOT(Method):
             weights = torch.ones(predictions.num_samples, 1)
         else:
             prepared, weights = self._prepare_teachers(predictions, transport)
-        # Without cross-entropy, a class whose probability approaches 0 never recovers. The `sum`
-        # objective is the paper's pure loss, whose median-like optimum this term would pull away.
-        default = 1.0 if self.objective == "mixture" else 0.0
+        default = default_ce_weight(self.objective)
         return TransportTargets(
             probs=torch.from_numpy(probs),
             transport=transport,

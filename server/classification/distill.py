@@ -17,7 +17,6 @@ from fedkd._utils.cache.keys import digest, fields_except
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.engines.tasks import Task, run_tasks
-from fedkd.app.tasks.classification.transfer import StudentSamples
 from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
@@ -26,6 +25,7 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.methods.transfer import StudentSamples
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import fork_rng, single_thread
@@ -330,9 +330,7 @@ class StudentTrainer:
         return self._inputs[name]
 
     def _transfer_inputs(self, student: Classifier, indices: Int64Array) -> ModelInputs:
-        """Featurize the transfer samples at ``indices``. Most of a pool is never featurized."""
-        if self.samples.num_selected:
-            return as_inputs(student, to_inputs(self.transfer)[indices])
+        """Featurize the transfer samples at ``indices``."""
         inputs = self._featurize(student, "transfer", self.transfer)
         return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
 

@@ -12,7 +12,7 @@ from fedkd.aggregation.robust import AgreementScores, check_variation, compute_a
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
-from fedkd.app.tasks.classification.transfer import StudentSamples
+from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.data.types import to_inputs
 from fedkd.federation.privacy.config import uses_prototypes
 from fedkd.federation.privacy.secure_aggregation.plan import (
@@ -76,7 +76,7 @@ class ClassificationServer:
         columns = data.input_columns or ([data.text_column] if transfer.name == "text" else ())
         trainer = replace(trainer, input_columns=columns)
         num_queries = context.rounds.num_queries(len(transfer))
-        samples = StudentSamples.of(scenario, num_queries, context.manifest.num_augmented)
+        samples = student_samples(scenario, num_queries, context.manifest.num_augmented)
         self.held_out = samples.held_out  # Indices into the samples of a round.
         trainer = replace(trainer, samples=samples, code_version=scenario.run.code_version)
         if held_out := samples.held_out:

@@ -16,13 +16,13 @@ from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import MAX_WEIGHT, fit_instance_weights
 from fedkd.app.experiment.prepare import prepare_run
-from fedkd.app.tasks.classification.transfer import StudentSamples
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import merge_policies
 from fedkd.federation.protocol.encoding import encode
 from fedkd.federation.protocol.release import Release, check_release
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods.transfer import StudentSamples
 from server.classification.round import warn_about_untaught_classes
 from tests.errors import raises
 from tests.system.small import run, small

@@ -92,7 +92,6 @@ VALUES: dict[str, Any] = {
     "*.delimiter": ",",
     "data.max_samples": 120,
     "*max_samples": 28,
-    "*.num_selected": 20,
     "*.samples_per_round": 15,
     "labels.values": [0, 5, 6],
     "labels.coordinates": [[0], [5], [6]],

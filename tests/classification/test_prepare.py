@@ -88,7 +88,7 @@ def test_plan_rejects_noise_too_small_for_the_privacy_budget(name: str) -> None:
 
 
 def test_feature_distillation_requires_hidden_layers() -> None:
-    hidden, methods = {"hidden_size": 8}, [{"name": "fitnet"}]
+    hidden, methods = {"hidden_size": 8}, [{"name": "embedding-distillation"}]
     with raises(ModelError, key="teacher.hidden_size", value=0):
         plan(method=methods, student=hidden)
     with raises(ModelError, key="student.hidden_size", value=0):
@@ -100,7 +100,7 @@ def test_feature_distillation_requires_hidden_layers() -> None:
 @pytest.mark.parametrize(
     ("tables", "key"),
     [
-        ({"method": [{"name": "fitnet"}]}, "teacher.model"),
+        ({"method": [{"name": "embedding-distillation"}]}, "teacher.model"),
         ({"method": [{"name": "knot", "weights": "bias"}]}, "teacher.model"),
         (
             {

@@ -1,4 +1,4 @@
-"""Transfer set augmentation, pool selection and the related warnings."""
+"""Transfer set augmentation and the related warnings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedkd.app.tasks.classification.deployment import server_setup
 from fedkd.app.tasks.classification.plan import plan
 from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.app.tasks.classification.selection import evaluate_students
-from fedkd.app.tasks.classification.transfer import StudentSamples, augment_transfer_set
+from fedkd.app.tasks.classification.transfer import augment_transfer_set, student_samples
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.federation import PublicSets
 from fedkd.data.samples import Samples
@@ -50,7 +50,7 @@ def test_only_training_samples_are_augmented(test_size, stop):
     config = scenario(test_size=test_size)
     texts = augment(config).transfer.text
     teachers = ArrayEnsemble(500, 2, np.ones(1), probs=np.full((500, 1, 2), 0.5))
-    train, val = StudentSamples.of(config, 500, 400).split(teachers)
+    train, val = student_samples(config, 500, 400).split(teachers)
     assert val.tolist() == list(range(8))
     assert {int(w.split("_")[0]) for i in train for w in texts[i].split()} == set(range(8, stop))
     assert augment(config, test=texts[-1:]).transfer.text == texts[:-1]
@@ -73,10 +73,16 @@ def test_default_augmentation_needs_cheap_queries(tables, size, expected):
     assert augment(scenario(**tables), size).num_augmented == expected
 
 
-@pytest.mark.parametrize("key", ["num_augmented", "num_selected"])
-def test_subsampled_rounds_are_refused(key):
-    with raises(ScenarioError, key=f"data.transfer.{key}", value=5):
-        config = scenario(transfer={key: 5}, rounds={"count": 2, "samples_per_round": 50})
+def test_removed_pool_selection_is_refused():
+    with raises(ScenarioError, key="data.transfer.num_selected", value=5, mentions="max_samples"):
+        scenario(transfer={"num_selected": 5})
+
+
+def test_subsampled_rounds_are_refused():
+    with raises(ScenarioError, key="data.transfer.num_augmented", value=5):
+        config = scenario(
+            transfer={"num_augmented": 5}, rounds={"count": 2, "samples_per_round": 50}
+        )
         get_task(config).check(config)
 
 
@@ -89,23 +95,15 @@ def test_deployment_and_plan_match_the_simulation():
     assert on.clients[0].sent_bytes - off.clients[0].sent_bytes >= payload
 
 
-def test_selection_follows_the_weighted_votes_of_each_class():
-    first = np.array([0.99, 0.9, 0.9, 0.2, 0.01])
-    probs = np.stack([first, 1 - first], axis=1)[:, None]
-    weights = np.array([[0.01, 9, 8, 2, 0.01]])
-    teachers = ArrayEnsemble(5, 2, np.ones(1), instance_weights=weights, probs=probs)
-    assert StudentSamples(num_selected=2).split(teachers)[0].tolist() == [1, 3]
-
-
-@pytest.mark.parametrize(("selected", "test_size"), [(None, 0), (150, 0.2)])
-def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, selected, test_size):
+@pytest.mark.parametrize(("test_size", "num_held_out"), [(0, 20), (0.2, 0)])
+def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, test_size, num_held_out):
     histories, fit = [], distill.fit
     monkeypatch.setattr(
         distill, "fit", lambda *a, **k: histories.append(fit(*a, **k)) or histories[-1]
     )
-    config = scenario(tmp_path, {"num_selected": selected}, test_size)
+    config = scenario(tmp_path, test_size=test_size)
     total = run(config).read_manifest().num_transfer
-    assert [history.num_train for history in histories] == [selected or total - 8 - 20]
+    assert [history.num_train for history in histories] == [total - 8 - num_held_out]
     assert histories[0].best_epoch > 0
     metrics = evaluate_students(config, 0, ["transfer/agreement"])["cross-entropy"]
     assert metrics["transfer/agreement"] >= 0.5

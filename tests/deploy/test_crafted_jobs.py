@@ -60,7 +60,7 @@ def test_diverged_teacher_cannot_be_detected_without_paying_for_it(tmp_path):
     outcomes = []
     for rate in (1, 1e18):
         dp = f"privacy.mechanism={{name='dp-sgd', learning_rate={rate}, max_grad_norm={rate}}}"
-        run, public_id = offer(client, PUBLIC, dp, "method=[{name='fitnet'}]")
+        run, public_id = offer(client, PUBLIC, dp, "method=[{name='embedding-distillation'}]")
         ask(client, run, "query.send_consensus", name=name, membership=labels)
         query = {"kind": "embeddings", "name": name, "transfer_id": public_id}
         query |= FULL_EMBEDDINGS.to_fields()

@@ -64,7 +64,7 @@ def test_run_predict_calibrate_and_audit(scenario, tmp_path):
         {"server": {"max_samples": 30, "pretrain_teachers": True}, "method.0.weights": "bias"},
         {"privacy.secure_aggregation": True, "baseline": [{"name": "fedavg", "num_rounds": 1}]},
         {"privacy": {"epsilon": 5000.0, "mechanism": {"name": "pate", "num_teachers": 2}}},
-        {"data.test_size": 0, "data.transfer.num_selected": 20},
+        {"data.test_size": 0},
     ],
 )
 @pytest.mark.slow

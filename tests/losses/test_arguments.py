@@ -40,6 +40,7 @@ INVALID = [
     (knot_loss, "weights", [list(P[:, :, 0])]),
     (knot_loss, "cost", [-COST, 0 * COST, COST[:2], COST * np.nan, np.eye(3), None]),
     (knot_loss, "weights", [[1] * 4, [2, -1], [0, 0], [1, np.nan], torch.ones(1, 4, 2)]),
+    (knot_loss, "ce_weight", [-1, np.nan]),
     (knot_loss, "solver", ["exact"]),
     (knot_loss, "objective", ["mean"]),
     (lelp_loss, "logits", [X.flatten(1), X[:, None]]),
@@ -91,10 +92,10 @@ def test_loss_of_an_empty_batch_is_zero(function, options):
 def test_cached_sinkhorn_solver_survives_inference_mode_and_in_place_cost_matrix_changes():
     logits, cost = X[:, 0].double().requires_grad_(), cost_matrix([0, 2, 7])
     with torch.inference_mode():
-        expected = float(knot_loss(logits, P, cost))
-    knot_loss(logits, P, cost).backward()
+        expected = float(knot_loss(logits, P, cost, ce_weight=0))
+    knot_loss(logits, P, cost, ce_weight=0).backward()
     cost *= 2
-    assert knot_loss(logits, P, cost).item() == pytest.approx(2 * expected)
+    assert knot_loss(logits, P, cost, ce_weight=0).item() == pytest.approx(2 * expected)
 
 
 def test_knot_loss_warns_if_sinkhorn_does_not_converge():

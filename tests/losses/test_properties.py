@@ -107,6 +107,7 @@ def test_knot_loss_matches_pot(solver, case, batch, shape, data):
         cost,
         weights=weights,
         relative_reg=0.3,
+        ce_weight=0,
         reduction=case.reduction,
         **options,
     )
@@ -130,8 +131,22 @@ def test_knot_loss_matches_pot(solver, case, batch, shape, data):
 def test_knot_loss_to_class_indices_is_the_expected_cost(solver, case, batch, num_classes):
     logits, labels = case.leaf(*batch, num_classes), case.rng.integers(num_classes, size=batch)
     cost = case.rng.random((num_classes, num_classes)) * (1 - np.eye(num_classes))
-    loss = knot_loss(logits, labels, cost, solver=solver, tolerance=1e-5, reduction=case.reduction)
+    loss = knot_loss(
+        logits, labels, cost, ce_weight=0, solver=solver, tolerance=1e-5, reduction=case.reduction
+    )
     case.check(loss, (logits.double().softmax(-1) * torch.tensor(cost.T[labels])).sum(-1), logits)
+
+
+@pytest.mark.parametrize(("ce_weight", "expected"), [(None, 1.0), (0.3, 0.3)])
+@property_settings
+@given(cases, batches)
+def test_knot_loss_adds_cross_entropy_with_any_cost(ce_weight, expected, case, batch):
+    logits, labels = case.leaf(*batch, 3), case.rng.integers(3, size=batch)
+    cost, log_probs = cost_matrix([0, 1, 5]), logits.double().log_softmax(-1)
+    loss = knot_loss(logits, labels, cost, ce_weight=ce_weight, reduction=case.reduction)
+    transport = (log_probs.exp() * torch.tensor(cost[labels])).sum(-1)
+    cross_entropy = -(log_probs * torch.tensor(np.eye(3)[labels])).sum(-1)
+    case.check(loss, transport + expected * cross_entropy, logits)
 
 
 @property_settings

@@ -25,6 +25,7 @@ from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.mlp import MLP, MLPClassifier
 from server.classification.distill import StudentTrainer
+from tests.methods.extra import extra
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 
 from .follow_ups import write_follow_ups
@@ -63,6 +64,10 @@ class DeviceClassifier(MLPClassifier):
 SMALL_EPSILON = "knot, in the log domain"
 # Includes every built-in method with default settings, so new methods are covered automatically.
 ALL_METHODS: dict[str, Method] = {name: kind() for name, kind in METHODS.built_in().items()} | {
+    **{
+        kind().name: kind()
+        for kind in (extra.CRD, extra.DIST, extra.DKD, extra.RKD, extra.VID, extra.FitNet)
+    },
     "knot, mixture": KNOT(objective="mixture", ce_weight=0.5),
     "knot, barycenter": KNOT(objective="barycenter"),
     SMALL_EPSILON: KNOT(objective="sum", relative_reg=8e-4),

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from fedkd._utils import registry
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
@@ -15,22 +16,10 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.feature_distillation import (
-    CRD,
-    RKD,
-    VID,
     EmbeddingDistillation,
-    FitNet,
-    standardize,
-)
-from fedkd.methods.feature_losses import (
-    TEMPERATURE,
-    CRDLoss,
     HintLoss,
     MeanOverTeachers,
-    RKDLoss,
-    VIDLoss,
-    pairwise_distances,
-    triplet_angles,
+    standardize,
 )
 from fedkd.methods.kd import KD
 from fedkd.methods.spec import MethodSpec
@@ -39,10 +28,11 @@ from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import fit
 from server.classification.distill import StudentTrainer
+from tests.methods.extra import PLUGIN, extra
 
 NUM_SAMPLES, STUDENT_DIM, TEACHER_DIM = 12, 4, 6
 SPACE = build_label_space(LabelsConfig(), ("no", "yes"))
-KINDS = [EmbeddingDistillation, FitNet, VID, RKD, CRD]
+KINDS = [EmbeddingDistillation, extra.FitNet, extra.VID, extra.RKD, extra.CRD]
 
 
 def normal(*shape: int, seed: int = 0) -> torch.Tensor:
@@ -54,9 +44,9 @@ def feature_losses(teacher: torch.Tensor):
     torch.manual_seed(0)
     return [
         HintLoss(STUDENT_DIM, teacher).double(),
-        VIDLoss(STUDENT_DIM, teacher).double(),
-        RKDLoss(teacher, 25.0, 50.0).double(),
-        CRDLoss(STUDENT_DIM, teacher).double(),
+        extra.VIDLoss(STUDENT_DIM, teacher).double(),
+        extra.RKDLoss(teacher, 25.0, 50.0).double(),
+        extra.CRDLoss(STUDENT_DIM, teacher).double(),
     ]
 
 
@@ -89,7 +79,7 @@ def test_hint_loss_is_zero_for_affinely_related_embeddings():
 
 
 def test_optimal_vid_variance_is_mean_squared_error():
-    criterion = VIDLoss(STUDENT_DIM, normal(NUM_SAMPLES, TEACHER_DIM)).double()
+    criterion = extra.VIDLoss(STUDENT_DIM, normal(NUM_SAMPLES, TEACHER_DIM)).double()
     hidden, indices = normal(NUM_SAMPLES, STUDENT_DIM, seed=1), torch.arange(NUM_SAMPLES)
     assert torch.nn.functional.softplus(criterion.raw_variance)[0].item() == pytest.approx(
         5, abs=1e-4
@@ -106,34 +96,36 @@ def test_optimal_vid_variance_is_mean_squared_error():
 def test_rkd_loss_is_invariant_to_translation_scale_and_rotation():
     teacher = normal(NUM_SAMPLES, STUDENT_DIM)
     transform = torch.linalg.qr(normal(STUDENT_DIM, STUDENT_DIM, seed=4))[0]
-    criterion, indices = RKDLoss(teacher, 25.0, 50.0).double(), torch.arange(NUM_SAMPLES)
+    criterion, indices = extra.RKDLoss(teacher, 25.0, 50.0).double(), torch.arange(NUM_SAMPLES)
     assert criterion(3 * teacher @ transform + 2, indices).item() < 1e-20
     assert criterion(normal(NUM_SAMPLES, STUDENT_DIM, seed=1), indices).item() > 0.1
 
 
 def test_rkd_distances_and_angles_equal_their_definitions():
     points = normal(5, 3)
-    distances, cosine = pairwise_distances(points), triplet_angles(points)
+    distances, cosine = extra.pairwise_distances(points), extra.triplet_angles(points)
     plain = torch.cdist(points, points)
     torch.testing.assert_close(distances, plain / plain[plain > 0].mean())
     first, second = points[0] - points[2], points[4] - points[2]
     expected = first @ second / (first.norm() * second.norm())
     torch.testing.assert_close(cosine[2, 0, 4], expected)
     same = torch.zeros(3, 2, dtype=torch.float64, requires_grad=True)
-    (grad,) = torch.autograd.grad(pairwise_distances(same).sum() + triplet_angles(same).sum(), same)
+    (grad,) = torch.autograd.grad(
+        extra.pairwise_distances(same).sum() + extra.triplet_angles(same).sum(), same
+    )
     assert torch.isfinite(grad).all()
 
 
 def test_crd_loss_matches_per_sample_reference():
     """The NCE loss is −log h for the positive pair plus −log(1 − h) for each negative."""
     teacher, hidden = normal(NUM_SAMPLES, TEACHER_DIM), normal(4, STUDENT_DIM, seed=1)
-    criterion, indices = CRDLoss(STUDENT_DIM, teacher).double(), torch.tensor([1, 4, 6, 7])
+    criterion, indices = extra.CRDLoss(STUDENT_DIM, teacher).double(), torch.tensor([1, 4, 6, 7])
     unit = torch.nn.functional.normalize
     s = unit(criterion.student_projection(hidden), dim=1)
     t = unit(criterion.teacher_projection(teacher), dim=1)
 
     def critic(score, negatives):
-        odds = (score / TEMPERATURE).exp()
+        odds = (score / extra.TEMPERATURE).exp()
         return odds / (odds + negatives / NUM_SAMPLES)
 
     total = 0.0
@@ -206,7 +198,7 @@ def test_feature_methods_equal_vanilla_kd_only_at_zero_feature_weight(trainer, k
 
 
 def test_fitnet_trains_on_hints_first_and_then_without_them(trainer):
-    method = FitNet()
+    method = extra.FitNet()
     student_trainer, predictions = trainer(method)
     student, targets = student_trainer.build_student(), method.build_targets(predictions, SPACE)
     inputs = student.featurize(student_trainer.transfer)
@@ -240,7 +232,9 @@ def test_feature_wrapper_returns_logits_and_penultimate_features(trainer):
     assert wrapper.auxiliary_loss(outputs, indices).item() == 0
 
 
-def test_feature_methods_are_registered_and_request_embeddings():
+def test_feature_methods_are_registered_and_request_embeddings(monkeypatch):
+    monkeypatch.setattr(registry, "_plugins", {})
+    registry.load_plugins([PLUGIN])
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
     methods = parse_methods([MethodSpec(name=name) for name in names])
     assert [m.name for m in methods] == names

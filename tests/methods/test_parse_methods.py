@@ -6,11 +6,13 @@ from typing import Any
 
 import pytest
 
+from fedkd._utils import registry
 from fedkd.errors import ScenarioError
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.methods.spec import MethodSpec
 from tests.errors import raises
+from tests.methods.extra import PLUGIN
 
 
 def specs(*tables: dict[str, Any]) -> list[MethodSpec]:
@@ -19,21 +21,15 @@ def specs(*tables: dict[str, Any]) -> list[MethodSpec]:
 
 def test_registry_lists_all_built_in_methods() -> None:
     assert set(METHODS.built_in()) == {
-        "crd",
         "cross-entropy",
-        "dist",
-        "dkd",
         "ds-fl",
         "embedding-distillation",
         "feddf",
         "fedmd",
-        "fitnet",
         "kd",
         "knot",
         "lelp",
-        "rkd",
         "symmetric-kl",
-        "vid",
     }
 
 
@@ -116,3 +112,12 @@ def test_rejects_invalid_method_tables(
 def test_display_name_disambiguates_duplicate_methods() -> None:
     methods = parse_methods(specs({"name": "knot"}, {"name": "knot", "display_name": "again"}))
     assert [method.key for method in methods] == ["knot/mixture/size", "again"]
+
+
+@pytest.mark.parametrize("name", ["crd", "dist", "dkd", "fitnet", "rkd", "vid"])
+def test_former_built_in_method_points_to_its_plugin(name: str, monkeypatch) -> None:
+    monkeypatch.setattr(registry, "_plugins", {})
+    with raises(ScenarioError, key="method.0.name", value=name, mentions="extra_methods.py"):
+        parse_methods(specs({"name": name}))
+    registry.load_plugins([PLUGIN])
+    assert parse_methods(specs({"name": name}))[0].name == name

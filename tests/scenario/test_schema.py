@@ -51,7 +51,6 @@ def test_valid_keys_at_resolves_list_indices_and_aliases():
         "source",
         "max_samples",
         "num_augmented",
-        "num_selected",
     ]
     assert valid_keys_at(Shape, ["color", "0"]) == ["name"]
     assert valid_keys_at(Shape, ["sides"]) == []

@@ -10,6 +10,7 @@ from flwr.app import Message
 
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
+from fedkd._utils import registry
 from fedkd._utils.files import read_json, read_jsonl, read_rows
 from fedkd.app.experiment.results import predict_arguments
 from fedkd.app.experiment.runner import run_scenario
@@ -26,6 +27,7 @@ from fedkd.models import classifier
 from fedkd.models.training import trainer
 from fedkd.models.training.embeddings import embed, head_weights
 from tests.errors import codes
+from tests.methods.extra import PLUGIN
 from tests.system.small import Recorder, run, small
 
 pytestmark = pytest.mark.slow  # Each test compares several runs.
@@ -267,10 +269,16 @@ def test_lelp_can_release_pseudo_subclasses_learned_during_teacher_training(tmp_
     assert describe_query("subclasses", split, 150) in descriptions
 
 
-def test_feature_distillation_methods_fetch_embeddings_once_and_save_no_extra_layers(tmp_path):
+def test_feature_distillation_methods_fetch_embeddings_once_and_save_no_extra_layers(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(registry, "_plugins", {})
+    registry.load_plugins([PLUGIN])
     names = ["embedding-distillation", "fitnet", "vid", "rkd", "crd"]
     scenario = lelp_scenario(
-        tmp_path, method=[{"name": n, "display_name": n} for n in ["kd", *names]]
+        tmp_path,
+        plugins=[PLUGIN],
+        method=[{"name": n, "display_name": n} for n in ["kd", *names]],
     )
     folder = run(scenario)
     assert set(read_json(folder.result)["methods"]) == {"kd", *names}

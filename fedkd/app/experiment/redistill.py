@@ -28,7 +28,7 @@ from fedkd.federation.privacy.config import uses_prototypes
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
 
 _SERVER_SIDE = re.compile(
-    r"(name|seeds|plugins|student|method|aggregation|topics\.student|data\.transfer\.num_selected"
+    r"(name|seeds|plugins|student|method|aggregation|topics\.student"
     r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
 )
 # What the server had before it trained students, and the simulated clients' ledgers.

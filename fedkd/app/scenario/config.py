@@ -10,6 +10,7 @@ from pydantic import Field, model_validator
 
 from fedkd._utils.registry import plugin_hash
 from fedkd._utils.uploads import local_output_dir
+from fedkd._utils.validation import FolderName
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config_hash import config_hash, with_defaults
@@ -18,7 +19,6 @@ from fedkd.app.scenario.paths import unresolve_paths
 from fedkd.app.scenario.sweep import SweepConfig
 from fedkd.config import (
     BaseConfig,
-    FolderName,
     OverrideConfig,
     unknown_client_error,
 )

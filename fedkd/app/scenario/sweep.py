@@ -14,8 +14,8 @@ from pydantic import (
     model_validator,
 )
 
-from fedkd._utils.validation import translate_errors
-from fedkd.config import BaseConfig, FolderName, PositiveInt
+from fedkd._utils.validation import FolderName, translate_errors
+from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ScenarioError
 
 _UNSWEEPABLE_KEYS = ("name", "seeds", "run", "plugins", "sweep")

@@ -101,7 +101,7 @@ def plan(scenario: Scenario) -> Plan:
             instance_weight_bytes(size, num_classes, run.chunk_size)
             for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
         )
-    queries = _describe_queries(scenario, federation, byte_counts["for the transfer set"])
+    queries = _describe_queries(federation, byte_counts["for the transfer set"])
     if prototypes := uses_prototypes(scenario.privacy):
         byte_counts, queries = {"for class sums": class_sum_bytes(scenario, federation)}, iter(())
     clients = tuple(_plan_clients(scenario, federation, sum(byte_counts.values())))
@@ -155,15 +155,12 @@ def plan(scenario: Scenario) -> Plan:
     )
 
 
-def _describe_queries(scenario: Scenario, data: Federation, num_bytes: int) -> Iterator[PlanItem]:
-    """Describe what augmentation and pool selection cost each client."""
+def _describe_queries(data: Federation, num_bytes: int) -> Iterator[PlanItem]:
+    """Describe what augmentation costs each client."""
     total = len(data.transfer)
     if count := data.num_augmented:
         cost = f"{count} more queries and {format_bytes(num_bytes * count // total)} per client"
         yield "augmented", f"{cost}; disable with `data.transfer.num_augmented = 0`"
-    if selected := scenario.data.transfer.num_selected:
-        cost = f"{total} queries and {format_bytes(num_bytes)} per client"
-        yield "pool", f"{cost}; students train on the top {min(selected, total)} samples"
 
 
 def _describe_server(server: ServerConfig | None, data: ServerDataset | None) -> Iterator[PlanItem]:

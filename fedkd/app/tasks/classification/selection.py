@@ -21,7 +21,7 @@ from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import AGREEMENT_SPECS, METRIC_SPECS
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.transfer import StudentSamples
+from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.data.server_config import SERVER
 from fedkd.data.server_data import ServerDataset
 from fedkd.federation.protocol.encoding import prediction_mask
@@ -111,7 +111,7 @@ def _validation_targets(
     predictions = _read_predictions(folder, len(inputs), sizes)
     if scenario.data.has_test_set:  # otherwise, the run's own evaluation is uncorrected too
         predictions = apply_aggregation_config(predictions, AggregationConfig())
-    samples = StudentSamples.of(scenario, len(inputs), folder.read_manifest().num_augmented)
+    samples = student_samples(scenario, len(inputs), folder.read_manifest().num_augmented)
     covered, indices = samples.split(predictions)
     student: TrainableModel = parse_model(scenario.student, "student")
     student_seed = derive_seed(seed, "server", 0, "student")

@@ -121,7 +121,6 @@ def _check_unsupported_keys(scenario: Scenario, *, deployed: bool) -> None:
         ("data.max_samples", data.max_samples),
         ("data.transfer.source", data.transfer.source),
         ("data.transfer.num_augmented", data.transfer.num_augmented),
-        ("data.transfer.num_selected", data.transfer.num_selected),
         ("data.transfer.from", data.transfer.from_ != "train" and data.transfer.from_),
         ("server", scenario.server and "a table"),
         ("labels.override", labels.override and "a table"),

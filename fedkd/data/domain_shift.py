@@ -1,4 +1,4 @@
-"""Selection of transfer samples from a public pool, and domain shift detection."""
+"""Detection of domain shift between the transfer set and the test set."""
 
 from __future__ import annotations
 
@@ -9,28 +9,10 @@ from sklearn.feature_extraction.text import HashingVectorizer
 from sklearn.linear_model import RidgeClassifier
 from sklearn.model_selection import cross_val_score
 
-from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.text import tokenize
 
 MIN_DOMAIN_SAMPLES = 50
 MAX_DOMAIN_SAMPLES = 500
-
-
-def select_per_class(scores: FloatArray, count: int) -> Int64Array:
-    """Return the sorted indices of ``count`` samples, taking each class's top samples in turn.
-
-    ``scores`` has shape (num_samples, num_classes). Only the ranking within a class matters, so
-    frequent classes cannot crowd out rare ones.
-
-    Example:
-        >>> select_per_class(np.array([[9.0, 0.0], [8.0, 0.1], [0.0, 0.2]]), 2).tolist()
-        [0, 2]
-    """
-    ranks = np.full(len(scores), len(scores))
-    for column in scores.T:
-        order = np.argsort(-column, kind="stable")
-        ranks[order] = np.minimum(ranks[order], np.arange(len(scores)))
-    return np.sort(np.argsort(ranks, kind="stable")[:count])
 
 
 def domain_auc(first: Sequence[str], second: Sequence[str]) -> float:

@@ -1,0 +1,85 @@
+"""Augmentation of a transfer set, and the choice of samples that a student trains and validates on.
+
+The transfer set is ordered: validation samples, other originals, held-out samples (only without a
+test set) and augmented samples. These derive from the second group alone, so nothing leaks.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.seeds import make_rng
+from fedkd.aggregation.ensemble import Ensemble
+from fedkd.aggregation.open_set import known_samples
+from fedkd.data.types.base import Inputs
+from fedkd.models.training.trainer import MIN_VALIDATION_SAMPLES
+
+AUGMENTATION_RATIO, MAX_AUGMENTED = 4, 8000
+MAX_AUGMENTED_TEACHERS = 100  # every teacher predicts, and its client uploads, the extra samples
+MAX_VALIDATION_SAMPLES = 500
+
+
+@dataclass(frozen=True)
+class StudentSamples:
+    """The roles of the transfer samples in student training.
+
+    Attributes:
+        num_val: Number of leading samples reserved for validation, or 0 to split at random.
+        held_out: Samples that stand in for a missing test set.
+    """
+
+    num_val: int = 0
+    held_out: range = range(0)
+
+    @classmethod
+    def of(
+        cls, num_original: int, num_augmented: int, held_out: range = range(0)
+    ) -> StudentSamples:
+        """Assign the roles. ``num_original`` counts neither held-out nor augmented samples."""
+        if not num_augmented:
+            return cls(0, held_out)
+        # Not the student's validation_fraction: releases must stay valid for any other student.
+        num_val = max(num_original // 20, min(MIN_VALIDATION_SAMPLES, num_original // 4))
+        return cls(min(num_val, MAX_VALIDATION_SAMPLES), held_out)
+
+    def split(self, predictions: Ensemble) -> tuple[Int64Array, Int64Array]:
+        """Return the indices to fit on and those reserved for validation.
+
+        Samples without predictions, and those unknown to every teacher, are in neither.
+        """
+        usable = predictions.read_mask(slice(0, predictions.num_samples)).any(axis=0)
+        indices = np.setdiff1d(np.flatnonzero(usable & known_samples(predictions)), self.held_out)
+        return indices[indices >= self.num_val], indices[indices < self.num_val]
+
+
+def default_num_augmented(num_samples: int) -> int:
+    """Return the number of samples to add to a transfer set if its teachers are cheap to query."""
+    return min(AUGMENTATION_RATIO * num_samples, MAX_AUGMENTED)
+
+
+def augmented_samples(
+    inputs: Inputs, count: int, seed: int, *, num_held_out: int = 0, exclude: Inputs | None = None
+) -> Inputs | None:
+    """Generate new samples from the part of a transfer set that students train on.
+
+    Args:
+        inputs: The original transfer set.
+        count: Number of samples to draw. Duplicates are then dropped.
+        seed: Run seed.
+        num_held_out: Number of trailing ``inputs`` that stand in for a missing test set.
+        exclude: Further samples, such as the test set, that no new one may duplicate.
+
+    Returns:
+        The new samples, or None if the input type has no augmentation.
+    """
+    stop = len(inputs) - num_held_out
+    sources = inputs[StudentSamples.of(stop, count).num_val : stop]
+    augmented = sources.augment(count, make_rng(seed, "", 0, "augment"))
+    if augmented is None:
+        return None
+    unique = {key: index for index, key in enumerate(augmented.duplicate_keys())}
+    taken = {*inputs.duplicate_keys(), *(() if exclude is None else exclude.duplicate_keys())}
+    return augmented[[index for key, index in unique.items() if key not in taken]]
