@@ -36,6 +36,7 @@ from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.baselines import CrossEntropy
+from fedkd.methods.training import fit_student
 from fedkd.metrics.intervals import paired_difference
 from fedkd.models import parse_model
 from fedkd.models.determinism import single_thread
@@ -133,7 +134,7 @@ def _accuracies(
         targets = method.build_targets(view, space)
         key = targets.probs.numpy().tobytes()
         if key not in cache:
-            student, _ = trainer.train_student(method, targets, view, space)
+            student, _ = fit_student(method, targets, view, space, trainer.setup)
             y_pred = predict_proba(student, trainer.test).argmax(axis=1)
             cache[key] = round(float((y_pred == y_true).mean()), 4)
         accuracies[rule] = cache[key]

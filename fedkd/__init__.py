@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from fedkd.federation.privacy.mechanisms.base import Mechanism
     from fedkd.methods.base import Method, Requirements
     from fedkd.methods.distillation.api import DistillResult, distill, open_set_odds
+    from fedkd.methods.distillation.augmentation import augment
     from fedkd.models.student import Prediction, Student
 
 __version__ = "0.2.0"
@@ -34,6 +35,7 @@ __all__ = [
     "Scenario",
     "Student",
     "__version__",
+    "augment",
     "distill",
     "load_scenario",
     "load_student",
@@ -48,6 +50,7 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     submod_attrs={
         "app.api": ["load_student", "plan", "redistill", "run"],
         "methods.distillation.api": ["DistillResult", "distill", "open_set_odds"],
+        "methods.distillation.augmentation": ["augment"],
         "app.experiment.results": ["RunResults"],
         "methods.base": ["Method", "Requirements"],
         "federation.privacy.mechanisms.base": ["Mechanism"],

@@ -17,8 +17,12 @@ from sklearn.pipeline import make_pipeline
 from torch import nn
 
 import fedkd
+from fedkd._utils import registry
+from fedkd.losses import cost_matrix
+from fedkd.methods.baselines import DSFL
 from fedkd.methods.knot import KNOT
 from tests.errors import raises
+from tests.methods.extra import PLUGIN
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning:tests")  # one epoch may not help
 
@@ -193,9 +197,76 @@ def test_warns_if_student_predictions_are_constant():
 def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
     cost = pd.DataFrame([[0, 1, 2], [1, 0, 1], [2, 1, 0]], NAMES, NAMES).iloc[[1, 2, 0], [2, 0, 1]]
     student = {"model": network(), "max_steps": 2}
-    result = fedkd.distill(FRAME, X, student, class_names=NAMES, cost=cost)
+    result = fedkd.distill(FRAME, X, student, class_names=NAMES, cost=cost, ce_weight=0)
     gaps = (result.predict(X).probabilities - result.soft_labels).cumsum(axis=1)
     assert result.history.val_loss[-1] == pytest.approx(abs(gaps).sum(axis=1).mean() / 2, abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"method": "ds-fl", "temperature": 0.5},
+        {"method": DSFL, "temperature": 0.5},
+        {"method": DSFL(temperature=0.5)},
+        {"method": DSFL(temperature=9), "temperature": 0.5},
+    ],
+)
+def test_method_is_a_name_class_or_instance_with_options(arguments):
+    assert uncorrected(PROBS, **arguments) == torch.tensor(PROBS / 0.5).softmax(dim=1).numpy()
+
+
+@pytest.mark.parametrize(("name", "options"), [("dkd", {}), ("fitnet", {"embeddings": X})])
+def test_plugin_method_trains_a_module(name, options, monkeypatch):
+    monkeypatch.setattr(registry, "_plugins", {})
+    result = fedkd.distill(PROBS, X, network(), method=name, plugins=[PLUGIN], epochs=30, **options)
+    assert (result.predict(X).probabilities.argmax(axis=1) == Y).mean() > 0.95
+
+
+def test_tuning_leaves_a_module_as_if_the_choice_had_been_given():
+    tuned = fedkd.distill(PROBS, X, network(), method="kd", epochs=3)
+    assert tuned.method.temperature in (1, 2, 4, 8)
+    fixed = fedkd.distill(PROBS, X, network(), method=tuned.method, epochs=3)
+    torch.testing.assert_close(tuned.student.state_dict(), fixed.student.state_dict())
+
+
+def test_lelp_trains_a_module_with_one_output_per_subclass():
+    result = fedkd.distill(PROBS, X, network(3 * 5), method="lelp", embeddings=X, epochs=30)
+    assert (result.predict(X).probabilities.argmax(axis=1) == Y).mean() > 0.95
+
+
+@pytest.mark.parametrize("cost", [None, cost_matrix([0, 1, 2])])
+def test_coarse_teacher_only_moves_the_totals_of_its_classes(cost):
+    teachers = [np.tile([0.3, 0.1, 0.6], (120, 1)), pd.DataFrame({"top": 0.2, "rest": [0.8] * 120})]
+    label_sets = {1: {"rest": ["low", "mid"], "top": "high"}}
+    options = {"class_names": NAMES, "label_sets": label_sets, "cost": cost, "prior_strength": 0}
+    labels = fedkd.distill(teachers, X, epochs=1, **options).soft_labels
+    assert labels == pytest.approx(np.tile([0.45, 0.15, 0.4], (120, 1)), abs=1e-4)  # iterative
+
+
+@pytest.mark.parametrize(("count", "is_augmented"), [(None, True), (0, False), (200, True)])
+def test_scikit_learn_teachers_are_queried_on_augmented_samples(count, is_augmented):
+    result = fedkd.distill(LogisticRegression().fit(X, Y), X, num_augmented=count, epochs=1)
+    assert (result.history.num_train > 250) == is_augmented
+    assert result.soft_labels.shape == (120, 3)
+
+
+def test_augmented_texts_stay_a_dataframe():
+    table = pd.DataFrame({"text": TEXTS, "other": TEXTS[::-1]})
+    augmented = fedkd.augment(table, 50)
+    assert len(augmented.samples) == 120 + augmented.num_augmented > 140
+    pd.testing.assert_frame_equal(augmented.samples[:120], table[["text"]])
+    with raises(ValueError, key="transfer"):  # pairs have no augmentation
+        fedkd.augment(table, input_column=["text", "other"])
+
+
+def test_augmented_table_keeps_its_values_and_dtypes():
+    table = pd.DataFrame({"a": X[:, 0], "b": Y, "zip": [f"0{y}" for y in Y]}, index=range(5, 125))
+    table = table.assign(c=pd.Categorical(NAMES[Y]), d=np.where(Y, X[:, 1], np.nan))
+    augmented = fedkd.augment(table)
+    assert len(augmented.samples) == 120 + augmented.num_augmented > 300
+    pd.testing.assert_frame_equal(augmented.samples[:120], table.reset_index(drop=True))
+    assert all(augmented.samples[name].isin(table[name]).all() for name in table)
+    assert not augmented.samples.duplicated().any()
 
 
 @pytest.mark.parametrize(
@@ -235,6 +306,18 @@ def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
         ("embeddings", {"method": "lelp", "embeddings": X[:5]}),
         ("sizes", {"sizes": [1, 2]}),
         ("lr", {"lr": 0.1}),
+        ("temperature", {"temperature": 2}),
+        ("bias", {"weights": "bias"}),
+        ("robust", {"robust": "median", "objective": "sum"}),
+        ("geometry", {"geometry": "ordinal"}),
+        ("cost", {"cost": np.triu(1 - np.eye(3)), "objective": "barycenter"}),
+        ("splitter", {"method": "lelp", "splitter": "learned", "embeddings": X}),
+        ("head_weights", {"method": "lelp", "embeddings": X, "head_weights": np.eye(3)}),
+        ("num_augmented", {"num_augmented": 10}),
+        ("num_augmented", {"num_augmented": -1, "teachers": pytest.fail}),
+        ("class_names", {"label_sets": {0: {"a": "0"}}}),
+        ("label_sets", {"label_sets": {1: {"a": "low"}}, "class_names": NAMES}),
+        ("label_sets[0]", {"label_sets": {0: {"a": "top"}}, "class_names": NAMES}),
         ("device", {"device": "cuda"}),
         ("robust", {"robust": "krum", "teachers": pytest.fail}),
     ],

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +11,15 @@ import numpy as np
 
 from fedkd._utils.arrays import Float16Array, Float64Array
 from fedkd._utils.files import read_json_or_none
-from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.messages import Fields
-from fedkd.losses.subclass.assignment import project_embeddings, subclass_conditionals
-from fedkd.methods.subclass.query import ALLOWED_QUERIES_FILE, FollowUpQuery, decode_membership
+from fedkd.methods.subclass.query import (
+    ALLOWED_QUERIES_FILE,
+    FollowUpQuery,
+    answer_query,
+    decode_membership,
+)
 from fedkd.models.base import Classifier
 from fedkd.models.training.embeddings import embed, head_weights
 from fedkd.models.training.subclass_distillation import learned_conditionals
@@ -37,14 +39,11 @@ def compute_follow_up(
         Subclass probabilities of shape (num_samples, num_classes, num_subclasses), or embeddings
         of shape (num_samples, embedding_dim).
     """
-    split, membership = query.split, query.membership.astype(np.float64)
+    split = query.split
     if query.kind == "subclasses" and split.splitter == "learned":
         return learned_conditionals(teacher, inputs, split.subclasses, split.beta)
     embeddings, head = embed(teacher, inputs), head_weights(teacher)
-    if query.kind == "embeddings":
-        return project_embeddings(embeddings, head, split)
-    seeded = replace(split, seed=derive_seed(config.seed, "", 0, "subclasses"))
-    return subclass_conditionals(embeddings, head, membership, seeded, config.name)
+    return answer_query(query, embeddings, head, config.name, config.seed)
 
 
 def store_consensus(client: Client, fields: Fields) -> int:

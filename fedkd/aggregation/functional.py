@@ -29,7 +29,7 @@ from fedkd.aggregation.chunks import chunk_slices, iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.label_sets import as_groups, maximize_likelihood
 from fedkd.aggregation.means import mixture, weighted_geometric_mean
-from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS, fit_instance_weights, known_samples
+from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.aggregation.priors import fit_ensemble, tune_prior_strength
 from fedkd.aggregation.robust import RobustEstimator, RobustRule, robust_aggregate
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
@@ -113,10 +113,19 @@ def prepare_teachers(
     return _like(probs, corrected), _like(probs, weights)
 
 
-def known_indices(probs: AnyArray, odds: ArrayLike, class_counts: ArrayLike | None) -> AnyArray:
-    """Return the indices of the samples to train on, given the arguments of :func:`soft_labels`."""
-    ensemble = fit_instance_weights(_with_odds(_ensemble(probs), odds, class_counts))
-    return np.flatnonzero(known_samples(ensemble))
+def as_ensemble(
+    probs: AnyArray, *, sizes: Any, bias: Any, odds: Any, class_counts: Any
+) -> ArrayEnsemble:
+    """Validate the teachers' outputs and wrap them for a distillation method.
+
+    Args:
+        probs: Probabilities, shape (num_samples, num_teachers, num_classes).
+        sizes: Training set sizes, shape (num_teachers,), or None for equal ones.
+        bias: Mean predictions on random inputs, shape (num_teachers, num_classes), or None.
+        odds: Open-set odds, shape (num_samples, num_teachers), or None.
+        class_counts: Samples per class, shape (num_teachers, num_classes), or None.
+    """
+    return _with_odds(_ensemble(probs, sizes, bias=bias), odds, class_counts)
 
 
 def merge_label_sets(probs: ArrayT, groups: ArrayLike, weights: ArrayLike | None = None) -> ArrayT:

@@ -1,6 +1,7 @@
 """Federated distillation in your own Flower app, using only Flower's public API."""
 
+from fedkd.flower.follow_ups import reply_to_follow_up
 from fedkd.flower.replies import reply_with_predictions
 from fedkd.flower.strategy import DistillationStrategy
 
-__all__ = ["DistillationStrategy", "reply_with_predictions"]
+__all__ = ["DistillationStrategy", "reply_to_follow_up", "reply_with_predictions"]

@@ -5,7 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from numbers import Integral
 from typing import Any
 
@@ -14,16 +15,49 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from fedkd._utils.array_checks import as_non_negative, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.types import to_inputs
 from fedkd.errors import ArgumentError, ReleaseError, StructuredError
+from fedkd.methods.distillation.augmentation import unwrap
 from fedkd.methods.distillation.inputs import default_columns, read_inputs
-from fedkd.methods.distillation.teachers import align_classes, as_names, predict_teacher
+from fedkd.methods.distillation.teachers import (
+    align_classes,
+    align_label_set,
+    as_names,
+    predict_teacher,
+)
 
 # Flower displays only the records of its own logger.
 logger = logging.getLogger("flwr.fedkd")
 MAX_COUNT = 10**12
-Reply = tuple[Float32Array, int, AnyArray, AnyArray]
 _CLIENT_APP_RAISED_EXCEPTION = 2  # Flower's error code, which is not in its public API
+
+
+@dataclass(frozen=True)
+class Reply:
+    """A client's validated predictions. The optional arrays are None unless it sent them.
+
+    Attributes:
+        node_id: The sender.
+        probs: Class probabilities, shape (num_samples, num_classes).
+        size: Training set size.
+        odds: Open-set odds, shape (num_samples,).
+        class_counts: Training samples per class, shape (num_classes,).
+        groups: The client's label set, shape (num_classes,), as in ``merge_label_sets``.
+    """
+
+    node_id: int
+    probs: Float32Array
+    size: int
+    odds: AnyArray | None
+    class_counts: AnyArray | None
+    groups: AnyArray | None
+
+    @property
+    def sort_key(self) -> tuple[int, list[bytes]]:
+        """A key that depends on the content but not on the random node ID."""
+        arrays = (self.probs, self.odds, self.class_counts, self.groups)
+        return self.size, [b"" if array is None else array.tobytes() for array in arrays]
 
 
 def reply_with_predictions(
@@ -36,6 +70,7 @@ def reply_with_predictions(
     input_column: str | Sequence[str] = "text",
     odds: Any = None,
     class_counts: Any = None,
+    label_map: Mapping[Any, Any] | None = None,
 ) -> Message:
     """Reply to a :class:`DistillationStrategy` with a model's class probabilities.
 
@@ -43,13 +78,16 @@ def reply_with_predictions(
         message: The message that the ClientApp's ``train`` handler received.
         model: A scikit-learn classifier, a module that returns logits, a function that returns
             probabilities, or any other teacher that ``fedkd.distill`` accepts.
-        transfer: The client's copy of the public transfer set, in the server's order.
+        transfer: The client's copy of the public transfer set, in the server's order. If the
+            server uses ``fedkd.augment``, pass the result of the same call.
         class_names: The server's classes, in the same order, which the model's outputs must follow.
             Named outputs, such as an estimator's ``classes_``, are matched by name instead.
         num_examples: Training set size, sent for weighting. Pass 1 on all clients to hide it.
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
-        odds: The result of ``fedkd.open_set_odds``, to send as instance weights.
-        class_counts: Training samples per class, to send for calibrating ``odds``.
+        odds: The result of ``fedkd.open_set_odds``, shape (num_samples,), as instance weights.
+        class_counts: Training samples per class, shape (num_classes,), to calibrate ``odds``.
+        label_map: If the model has its own classes, the ``class_names`` that each one covers, as in
+            ``{"bad": [1, 2], "good": [4, 5]}``. The server learns this grouping.
 
     Returns:
         A reply with float32 probabilities of shape (num_samples, num_classes). If an argument is
@@ -65,24 +103,35 @@ def reply_with_predictions(
         ...     )
     """
     try:
+        transfer, _ = unwrap(transfer)
         inputs = read_inputs(transfer, default_columns(transfer, input_column), "transfer")
         classes = as_names(class_names, "class_names")
         task = describe_task(inputs, classes)
-        _check_task(message, task)
+        check_task(message, task)
         size = check_count("num_examples", num_examples)
-        probs = align_classes(predict_teacher(model, inputs, transfer, "model"), classes, "model")
-        arrays = ArrayRecord({"probs": Array(probs)})
+        output, arrays = predict_teacher(model, inputs, transfer, "model"), ArrayRecord()
+        if label_map is None:
+            probs = align_classes(output, classes, "model")
+        else:
+            probs, groups = align_label_set(output, classes, label_map, "label_map")
+            arrays["groups"] = Array(np.array(groups))
+        arrays["probs"] = Array(probs)
         for key, value, axis in (("odds", odds, 0), ("class_counts", class_counts, 1)):
             if value is not None:
                 arrays[key] = Array(as_non_negative(key, value, (probs.shape[axis],)))
-    except Exception as error:  # Flower would forward its text, which can quote private data.
-        logger.exception("Could not predict on the transfer set.")
-        where = f" in `{error.key}`" if isinstance(error, StructuredError) and error.key else ""
-        reason = f"{type(error).__name__}{where}. See the client's log."
-        return Message(Error(_CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
+    except Exception as error:
+        return error_reply(message, error)
     metrics = MetricRecord({"num-examples": size})
     content = RecordDict({"arrays": arrays, "metrics": metrics, "task": task})
     return Message(content, reply_to=message)
+
+
+def error_reply(message: Message, error: Exception) -> Message:
+    """Log an exception and reply with only its type, since its text can quote private data."""
+    logger.error("Could not answer the server's request.", exc_info=error)
+    where = f" in `{error.key}`" if isinstance(error, StructuredError) and error.key else ""
+    reason = f"{type(error).__name__}{where}. See the client's log."
+    return Message(Error(_CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
 
 
 def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> ConfigRecord:
@@ -99,23 +148,29 @@ def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> C
 
 
 def read_reply(reply: Message, task: ConfigRecord, shape: tuple[int, int]) -> Reply:
-    """Validate an untrusted reply and return its probabilities, size, odds and class counts."""
-    if reply.has_error():
-        raise ReleaseError("The node failed: $value", value=reply.error.reason, code="client_error")
-    _check_task(reply, task)
-    try:
-        arrays = reply.content.array_records["arrays"]
-        array = arrays["probs"].numpy()
-        odds = arrays["odds"].numpy() if "odds" in arrays else np.ones(shape[0])
-        counts = arrays["class_counts"].numpy() if "class_counts" in arrays else np.zeros(shape[1])
-    except Exception as error:  # NumPy raises many exception types on malformed bytes.
-        raise ReleaseError("$key is missing or not a NumPy array.", key="probs") from error
-    probs = as_non_negative("probs", array, shape).astype(np.float32)
+    """Validate an untrusted reply with probabilities of ``shape`` (num_samples, num_classes)."""
+    check_task(reply, task)
+    probs = as_non_negative("probs", read_array(reply, "probs"), shape).astype(np.float32)
     check_distributions("probs", probs)
     metrics = reply.content.metric_records.get("metrics", MetricRecord())
     size = check_count("num-examples", metrics.get("num-examples"))
-    odds = as_non_negative("odds", odds, shape[:1])
-    return probs, size, odds, as_non_negative("class_counts", counts, shape[1:])
+    sent = reply.content.array_records["arrays"]
+    odds = counts = groups = None
+    if "odds" in sent:
+        odds = as_non_negative("odds", read_array(reply, "odds"), shape[:1])
+    if "class_counts" in sent:
+        counts = as_non_negative("class_counts", read_array(reply, "class_counts"), shape[1:])
+    if "groups" in sent:
+        (groups,) = as_groups(read_array(reply, "groups")[None], (1, shape[1]))
+    return Reply(reply.metadata.src_node_id, probs, size, odds, counts, groups)
+
+
+def read_array(message: Message, key: str) -> AnyArray:
+    """Decode an array of an untrusted message, or raise ``ReleaseError``."""
+    try:
+        return message.content.array_records["arrays"][key].numpy()
+    except Exception as error:  # NumPy raises many exception types on malformed bytes.
+        raise ReleaseError("$key is missing or not a NumPy array.", key=key) from error
 
 
 def check_count(key: str, value: object) -> int:
@@ -126,7 +181,12 @@ def check_count(key: str, value: object) -> int:
     return int(value)
 
 
-def _check_task(message: Message, task: ConfigRecord) -> None:
+def check_task(message: Message, task: ConfigRecord) -> None:
+    """Raise ``ReleaseError`` if a message is an error, or is about other classes or samples."""
+    if message.has_error():
+        raise ReleaseError(
+            "The node failed: $value", value=message.error.reason, code="client_error"
+        )
     received = message.content.config_records.get("task", ConfigRecord())
     for key, expected in task.items():
         if received.get(key) != expected:

@@ -8,7 +8,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
-from typing import Any
+from inspect import getfullargspec
+from typing import Any, TypeVar
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -17,24 +18,45 @@ from flwr.serverapp.strategy import Result, Strategy
 from torch import nn
 
 from fedkd._utils.array_checks import as_array
+from fedkd._utils.arrays import AnyArray
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredError
+from fedkd.flower.follow_ups import follow_up_request, missing_answer, read_follow_up
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
+from fedkd.methods import Method, needs_bias
 from fedkd.methods.distillation.api import DistillResult, distill
+from fedkd.methods.distillation.augmentation import AugmentedSet, unwrap
 from fedkd.methods.distillation.inputs import default_columns, read_inputs
+from fedkd.methods.distillation.options import parse_method
 from fedkd.methods.distillation.students import parse_student
 from fedkd.methods.distillation.teachers import as_names
+from fedkd.methods.subclass.query import FollowUpQuery
 
 TRIAL_SAMPLES = 16
+# Arguments of `distill` that describe the teachers.
+FROM_REPLIES = (
+    "sizes",
+    "bias",
+    "odds",
+    "class_counts",
+    "label_sets",
+    "embeddings",
+    "head_weights",
+    "follow_up",
+)
+T = TypeVar("T")
 
 
 class DistillationStrategy(Strategy):
     """Train a student on the clients' predictions for public data (Guha et al., 2019).
 
-    Each round queries all connected nodes and passes the valid replies to ``fedkd.distill``.
+    Each round queries all connected nodes and passes the valid replies to ``fedkd.distill``. For
+    LELP and feature distillation, it then sends those nodes a ``query`` message, which they answer
+    with :func:`reply_to_follow_up`.
 
     Args:
-        transfer: Public texts, an array of shape (num_samples, ...), a DataFrame or a Dataset.
+        transfer: Public texts, an array of shape (num_samples, ...), a DataFrame, a Dataset or
+            the result of ``fedkd.augment``.
         student: A built-in model type or a module that is trained in place, as in ``distill``.
         class_names: Classes in the order of the student's outputs.
         min_replies: Minimum number of valid replies per round.
@@ -44,10 +66,11 @@ class DistillationStrategy(Strategy):
 
     Attributes:
         distilled: The ``DistillResult`` of the last completed round, or None before the first.
-        failures: The error of each node that did not contribute to the last round, by node ID.
+        failures: The error of each node with a missing or invalid reply in the last round, by node
+            ID. If only its follow-up failed, its predictions were still used.
 
     Raises:
-        ValueError: If ``distill`` rejects an argument or needs more than class probabilities.
+        ValueError: If ``distill`` rejects an argument, or needs something that clients do not send.
         TypeError: If the transfer set or the student has an unsupported type.
 
     Example:
@@ -68,34 +91,37 @@ class DistillationStrategy(Strategy):
         input_column: str | Sequence[str] = "text",
         **options: Any,
     ) -> None:
-        per_teacher = ("sizes", "bias", "embeddings", "odds", "class_counts")
-        for key, value in options.items():
-            if key in per_teacher or str(value) in ("lelp", "bias"):
-                message = "Unsupported $key: per-teacher values only come from the replies."
-                raise ArgumentError(message, key=key)
+        method = _check_options(options)
+        self._needs = method.requirements
         self.min_replies = check_count("min_replies", min_replies)
         self.min_available_nodes = check_count("min_available_nodes", min_available_nodes)
         self.distilled: DistillResult | None = None
         self.failures: dict[int, StructuredError] = {}
+        transfer, num_augmented = unwrap(transfer)
         input_column = default_columns(transfer, input_column)
         inputs = read_inputs(transfer, input_column, "transfer")
         classes = as_names(class_names, "class_names")
         self._task, self._shape = describe_task(inputs, classes), (len(inputs), len(classes))
         self._node_ids: list[int] = []
+        self._grid: Grid | None = None
         self._timeout = 3600.0
         inputs = transfer if isinstance(transfer, Inputs) else inputs
         config, *_ = parse_student(student, inputs, input_column, epochs=options.get("epochs"))
         self._model = config.model
+        if isinstance(self._model, nn.Module) and not self._needs.one_output_per_class:
+            message = f"$key must be built in for {method.name}, which has outputs for each reply."
+            raise ArgumentError(message, key="student", hint="Use a model type such as 'mlp'.")
         options |= {"class_names": classes, "input_column": input_column}
-        self._distill = partial(distill, transfer=inputs, student=student, **options)
+        transfer = AugmentedSet(inputs, num_augmented)
+        self._distill = partial(distill, transfer=transfer, student=student, **options)
         # A short trial rejects invalid options before any client trains its teacher.
         sample = inputs[:TRIAL_SAMPLES]
         uniform = np.full((len(sample), len(classes)), 1 / len(classes))
+        trial: dict[str, Any] = {"transfer": sample, "student": deepcopy(student), "epochs": 1}
+        if self._needs.follow_ups:
+            trial["follow_up"] = lambda query: [missing_answer(query)]
         with warnings.catch_warnings(action="ignore"):
-            self._distill(teachers=[uniform], transfer=sample, student=deepcopy(student), epochs=1)
-        if options.get("robust", "none") != "none" and "max_client_weight" not in options:
-            message = "`robust` requires $key, or one client can overstate its size and dominate."
-            raise ArgumentError(message, key="max_client_weight", hint="Try 1 / num_clients.")
+            self._distill(teachers=[uniform], **trial)
 
     def start(  # noqa: PLR0917 (Flower's signature)
         self,
@@ -140,7 +166,9 @@ class DistillationStrategy(Strategy):
         while len(nodes := sorted(grid.get_node_ids())) < expected and time.monotonic() < deadline:
             logger.info("Waiting for nodes: %d of %d are connected.", len(nodes), expected)
             time.sleep(1)
-        self._node_ids, self.failures = nodes, {}
+        self._grid = grid
+        self._node_ids = nodes
+        self.failures = {}
         self._check_quorum(len(nodes))
         config = ConfigRecord({**config, "server-round": server_round})
         content = RecordDict({"config": config, "task": self._task})
@@ -152,14 +180,13 @@ class DistillationStrategy(Strategy):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord, MetricRecord]:
         """Distill the valid replies, and return the student's weights and the round's metrics."""
-        valid = self._read_replies(replies)
-        self._check_quorum(len(valid))
+        read = partial(read_reply, task=self._task, shape=self._shape)
         # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
-        valid.sort(key=lambda reply: (reply[1], reply[0].tobytes(), reply[2].tobytes()))
-        probs, sizes, odds, counts = zip(*valid, strict=True)
-        weights: dict[str, Any] = {"odds": np.stack(odds, axis=1), "class_counts": np.stack(counts)}
-        weights = weights if np.ptp(odds) or np.any(counts) else {}
-        self.distilled = self._distill(teachers=probs, sizes=sizes, **weights)
+        valid = sorted(self._read(replies, self._node_ids, read).values(), key=lambda r: r.sort_key)
+        arguments = _teacher_arguments(valid)
+        if self._needs.follow_ups:
+            arguments["follow_up"] = partial(self._follow_up, [reply.node_id for reply in valid])
+        self.distilled = self._distill(**arguments)
         metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})
         return _weights(self.distilled._classifier.model.module), metrics
 
@@ -176,19 +203,35 @@ class DistillationStrategy(Strategy):
         """Log the size of the transfer set."""
         logger.info("\t└──> Transfer set: %d samples, %d classes", *self._shape)
 
-    def _read_replies(self, replies: Iterable[Message]) -> list[Reply]:
-        by_node, valid = defaultdict(list), []
+    def _follow_up(self, nodes: Sequence[int], query: FollowUpQuery) -> list[AnyArray]:
+        """Send a query to the nodes that made predictions, and return their answers in order."""
+        assert self._grid is not None, "set by configure_train"
+        content = follow_up_request(query, self._task)
+        messages = [Message(content, node, "query") for node in nodes]
+        replies = self._grid.send_and_receive(messages, timeout=self._timeout)
+        min_dim = self._needs.min_embedding_dim
+        answers = self._read(
+            replies, nodes, lambda reply: read_follow_up(reply, self._task, query, min_dim)
+        )
+        return [answers[node] if node in answers else missing_answer(query) for node in nodes]
+
+    def _read(
+        self, replies: Iterable[Message], nodes: Sequence[int], read: Callable[[Message], T]
+    ) -> dict[int, T]:
+        """Return the valid replies by node, record the failures and check the quorum."""
+        by_node, valid = defaultdict(list), {}
         for reply in replies:
             by_node[reply.metadata.src_node_id].append(reply)
-        for node in self._node_ids:
+        for node in nodes:
             try:
                 if (count := len(by_node[node])) != 1:
                     message = "Expected one reply, but received $value."
                     raise ReleaseError(message, value=count, code="reply_count")
-                valid.append(read_reply(by_node[node][0], self._task, self._shape))
+                valid[node] = read(by_node[node][0])
             except StructuredError as error:
                 self.failures[node] = error
-                logger.warning("Skipping node %d. %s", node, error)
+                logger.warning("Skipping the reply of node %d. %s", node, error)
+        self._check_quorum(len(valid))
         return valid
 
     def _check_quorum(self, count: int) -> None:
@@ -196,6 +239,53 @@ class DistillationStrategy(Strategy):
             message = f"$key is $value, but the number of usable nodes is {count}."
             hint = " ".join(f"Node {node}: {error}" for node, error in self.failures.items())
             raise QuorumError(message, key="min_replies", value=self.min_replies, hint=hint)
+
+
+def _check_options(options: Mapping[str, Any]) -> Method:
+    """Refuse the arguments of ``distill`` that do not work with clients; return the method."""
+    for key in options:
+        if key in FROM_REPLIES:
+            message = "Unsupported $key: per-teacher values only come from the replies."
+            raise ArgumentError(message, key=key)
+    if count := options.get("num_augmented"):
+        message = "Unsupported $key: clients must predict the augmented samples too."
+        hint = "Pass `fedkd.augment(transfer)` as the transfer set of the server and all clients."
+        raise ArgumentError(message, key="num_augmented", value=count, hint=hint)
+    names = getfullargspec(distill).kwonlyargs
+    settings = {key: value for key, value in options.items() if key not in names}
+    method, aggregation = parse_method(
+        options.get("method", "knot"),
+        settings,
+        plugins=options.get("plugins", ()),
+        other_names=names,
+    )
+    if needs_bias([method], aggregation):
+        key = "weights" if method.weights == "bias" else "prior_correction"
+        raise ArgumentError(
+            "$key cannot be $value, since clients send no bias.", key=key, value="bias"
+        )
+    given = {*settings, *(method.aggregation.model_fields_set if method.aggregation else ())}
+    if aggregation.robust != "none" and "max_client_weight" not in given:
+        message = "`robust` requires $key, or one client can overstate its size and dominate."
+        raise ArgumentError(message, key="max_client_weight", hint="Try 1 / num_clients.")
+    return method
+
+
+def _teacher_arguments(replies: Sequence[Reply]) -> dict[str, Any]:
+    """Convert the replies to arguments of ``distill``."""
+    num_samples, num_classes = replies[0].probs.shape
+    arguments: dict[str, Any] = {
+        "teachers": [reply.probs for reply in replies],
+        "sizes": [reply.size for reply in replies],
+        "label_sets": {k: r.groups for k, r in enumerate(replies) if r.groups is not None},
+    }
+    if any(reply.odds is not None or reply.class_counts is not None for reply in replies):
+        odds = [np.ones(num_samples) if r.odds is None else r.odds for r in replies]
+        counts = [
+            np.zeros(num_classes) if r.class_counts is None else r.class_counts for r in replies
+        ]
+        arguments |= {"odds": np.stack(odds, axis=1), "class_counts": np.stack(counts)}
+    return arguments
 
 
 def _weights(module: nn.Module) -> ArrayRecord:

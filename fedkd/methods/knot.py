@@ -20,7 +20,7 @@ from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
 from fedkd.config import PositiveFloat, PositiveInt
-from fedkd.errors import Notice, ScenarioError, rescope_error_key
+from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
 from fedkd.losses.knot import default_ce_weight
 from fedkd.methods.base import Method, Requirements, Targets, cross_entropy
 from fedkd.transport.base import Transport
@@ -221,6 +221,8 @@ class KNOT(Method):
         return torch.from_numpy(prepared), torch.from_numpy(weights)
 
     def _barycenters(self, predictions: Ensemble, space: LabelSpace) -> Targets:
+        if not np.allclose(space.cost, space.cost.T, atol=1e-3 * space.cost.max()):
+            raise ArgumentError("$key must be symmetric for barycenters.", key="cost")
         cost = torch.as_tensor(space.cost, dtype=torch.float64)
         epsilon = 0.0 if self.solver == "pot" else self.relative_reg * (float(cost.max()) or 1.0)
         with rescope_error_key("epsilon", "relative_reg"):

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from torch import Tensor
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.cache.keys import digest, fields_except
-from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
-from fedkd._utils.seeds import derive_seed
+from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
@@ -23,34 +20,22 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
-from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.methods.base import Method
+from fedkd.methods.training import StudentSetup, student_seed, train_student
 from fedkd.methods.transfer import StudentSamples
-from fedkd.metrics.calibration import negative_log_likelihood
-from fedkd.models import Classifier, TrainableModel, classifier
-from fedkd.models.determinism import fork_rng, single_thread
-from fedkd.models.inputs import ModelInputs, Subset
+from fedkd.models import Classifier, TrainableModel
+from fedkd.models.determinism import single_thread
+from fedkd.models.inputs import ModelInputs
 from fedkd.models.serialization import HISTORY_FILE
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
-from fedkd.models.training.calibration import calibrate, fold_temperature
+from fedkd.models.training.calibration import calibrate
 from fedkd.models.training.checkpoints import checkpointing
-from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import (
     History,
-    LossFunction,
-    as_inputs,
-    fit,
-    mean_loss,
     predict_proba,
-    reindex,
-    train_val_split,
 )
 from fedkd.transport.ground_cost import LabelSpace
 
 from .subclass_view import write_subclasses
-
-TUNING_FRACTION = 0.25
-
 
 Record = tuple[str, Mapping[str, Any]]
 
@@ -112,6 +97,22 @@ class StudentTrainer:
         """The settings and data that all students depend on."""
         return fields_except(self, "folder", "previous_round", "_inputs")
 
+    @property
+    def setup(self) -> StudentSetup:
+        """The model and data of this round's students."""
+        return StudentSetup(
+            self.model,
+            len(self.class_names),
+            self.transfer,
+            student_seed(self.seed, self.folder.round or 0),
+            samples=self.samples,
+            fit_inputs=self.fit_inputs,
+            validation=self.validation,
+            init_from=self.init_from,
+            cache_dir=self.folder.cache.root,
+            features=self._inputs,
+        )
+
     def distill_all(
         self,
         methods: Sequence[Method],
@@ -149,26 +150,28 @@ class StudentTrainer:
         self.folder.log(
             "events", {"event": "targets", "method": method.key, "prior_strength": strength}
         )
-        tuned = self.tune(method, predictions, space)
-        targets = checked_targets(tuned, predictions, space)
+        setup = self.setup
+        trained = train_student(method, predictions, space, setup)
+        if scores := trained.tuning_scores:
+            record = {"event": "chosen", "method": method.key, "candidate": int(np.argmin(scores))}
+            self.folder.log("events", record | {"scores": ", ".join(f"{s:.4f}" for s in scores)})
         write_subclasses(
             self.folder,
             method.key,
-            targets,
+            trained.targets,
             class_names=self.class_names,
             clients=predictions.clients,
             texts=to_inputs(self.transfer).as_text(),
         )
-        student, history = self.train_student(tuned, targets, predictions, space)
         with single_thread():
-            student, temperature = self._calibrate(method, student)
-            probs = predict_proba(student, self._featurize(student, "test", self.test))
+            student, temperature = self._calibrate(method, trained.classifier)
+            probs = predict_proba(student, setup.featurize(student, "test", self.test))
         student.save(folder, self.class_names)
         InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
-        self._log_history(method, folder, history, temperature)
-        for warning in (*targets.warnings, *history.warnings):
+        self._log_history(method, folder, trained.history, temperature)
+        for warning in trained.warnings:
             self.folder.warn(Notice(f"{method.key}: {warning}", code=getattr(warning, "code", "")))
-        if not (history.best_epoch or history.head_fitted) and self.init_from is None:
+        if not trained.improved and self.init_from is None:
             message = (
                 f"The {method.key} student is untrained: no epoch improved the validation loss. "
                 "The soft labels may be too few, uniform or noisy. Try a larger transfer set."
@@ -180,159 +183,13 @@ class StudentTrainer:
         """Apply temperature scaling if there is calibration data; return (student, temperature)."""
         if self.calibration_set is None:
             return student, 1.0
-        inputs = self._featurize(student, "validation", self.calibration_set.inputs)
+        inputs = self.setup.featurize(student, "validation", self.calibration_set.inputs)
         try:
             return calibrate(student, inputs, self.calibration_set.label)
         except ModelError as error:
             message = f"The {method.key} student could not be calibrated. {error}"
             self.folder.warn(Notice(message, code="calibration_failed", method=method.key))
             return student, 1.0
-
-    def tune(self, method: Method, predictions: TeacherPredictions, space: LabelSpace) -> Method:
-        """Return the method's hyperparameter candidate with the lowest validation loss.
-
-        Candidates are scored by cross-entropy at temperature 1: on ``validation`` if set, else on
-        the soft labels of the reserved validation samples or of a quarter of the transfer set.
-        """
-        candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
-        if len(candidates) == 1:
-            return candidates[0]
-        train, val = self.samples.split(predictions)
-        if not len(val):
-            parts = train_val_split(len(train), TUNING_FRACTION, self.student_seed)
-            train, val = (train[part] for part in parts)
-
-        @single_thread()
-        def score(candidate: Method) -> float:
-            targets = checked_targets(candidate, predictions, space)
-            student, _ = self.train_student(candidate, targets, predictions, space, subset=train)
-            if val_loss_fn := self._make_val_loss(student):
-                return val_loss_fn()
-            probs = predict_proba(student, self._transfer_inputs(student, val))
-            consensus = targets.probs.double().numpy()[val]
-            return float(-(consensus * np.log(np.maximum(probs, 1e-12))).sum(axis=1).mean())
-
-        scores = [score(candidate) for candidate in candidates]
-        best = int(np.argmin(scores))
-        self.folder.log(
-            "events",
-            {
-                "event": "chosen",
-                "method": method.key,
-                "candidate": best,
-                "scores": ", ".join(f"{score:.4f}" for score in scores),
-            },
-        )
-        return candidates[best]
-
-    def train_student(
-        self,
-        method: Method,
-        targets: Targets,
-        predictions: TeacherPredictions,
-        space: LabelSpace,
-        subset: Int64Array | None = None,
-    ) -> tuple[Classifier, History]:
-        """Train a new student with the method's loss and auxiliary module, if it has one.
-
-        ``subset`` restricts training and early stopping to these transfer samples, for tuning.
-
-        Returns:
-            The student, with any subclass outputs marginalized, and its training history.
-        """
-        title = f"{'student' if subset is None else 'tuning'} {method.key}"
-        with single_thread():
-            student = self.build_student(targets.layout)
-            device = next(student.module.parameters()).device
-            targets = targets.to(device)
-
-            def loss(logits: Tensor, indices: Tensor) -> Tensor:
-                return method.loss(logits, targets, indices)
-
-            train, val = self.samples.split(predictions) if subset is None else (subset, subset[:0])
-            data = self._transfer_inputs(student, train)
-            val_loss_fn = self._make_val_loss(self._marginalize(student, targets.layout))
-
-            def fit_stage(
-                trained: Classifier,
-                loss: LossFunction,
-                title: str,
-                val_loss_fn: Callable[[], float] | None = val_loss_fn,
-            ) -> History:
-                loss_fn = reindex(loss, train)
-                if val_loss_fn is None and len(val):
-                    inputs, rows = self._transfer_inputs(student, val), np.arange(len(val))
-                    val_loss_fn = partial(mean_loss, trained, inputs, reindex(loss, val), rows)
-                return fit(
-                    trained,
-                    data,
-                    loss_fn,
-                    self.model,
-                    seed=self.student_seed,
-                    progress=title,
-                    retry=self.init_from is None,
-                    val_loss_fn=val_loss_fn,
-                )
-
-            if not isinstance(method, FeatureMethod):
-                history = fit_stage(student, loss, title)
-            else:
-                with fork_rng(derive_seed(self.student_seed, "", 0, "beside")):
-                    auxiliary = method.auxiliary_module(predictions, space, student)
-                wrapper = FeatureDistillationWrapper(student, auxiliary.to(device))
-                if method.pretrain_auxiliary:
-                    fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints", None)
-                    history = fit_stage(student, loss, title)
-                else:
-                    history = fit_stage(wrapper, wrapper.with_auxiliary(loss), title)
-        return self._marginalize(student, targets.layout), history
-
-    @property
-    def student_seed(self) -> int:
-        """Seed for weight initialization and data shuffling."""
-        return derive_seed(self.seed, "server", self.folder.round or 0, "student")
-
-    def build_student(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
-        """Initialize a student with the output heads in ``layout``, or load a warm start."""
-        if self.init_from is not None and layout == DEFAULT_LAYOUT:
-            student = classifier.load_classifier(self.init_from, self.folder.cache.root)
-            # Undo temperature scaling, since a sharpened student would barely learn.
-            history = read_json_or_none(self.init_from / HISTORY_FILE) or {}
-            temperature = history.get("temperature", 1.0)
-            return student if temperature == 1 else fold_temperature(student, 1 / temperature)
-        inputs = self.transfer if self.fit_inputs is None else self.fit_inputs
-        return self.model.build(
-            layout.num_outputs(len(self.class_names)),
-            seed=self.student_seed,
-            public_inputs=inputs,
-            fit_inputs=inputs,
-            cache_dir=self.folder.cache.root,
-        )
-
-    def _make_val_loss(self, student: Classifier) -> Callable[[], float] | None:
-        """Return a function that computes the NLL on the labeled validation set, if any."""
-        if self.validation is None:
-            return None
-        inputs = self._featurize(student, "validation", self.validation.inputs)
-        label = self.validation.label
-        return lambda: negative_log_likelihood(predict_proba(student, inputs), label)
-
-    def _marginalize(self, student: Classifier, layout: OutputLayout) -> Classifier:
-        """Wrap a student to sum its LELP pseudo-subclass probabilities into class probabilities."""
-        if layout == DEFAULT_LAYOUT:
-            return student
-        return MarginalizedClassifier(len(self.class_names), student, layout)
-
-    def _featurize(self, student: Classifier, name: str, inputs: Sequence[Any]) -> ModelInputs:
-        """Featurize texts once for all students, caching the result under ``name``."""
-        if name not in self._inputs:
-            self._inputs[name] = as_inputs(student, inputs)
-        return self._inputs[name]
-
-    def _transfer_inputs(self, student: Classifier, indices: Int64Array) -> ModelInputs:
-        """Featurize the transfer samples at ``indices``."""
-        inputs = self._featurize(student, "transfer", self.transfer)
-        return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
 
     def _log_history(
         self, method: Method, folder: Path, history: History, temperature: float

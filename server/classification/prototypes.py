@@ -130,7 +130,7 @@ def _collect_sums(
 
 def start_from_prototypes(trainer: StudentTrainer, teacher: TeacherPredictions) -> StudentTrainer:
     """Initialize the students with the prototype head, if they are linear on the same features."""
-    head, student = torch.from_numpy(np.load(teacher.folder / HEAD_FILE)), trainer.build_student()
+    head, student = torch.from_numpy(np.load(teacher.folder / HEAD_FILE)), trainer.setup.build()
     layer = output_layer(student.module)
     if layer is None or layer.bias is None or layer.in_features != head.shape[1] - 1:
         return trainer

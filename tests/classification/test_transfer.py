@@ -18,7 +18,7 @@ from fedkd.data.federation import PublicSets
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.errors import ScenarioError
-from server.classification import distill
+from fedkd.methods import training
 from server.classification.result import check_against_local
 from tests.errors import codes, raises
 from tests.system.small import run, small, write_server_csv
@@ -97,9 +97,9 @@ def test_deployment_and_plan_match_the_simulation():
 
 @pytest.mark.parametrize(("test_size", "num_held_out"), [(0, 20), (0.2, 0)])
 def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, test_size, num_held_out):
-    histories, fit = [], distill.fit
+    histories, fit = [], training.fit
     monkeypatch.setattr(
-        distill, "fit", lambda *a, **k: histories.append(fit(*a, **k)) or histories[-1]
+        training, "fit", lambda *a, **k: histories.append(fit(*a, **k)) or histories[-1]
     )
     config = scenario(tmp_path, test_size=test_size)
     total = run(config).read_manifest().num_transfer

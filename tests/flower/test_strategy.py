@@ -10,16 +10,15 @@ import pandas as pd
 import pytest
 import torch
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord
-from flwr.clientapp import ClientApp
 from sklearn.linear_model import LogisticRegression
 from torch import nn
 
 import fedkd
-from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import ArgumentError, QuorumError
 from fedkd.flower import DistillationStrategy, reply_with_predictions
-from server.classification.distill import StudentTrainer
+from server.classification import distill as server
 from tests.errors import assert_error, raises
+from tests.flower import grids
 from tests.system.small import run, small
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")  # students are barely trained
@@ -38,13 +37,7 @@ CLIENTS = list(map(client, PROBS, SIZES))
 
 
 def make_grid(clients=CLIENTS, edit=list):
-    """Return a grid with one node per handler, whose list of replies passes through ``edit``."""
-    app = ClientApp()
-    app.train()(lambda message, context: clients[context.node_config["partition-id"]](message))
-    grid = InlineGrid(app, len(clients), {})
-    send = grid.send_and_receive
-    grid.send_and_receive = lambda messages, timeout: edit(send(messages)) if messages else []
-    return grid
+    return grids.make_grid(clients, edit)
 
 
 def linear():
@@ -68,14 +61,19 @@ def assert_only_last_node_is_skipped(grid, **fields):
 
 @pytest.mark.parametrize("options", [{}, {"robust": "median", "max_client_weight": 0.4}])
 def test_flower_strategy_soft_labels_match_distill_and_scenario_run(options, tmp_path, monkeypatch):
-    calls, train = [], StudentTrainer.train_student
-    monkeypatch.setattr(StudentTrainer, "train_student", lambda *a: calls.append(a) or train(*a))
+    calls, train = [], server.train_student
+
+    def record(*arguments):
+        calls.append((*arguments, train(*arguments)))
+        return calls[-1][-1]
+
+    monkeypatch.setattr(server, "train_student", record)
     clients = {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}}
     run(small(tmp_path, method=[{"name": "cross-entropy"}], clients=clients, aggregation=options))
-    [(trainer, _, targets, stored, _)] = calls
+    [(_, stored, space, setup, trained)] = calls
     probs = [stored.read(k, slice(0, stored.num_samples)) for k in range(3)]
     sizes = stored.client_sizes.astype(int)
-    task = {"transfer": trainer.transfer, "class_names": trainer.class_names}
+    task = {"transfer": setup.transfer, "class_names": space.names}
 
     strategy = DistillationStrategy(**task, **options, epochs=1)
     replies = zip(probs, sizes, stored.odds, stored.class_counts, strict=True)
@@ -84,7 +82,7 @@ def test_flower_strategy_soft_labels_match_distill_and_scenario_run(options, tmp
     )
     weights = {"odds": stored.odds.T, "class_counts": stored.class_counts}
     direct = fedkd.distill(probs, **task, **options, **weights, sizes=sizes, epochs=1)
-    for expected in (targets.probs.numpy(), direct.soft_labels):
+    for expected in (trained.targets.probs.numpy(), direct.soft_labels):
         np.testing.assert_allclose(strategy.distilled.soft_labels, expected, atol=1e-5, rtol=0)
 
 
@@ -103,6 +101,15 @@ def test_flower_strategy_student_matches_distill():
     expected = fedkd.distill(list(PROBS), FEATURES, linear(), sizes=SIZES, **options).student
     torch.testing.assert_close(weights, expected.state_dict())
     assert not torch.equal(weights["weight"], linear().weight)
+
+
+def test_client_with_its_own_label_set_matches_distill():
+    coarse, label_map = PROBS[2] @ [[1, 0], [1, 0], [0, 1]], {"ok": CLASSES[:2], "bad": "high"}
+    strategy = make_strategy()
+    strategy.start(make_grid([*CLIENTS[:2], client(coarse, label_map=label_map)]))
+    options = {"class_names": CLASSES, "sizes": SIZES, "label_sets": {2: label_map}, "epochs": 1}
+    expected = fedkd.distill([*PROBS[:2], coarse], FEATURES, **options).soft_labels
+    np.testing.assert_allclose(strategy.distilled.soft_labels, expected, atol=1e-5)
 
 
 def test_strategy_reads_all_columns_of_a_table_by_default():
@@ -151,6 +158,7 @@ BAD_ARRAYS = [
         *(("arrays", "probs", Array(array)) for array in BAD_ARRAYS),
         ("arrays", "probs", Array("float32", (40, 3), "numpy.ndarray", b"garbage")),
         ("arrays", "probs", None),
+        *(("arrays", "groups", Array(np.array(g))) for g in ([0, 1], [-1] * 3, [0.5] * 3, 1)),
         *(("metrics", "num-examples", n) for n in (0, -1, 1.5, np.nan, 2**62, [1], None)),
         ("task", "class-names", CLASSES[::-1]),
         ("task", "class-names", None),
@@ -256,8 +264,10 @@ def test_built_in_student_learns_from_a_dataframe(tmp_path):
         ("class_names", ["low", "low", "high"]),
         ("student", nn.Linear(4, 2)),
         ("cost", np.ones((2, 2))),
-        ("method", "lelp"),
-        ("weighting", "bias"),
+        ("method", "fedavg"),
+        ("weights", "bias"),
+        ("prior_correction", "bias"),
+        ("num_augmented", 10),
         ("robust", "unknown"),
         ("sizes", SIZES),
     ],

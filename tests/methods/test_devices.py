@@ -15,16 +15,15 @@ from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.data.types import to_inputs
 from fedkd.federation.protocol.predictions import TeacherPredictions
-from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import METHODS, Method
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
+from fedkd.methods.training import StudentSetup, fit_student, student_seed
 from fedkd.models.base import TrainableModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.mlp import MLP, MLPClassifier
-from server.classification.distill import StudentTrainer
 from tests.methods.extra import extra
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 
@@ -95,10 +94,9 @@ def weights(
         predictions = make_predictions(rng.dirichlet(np.ones(len(CLASS_NAMES)), (2, NUM_SAMPLES)))
         write_follow_ups(predictions, follow_up_queries(method, predictions, space), rng)
         inputs = to_inputs([text.split() for text in TEXTS] if student.model == "mlp" else TEXTS)
-        trainer = StudentTrainer(RunDirectory(tmp_path), student, CLASS_NAMES, 0, inputs, inputs)
-        trained, _ = trainer.train_student(
-            method, method.build_targets(predictions, space), predictions, space
-        )
+        setup = StudentSetup(student, len(CLASS_NAMES), inputs, student_seed(0), cache_dir=tmp_path)
+        targets = method.build_targets(predictions, space)
+        trained, _ = fit_student(method, targets, predictions, space, setup)
         return [tensor.detach().cpu().numpy() for tensor in trained.module.state_dict().values()]
 
     return train

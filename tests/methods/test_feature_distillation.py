@@ -12,7 +12,6 @@ from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.data.types import to_inputs
 from fedkd.federation.protocol.predictions import TeacherPredictions
-from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.feature_distillation import (
@@ -23,11 +22,11 @@ from fedkd.methods.feature_distillation import (
 )
 from fedkd.methods.kd import KD
 from fedkd.methods.spec import MethodSpec
+from fedkd.methods.training import StudentSetup, fit_student, student_seed
 from fedkd.models.determinism import fork_rng
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import fit
-from server.classification.distill import StudentTrainer
 from tests.methods.extra import PLUGIN, extra
 
 NUM_SAMPLES, STUDENT_DIM, TEACHER_DIM = 12, 4, 6
@@ -155,10 +154,10 @@ def test_teacher_losses_are_averaged_and_embeddings_standardized():
 
 
 @pytest.fixture
-def trainer(make_predictions, tmp_path):
-    """Return a factory for a student trainer and teacher predictions with random embeddings."""
+def trainer(make_predictions):
+    """Return a factory for a student setup and teacher predictions with random embeddings."""
 
-    def make(method) -> tuple[StudentTrainer, TeacherPredictions]:
+    def make(method) -> tuple[StudentSetup, TeacherPredictions]:
         rng = np.random.default_rng(0)
         rows = to_inputs(rng.normal(size=(60, 5)))
         predictions = make_predictions(rng.dirichlet(np.ones(2), (2, 60)))
@@ -167,8 +166,7 @@ def trainer(make_predictions, tmp_path):
                 values = rng.normal(size=(60, TEACHER_DIM + index)).astype(np.float32)
                 np.save(predictions.folder / client / f"{query.name}.npy", values)
         model = MLP(hidden_sizes=(8,), epochs=3, patience=3)
-        folder = RunDirectory(tmp_path)
-        return StudentTrainer(folder, model, ("no", "yes"), 0, rows, rows), predictions
+        return StudentSetup(model, 2, rows, student_seed(0)), predictions
 
     return make
 
@@ -178,10 +176,10 @@ def weights(student) -> dict[str, torch.Tensor]:
 
 
 def distilled(
-    trainer: StudentTrainer, predictions: TeacherPredictions, method
+    trainer: StudentSetup, predictions: TeacherPredictions, method
 ) -> dict[str, torch.Tensor]:
     targets = method.build_targets(predictions, SPACE)
-    student, _ = trainer.train_student(method, targets, predictions, SPACE)
+    student, _ = fit_student(method, targets, predictions, SPACE, trainer)
     return weights(student)
 
 
@@ -199,10 +197,10 @@ def test_feature_methods_equal_vanilla_kd_only_at_zero_feature_weight(trainer, k
 
 def test_fitnet_trains_on_hints_first_and_then_without_them(trainer):
     method = extra.FitNet()
-    student_trainer, predictions = trainer(method)
-    student, targets = student_trainer.build_student(), method.build_targets(predictions, SPACE)
-    inputs = student.featurize(student_trainer.transfer)
-    with fork_rng(derive_seed(student_trainer.student_seed, "", 0, "beside")):
+    setup, predictions = trainer(method)
+    student, targets = setup.build(), method.build_targets(predictions, SPACE)
+    inputs = student.featurize(setup.transfer)
+    with fork_rng(derive_seed(setup.seed, "", 0, "beside")):
         wrapper = FeatureDistillationWrapper(
             student, method.auxiliary_module(predictions, SPACE, student)
         )
@@ -210,23 +208,23 @@ def test_fitnet_trains_on_hints_first_and_then_without_them(trainer):
         wrapper,
         inputs,
         wrapper.auxiliary_loss,
-        student_trainer.model,
-        seed=student_trainer.student_seed,
+        setup.model,
+        seed=setup.seed,
     )
     loss = lambda logits, indices: method.loss(logits, targets, indices)  # noqa: E731
-    fit(student, inputs, loss, student_trainer.model, seed=student_trainer.student_seed)
-    expected = distilled(student_trainer, predictions, method)
+    fit(student, inputs, loss, setup.model, seed=setup.seed)
+    expected = distilled(setup, predictions, method)
     assert all(torch.equal(value, expected[name]) for name, value in weights(student).items())
 
 
 def test_feature_wrapper_returns_logits_and_penultimate_features(trainer):
-    student_trainer, _ = trainer(KD(temperature=4))
-    student = student_trainer.build_student()
+    setup, _ = trainer(KD(temperature=4))
+    student = setup.build()
     wrapper, indices = (
         FeatureDistillationWrapper(student, MeanOverTeachers([], 1.0)),
         torch.arange(7),
     )
-    outputs = wrapper.logits(student.featurize(student_trainer.transfer), indices.numpy())
+    outputs = wrapper.logits(student.featurize(setup.transfer), indices.numpy())
     assert outputs.shape == (7, 2 + 8)
     torch.testing.assert_close(student.module.out(outputs[:, 2:]), outputs[:, :2])
     assert wrapper.auxiliary_loss(outputs, indices).item() == 0

@@ -1,22 +1,142 @@
-"""One end-to-end run with every built-in distillation method."""
+"""Every built-in method gives the same student in a scenario, ``distill`` and the strategy."""
 
 from __future__ import annotations
 
-from pathlib import Path
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd._utils.files import read_arrays
 from fedkd.app.report.results import read_result
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.flower import DistillationStrategy, reply_to_follow_up, reply_with_predictions
 from fedkd.methods import METHODS
+from fedkd.methods.distillation.augmentation import AugmentedSet
+from fedkd.models.classifier import load_classifier
+from fedkd.models.training.embeddings import embed, head_weights
+from server.classification import distill as server
+from tests.flower.grids import make_grid
 from tests.system.small import run, small
 
+NAMES = list(METHODS.built_in())
+FOLLOW_UPS = ("lelp", "embedding-distillation")
+# The methods and the aggregation have their defaults. Embeddings need a hidden layer.
+MODEL = {"model": "bow", "hidden_size": 16, "learning_rate": 0.02}
 
-def test_every_method_trains_a_student_that_beats_chance(tmp_path: Path) -> None:
-    names = list(METHODS.built_in())
-    model = {"model": "bow", "hidden_size": 16, "epochs": 10, "learning_rate": 0.02}
-    methods = [{"name": name, "display_name": name} for name in names]
-    data = {"source": "generated:moods", "transfer": {"max_samples": 400, "num_augmented": 0}}
-    scenario = small(
-        tmp_path, data=data, clients={"count": 2}, teacher=model, student=model, method=methods
+
+@dataclass(frozen=True)
+class Run:
+    """A completed scenario, its targets by method, and what its clients could pass in memory."""
+
+    folder: RunDirectory
+    targets: dict[str, np.ndarray]
+    task: dict[str, Any]
+    clients: dict[str, dict[str, Any]]
+
+    def per_client(self, key: str) -> list[Any]:
+        return [client[key] for client in self.clients.values()]
+
+    def accuracy(self, result: fedkd.DistillResult) -> float:
+        probs = result.predict(self.folder.public_inputs("test")).probabilities
+        return (probs.argmax(axis=1) == read_arrays(self.folder.test_labels)["test"]).mean()
+
+
+@pytest.fixture(scope="module")
+def scenario(tmp_path_factory) -> Run:
+    calls, train = {}, server.train_student
+
+    def record(method, predictions, space, setup):
+        trained = train(method, predictions, space, setup)
+        calls[method.name] = predictions, trained.targets.probs.numpy()
+        return trained
+
+    config = small(
+        tmp_path_factory.mktemp("every-method"),
+        data={"source": "generated:moods", "transfer": {"max_samples": 150}},
+        labels={},
+        clients={"count": 3, "partition": {"by": "dirichlet", "alpha": 0.3}},
+        teacher=MODEL,
+        student=MODEL,
+        method=[{"name": name, "display_name": name} for name in NAMES],
     )
-    scores = read_result(run(scenario)).methods
-    accuracy = {name: scores[name]["accuracy"] for name in names}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(server, "train_student", record)
+        folder = run(config)
+    stored, manifest = calls["knot"][0], folder.read_manifest()
+    transfer, clients = folder.public_inputs("transfer"), {}
+    for index, name in enumerate(stored.clients):
+        teacher = load_classifier(folder.client(index) / "teacher")
+        clients[name] = {
+            "probs": stored.read(index, slice(0, stored.num_samples)),
+            "size": int(stored.client_sizes[index]),
+            "odds": stored.odds[index],
+            "counts": stored.class_counts[index],
+            "embeddings": embed(teacher, transfer),
+            "head": head_weights(teacher),
+        }
+    augmented = AugmentedSet(list(transfer), manifest.num_augmented)
+    task = {"transfer": augmented, "class_names": manifest.class_names}
+    return Run(folder, {name: call[1] for name, call in calls.items()}, task, clients)
+
+
+def test_every_method_trains_a_student_that_beats_chance(scenario):
+    scores = read_result(scenario.folder).methods
+    accuracy = {name: scores[name]["accuracy"] for name in NAMES}
     assert min(accuracy.values()) > 0.3, accuracy  # The largest class has 19% of the samples.
+
+
+def test_augment_generates_the_samples_of_a_scenario(scenario):
+    expected = scenario.task["transfer"]
+    assert expected.num_augmented > 500
+    samples = fedkd.augment(expected.samples[:150]).samples
+    test = set(scenario.folder.public_inputs("test"))  # which a scenario also leaves out
+    assert [text for text in samples if text not in test] == expected.samples
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_distill_matches_a_scenario_on_non_iid_clients(name, scenario):
+    options = {
+        "sizes": scenario.per_client("size"),
+        "odds": np.column_stack(scenario.per_client("odds")),
+        "class_counts": np.stack(scenario.per_client("counts")),
+    }
+    if name in FOLLOW_UPS:
+        options["embeddings"] = scenario.per_client("embeddings")
+        options["head_weights"] = scenario.per_client("head")
+    teachers = {key: client["probs"] for key, client in scenario.clients.items()}
+    result = fedkd.distill(teachers, student=MODEL, method=name, **scenario.task, **options)
+    np.testing.assert_allclose(result.soft_labels, scenario.targets[name], atol=1e-5, rtol=0)
+    expected = read_result(scenario.folder).methods[name]["accuracy"]
+    assert scenario.accuracy(result) == pytest.approx(expected, abs=0.01)
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.slow
+def test_strategy_matches_a_scenario_on_non_iid_clients(name, scenario):
+    train, query = [], []
+    for client in scenario.clients.values():
+        sent = {
+            "num_examples": client["size"],
+            "odds": client["odds"],
+            "class_counts": client["counts"],
+        }
+        train.append(
+            partial(reply_with_predictions, model=client["probs"], **sent, **scenario.task)
+        )
+        kept = {"embeddings": client["embeddings"], "head_weights": client["head"]}
+        query.append(
+            partial(reply_to_follow_up, allow_embeddings=name != "lelp", **kept, **scenario.task)
+        )
+    strategy = DistillationStrategy(student=MODEL, method=name, **scenario.task)
+    strategy.start(make_grid(train, queries=query))
+    assert not strategy.failures
+    result = strategy.distilled
+    np.testing.assert_allclose(result.soft_labels, scenario.targets[name], atol=1e-5, rtol=0)
+    # Each teacher's head is initialized by its position, and the strategy orders them differently.
+    tolerance = 0.05 if name in FOLLOW_UPS else 0.01
+    expected = read_result(scenario.folder).methods[name]["accuracy"]
+    assert scenario.accuracy(result) == pytest.approx(expected, abs=tolerance)

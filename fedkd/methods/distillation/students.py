@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,14 +18,13 @@ from fedkd._utils.registry import parse_config
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
 from fedkd.methods.distillation.inputs import read_inputs, read_typed
+from fedkd.methods.training import min_epochs
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.student import Prediction
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE, predict_proba
-
-MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
 
 
 @dataclass(frozen=True)
@@ -163,7 +161,10 @@ def parse_student(
     model = table.get("model")
     if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
         inputs = read_inputs(data, columns, "transfer")
-        module = _extend(parse_config(ModuleConfig, table, "student"), "patience", len(inputs))
+        module = parse_config(ModuleConfig, table, "student")
+        if "patience" not in table:  # Batch normalization statistics take many steps to settle.
+            patience = max(module.patience, min_epochs(len(inputs), module.batch_size))
+            module = module.model_copy(update={"patience": patience})
         return module, inputs, InputSpec(columns=columns)
     inputs, spec = read_typed(data, columns, "transfer")
     model = table.setdefault("model", inputs.default_model)
@@ -176,10 +177,4 @@ def parse_student(
     except ModelError as error:
         raise ArgumentError.from_errors([error]) from None
     config.check_files()
-    return _extend(config, "epochs", len(inputs)) if model == "bow" else config, inputs, spec
-
-
-def _extend(config: TrainableModel, key: str, num_samples: int) -> TrainableModel:
-    """Increase the epoch count ``key`` to about ``MIN_STEPS`` steps, unless the user set it."""
-    epochs = max(getattr(config, key), MIN_STEPS // math.ceil(num_samples / config.batch_size or 1))
-    return config if key in config.model_fields_set else config.model_copy(update={key: epochs})
+    return config, inputs, spec

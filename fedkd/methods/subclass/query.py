@@ -5,14 +5,19 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import Float16Array
+from fedkd._utils.arrays import Float16Array, Float64Array, FloatArray
+from fedkd._utils.seeds import derive_seed
 from fedkd.errors import ReleaseError
-from fedkd.losses.subclass.assignment import SubclassConfig
+from fedkd.losses.subclass.assignment import (
+    SubclassConfig,
+    project_embeddings,
+    subclass_conditionals,
+)
 
 FollowUpKind = Literal["subclasses", "embeddings"]
 FOLLOW_UP_KINDS: tuple[FollowUpKind, ...] = ("subclasses", "embeddings")
@@ -38,6 +43,32 @@ class FollowUpQuery:
     def name(self) -> str:
         """ID of this request for embeddings or LELP pseudo-subclasses: its kind and a hash."""
         return query_name(self.kind, self.split, self.membership)
+
+
+def answer_query(
+    query: FollowUpQuery, embeddings: FloatArray, head: FloatArray | None, teacher: str, seed: int
+) -> Float64Array:
+    """Compute the pseudo-subclass probabilities or projected embeddings that a query asks for.
+
+    Args:
+        query: The server's request.
+        embeddings: The teacher's transfer set embeddings, shape (num_samples, dim).
+        head: Weights of its last layer, shape (num_classes, dim), or None to skip the null-space
+            projection.
+        teacher: The teacher's name, which seeds its rotation of the subclass axes.
+        seed: Run seed.
+
+    Returns:
+        Shape (num_samples, num_classes, num_subclasses), or (num_samples, dim) for embeddings.
+    """
+    split = replace(query.split, seed=derive_seed(seed, "", 0, "subclasses"))
+    if head is None:
+        split = replace(split, null_projection=False)
+        head = np.zeros((0, embeddings.shape[1]))
+    if query.kind == "embeddings":
+        return project_embeddings(embeddings, head, split)
+    membership = query.membership.astype(np.float64)
+    return subclass_conditionals(embeddings, head, membership, split, teacher)
 
 
 def describe_query(kind: str, split: SubclassConfig, num_samples: int) -> str:

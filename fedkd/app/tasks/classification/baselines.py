@@ -11,7 +11,6 @@ from statistics import fmean
 import numpy as np
 
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
-from fedkd._utils.seeds import derive_seed
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.baselines import BaselineConfig
@@ -22,6 +21,7 @@ from fedkd.data.transfer import exclude_samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods.training import student_seed
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import (
     compute_scores,
@@ -137,7 +137,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
 ) -> None:
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``."""
     num_classes = len(folder.read_manifest().class_names)
-    student_seed = derive_seed(seed, "server", 0, "student")
+    init_seed = student_seed(seed)
     public = folder.public_inputs("transfer")
     model, output = parse_model(model_spec, "student"), f"baselines/{key}.npz"
 
@@ -147,18 +147,18 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     def train() -> None:
         student = model.build(
             num_classes,
-            seed=student_seed,
+            seed=init_seed,
             public_inputs=public,
             fit_inputs=data.inputs,
             cache_dir=folder.cache.root,
         )
         if averaging is None:
             loss = trainer.hard_label_loss(data.label)
-            trainer.fit(student, data.inputs, loss, model, seed=student_seed, progress=key)
+            trainer.fit(student, data.inputs, loss, model, seed=init_seed, progress=key)
             probs = trainer.predict_proba(student, folder.public_inputs("test"))
         else:
             test = folder.public_inputs("test"), read_arrays(folder.test_labels)["test"]
-            probs, history = FedAvgTrainer(student, model, data, student_seed).fit(averaging, *test)
+            probs, history = FedAvgTrainer(student, model, data, init_seed).fit(averaging, *test)
             write_json(folder.baselines / f"{key}.json", history)
         write_arrays(folder.root / output, {"test": probs})
 

@@ -14,7 +14,6 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json
-from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.means import mixture
 from fedkd.app.report.metrics import Metric
@@ -28,6 +27,7 @@ from fedkd.federation.protocol.encoding import prediction_mask
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.aggregation import apply_aggregation_config
+from fedkd.methods.training import student_seed
 from fedkd.metrics.scores import METRIC_NAMES, compute_scores
 from fedkd.models import TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
@@ -114,9 +114,8 @@ def _validation_targets(
     samples = student_samples(scenario, len(inputs), folder.read_manifest().num_augmented)
     covered, indices = samples.split(predictions)
     student: TrainableModel = parse_model(scenario.student, "student")
-    student_seed = derive_seed(seed, "server", 0, "student")
     if not len(indices):
-        indices = covered[trainer.validation_indices(len(covered), student, student_seed)]
+        indices = covered[trainer.validation_indices(len(covered), student, student_seed(seed))]
     probs = mixture(predictions)
     return inputs[indices], probs[indices].astype(np.float64)
 

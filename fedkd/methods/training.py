@@ -1,0 +1,283 @@
+"""Student training, shared by the server, ``fedkd.distill`` and the Flower strategy."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import read_json_or_none
+from fedkd._utils.seeds import derive_seed
+from fedkd.aggregation.ensemble import Ensemble
+from fedkd.data.samples import Samples
+from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
+from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.methods.transfer import StudentSamples
+from fedkd.metrics.calibration import negative_log_likelihood
+from fedkd.models import Classifier, TrainableModel, classifier
+from fedkd.models.determinism import fork_rng, single_thread
+from fedkd.models.inputs import ModelInputs, Subset
+from fedkd.models.serialization import HISTORY_FILE
+from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.training.calibration import fold_temperature
+from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
+from fedkd.models.training.trainer import (
+    History,
+    LossFunction,
+    as_inputs,
+    fit,
+    mean_loss,
+    predict_proba,
+    reindex,
+    train_val_split,
+)
+from fedkd.transport.ground_cost import LabelSpace
+
+TUNING_FRACTION = 0.25
+MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
+
+
+@dataclass(frozen=True)
+class StudentSetup:
+    """The model and data of a student. All methods share them, so that they are comparable.
+
+    Attributes:
+        model: Model type and training hyperparameters.
+        num_classes: Number of classes.
+        transfer: The transfer set, in the order of the teachers' predictions.
+        seed: Seed of initialization and shuffling; see :func:`student_seed`.
+        samples: Which transfer samples to train and validate on.
+        fit_inputs: Samples to fit the featurizer on, if not ``transfer``.
+        validation: Labeled data for model selection. If None, held-out soft labels are used.
+        init_from: Directory of a saved classifier to warm-start from, if any.
+        cache_dir: Directory for caching expensive features, such as embeddings.
+        device: Device to move the student to. By default, the model chooses.
+        features: Datasets that are already featurized, by name. Training adds to it.
+    """
+
+    model: TrainableModel
+    num_classes: int
+    transfer: Sequence[Any]
+    seed: int
+    samples: StudentSamples = field(default_factory=StudentSamples)
+    fit_inputs: Sequence[Any] | None = None
+    validation: Samples | None = None
+    init_from: Path | None = None
+    cache_dir: Path | None = None
+    device: str | torch.device | None = None
+    features: dict[str, ModelInputs] = field(default_factory=dict, repr=False)
+
+    @property
+    def settings(self) -> TrainableModel:
+        """The hyperparameters, with ``bow``'s default epochs extended on a small transfer set."""
+        model = self.model
+        # Cache keys only see values, so this cannot depend on whether the user has set `epochs`.
+        if model.model != "bow" or model.epochs != type(model).model_fields["epochs"].default:
+            return model
+        epochs = max(model.epochs, min_epochs(len(self.transfer), model.batch_size))
+        return model.model_copy(update={"epochs": epochs})
+
+    def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
+        """Initialize a student with the output heads in ``layout``, or load a warm start."""
+        if self.init_from is not None and layout == DEFAULT_LAYOUT:
+            student = classifier.load_classifier(self.init_from, self.cache_dir)
+            # Undo temperature scaling, since a sharpened student would barely learn.
+            history = read_json_or_none(self.init_from / HISTORY_FILE) or {}
+            temperature = history.get("temperature", 1.0)
+            return student if temperature == 1 else fold_temperature(student, 1 / temperature)
+        inputs = self.transfer if self.fit_inputs is None else self.fit_inputs
+        return self.model.build(
+            layout.num_outputs(self.num_classes),
+            seed=self.seed,
+            public_inputs=inputs,
+            fit_inputs=inputs,
+            cache_dir=self.cache_dir,
+        )
+
+    def featurize(self, student: Classifier, name: str, inputs: Sequence[Any]) -> ModelInputs:
+        """Featurize a dataset once for all students, keeping the result under ``name``."""
+        if name not in self.features:
+            self.features[name] = as_inputs(student, inputs)
+        return self.features[name]
+
+    def transfer_inputs(self, student: Classifier, indices: Int64Array) -> ModelInputs:
+        """Return the featurized transfer samples at the sorted ``indices``, shape (count,)."""
+        inputs = self.featurize(student, "transfer", self.transfer)
+        return inputs if len(indices) == len(inputs) else Subset(inputs, indices)
+
+    def labeled_loss(self, student: Classifier) -> Callable[[], float] | None:
+        """Return a function that computes the NLL on the labeled validation set, if any."""
+        if self.validation is None:
+            return None
+        inputs = self.featurize(student, "validation", self.validation.inputs)
+        label = self.validation.label
+        return lambda: negative_log_likelihood(predict_proba(student, inputs), label)
+
+
+@dataclass(frozen=True)
+class TrainedStudent:
+    """The result of :func:`train_student`.
+
+    Attributes:
+        classifier: The student, with one output per class.
+        method: The method with its selected hyperparameters.
+        targets: The targets that the student was trained on.
+        history: Validation losses and the kept epoch.
+        tuning_scores: Validation loss of each tuning candidate, or () if there was no choice.
+    """
+
+    classifier: Classifier
+    method: Method
+    targets: Targets
+    history: History
+    tuning_scores: tuple[float, ...]
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Warnings about the targets and about training."""
+        return (*self.targets.warnings, *self.history.warnings)
+
+    @property
+    def improved(self) -> bool:
+        """Whether training lowered the validation loss of the initial weights."""
+        return bool(self.history.best_epoch or self.history.head_fitted)
+
+
+def student_seed(seed: int, round_index: int = 0) -> int:
+    """Derive the seed of a student's initialization and shuffling from a run's seed."""
+    return derive_seed(seed, "server", round_index, "student")
+
+
+def min_epochs(num_samples: int, batch_size: int) -> int:
+    """Return the number of epochs that make about ``MIN_STEPS`` optimizer steps."""
+    return MIN_STEPS // max(1, math.ceil(num_samples / batch_size))
+
+
+def train_student(
+    method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
+) -> TrainedStudent:
+    """Select a method's hyperparameters, build its targets and train a student on them.
+
+    Args:
+        method: The distillation method.
+        predictions: The teachers' transfer set predictions, with the aggregation settings applied
+            and with the answers to the method's follow-up queries, if it has any.
+        space: Class names and the ground cost.
+        setup: The student's model and data.
+
+    Raises:
+        ArgumentError: If the method returns invalid targets.
+        ModelError: If the student cannot be built or trained.
+    """
+    candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
+    scores: tuple[float, ...] = ()
+    if len(candidates) > 1:
+        scores = tuple(_score(candidate, predictions, space, setup) for candidate in candidates)
+    tuned = candidates[int(np.argmin(scores)) if scores else 0]
+    targets = checked_targets(tuned, predictions, space)
+    student, history = fit_student(tuned, targets, predictions, space, setup)
+    return TrainedStudent(student, tuned, targets, history, scores)
+
+
+@single_thread()
+def _score(method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup) -> float:
+    """Train a trial student and return its cross-entropy at temperature 1.
+
+    This uses the labeled validation set, if any, or else the soft labels of the reserved validation
+    samples or of a quarter of the transfer set.
+    """
+    train, val = setup.samples.split(predictions)
+    if not len(val):
+        train, val = (
+            train[rows] for rows in train_val_split(len(train), TUNING_FRACTION, setup.seed)
+        )
+    trial = replace(setup, model=deepcopy(setup.model))  # a user's module is trained in place
+    targets = checked_targets(method, predictions, space)
+    student, _ = fit_student(method, targets, predictions, space, trial, subset=train)
+    if labeled_loss := setup.labeled_loss(student):
+        return labeled_loss()
+    probs = predict_proba(student, setup.transfer_inputs(student, val))
+    consensus = targets.probs.double().numpy()[val]
+    return float(-(consensus * np.log(np.maximum(probs, 1e-12))).sum(axis=1).mean())
+
+
+@single_thread()
+@torch.enable_grad()
+def fit_student(
+    method: Method,
+    targets: Targets,
+    predictions: Ensemble,
+    space: LabelSpace,
+    setup: StudentSetup,
+    *,
+    subset: Int64Array | None = None,
+) -> tuple[Classifier, History]:
+    """Train a new student with a method's loss and fixed hyperparameters.
+
+    Args:
+        method: The distillation method.
+        targets: The result of its ``build_targets``.
+        predictions: The ensemble that the targets were built from.
+        space: Class names and the ground cost.
+        setup: The student's model and data.
+        subset: For tuning, the only transfer samples to train and stop early on, shape (count,).
+
+    Returns:
+        The student, with any subclass outputs marginalized, and its training history.
+    """
+    title = f"{'student' if subset is None else 'tuning'} {method.key}"
+    student = setup.build(targets.layout)
+    if setup.device is not None:
+        student.module.to(setup.device)
+    device = next(student.module.parameters()).device
+    targets = targets.to(device)
+    result = student
+    if targets.layout != DEFAULT_LAYOUT:
+        result = MarginalizedClassifier(setup.num_classes, student, targets.layout)
+    train, val = setup.samples.split(predictions) if subset is None else (subset, subset[:0])
+    data = setup.transfer_inputs(student, train)
+    labeled_loss = setup.labeled_loss(result)
+
+    def loss(logits: Tensor, indices: Tensor) -> Tensor:
+        return method.loss(logits, targets, indices)
+
+    def fit_stage(
+        trained: Classifier,
+        loss: LossFunction,
+        title: str,
+        val_loss_fn: Callable[[], float] | None = labeled_loss,
+    ) -> History:
+        if val_loss_fn is None and len(val):
+            inputs = setup.transfer_inputs(student, val)
+            val_loss_fn = partial(
+                mean_loss, trained, inputs, reindex(loss, val), np.arange(len(val))
+            )
+        return fit(
+            trained,
+            data,
+            reindex(loss, train),
+            setup.settings,
+            seed=setup.seed,
+            progress=title,
+            retry=setup.init_from is None,
+            val_loss_fn=val_loss_fn,
+        )
+
+    if not isinstance(method, FeatureMethod):
+        return result, fit_stage(student, loss, title)
+    with fork_rng(derive_seed(setup.seed, "", 0, "beside")):
+        auxiliary = method.auxiliary_module(predictions, space, student)
+    wrapper = FeatureDistillationWrapper(student, auxiliary.to(device))
+    if not method.pretrain_auxiliary:
+        return result, fit_stage(wrapper, wrapper.with_auxiliary(loss), title)
+    fit_stage(wrapper, wrapper.auxiliary_loss, f"{title}, hints", None)
+    return result, fit_stage(student, loss, title)
