@@ -1,0 +1,47 @@
+"""Declarations of everything that may leave a client, with one class per kind of release.
+
+Validation, size limits, secure aggregation, DP noise, ledger descriptions and approval texts all
+derive from these classes. Whatever they do not declare is refused.
+
+==============================================  ================================================
+:mod:`~fedkd.federation.releases.predictions`   a classifier's outputs on public samples
+:mod:`~fedkd.federation.releases.topics`        word counts and a topic model's outputs
+:mod:`~fedkd.federation.releases.statistic`     additive statistics, which plugins can add
+:mod:`~fedkd.federation.releases.replies`       scalar replies, such as metrics
+==============================================  ================================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from fedkd._utils.registry import Registry
+from fedkd.federation.releases import predictions, topics
+from fedkd.federation.releases.base import ArrayRelease, Declaration
+from fedkd.federation.releases.statistic import Statistic
+
+__all__ = ["ARRAY_RELEASES", "STATISTICS", "Statistic", "find_release"]
+
+ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
+    declared.kind: declared
+    for declared in (
+        predictions.Probabilities,
+        predictions.Bias,
+        predictions.Subclasses,
+        predictions.Embeddings,
+        predictions.MaskedPredictions,
+        topics.WordCounts,
+        topics.TopicSummary,
+        topics.TopicOutputs,
+    )
+}
+STATISTICS = Registry(
+    "fedkd.statistics",
+    Statistic,
+    {"class_sums": "fedkd.federation.releases.class_sums:ClassSums"},
+)
+
+
+def find_release(kind: str) -> type[Declaration] | None:
+    """Return the class that declares a kind of array release or statistic, if there is one."""
+    return ARRAY_RELEASES.get(kind) or STATISTICS.find(kind)

@@ -1,0 +1,122 @@
+"""Replies that consist of named scalars, such as metrics. They never carry noise."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import ClassVar
+
+from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
+from fedkd.federation.releases.base import ANY_PROTECTION, WITHOUT_DP, Declaration, Protection
+from fedkd.federation.releases.predictions import Embeddings, Probabilities
+
+SCORES = ("accuracy", "macro_f1", "nll", "ece")
+
+
+class ScalarReply(Declaration):
+    """A kind of reply that consists of named numbers and strings.
+
+    Attributes:
+        public_fields: Fields that do not depend on private data, or that count as public.
+        private_fields: Exact functions of private data, which are never sent under DP.
+    """
+
+    public_fields: ClassVar[frozenset[str]] = frozenset()
+    private_fields: ClassVar[frozenset[str]] = frozenset()
+
+    @classmethod
+    def check_fields(cls, names: Collection[str], protection: Protection | None = None) -> None:
+        """Raise ``ReleaseError`` if a field is undeclared, or is private and DP is required."""
+        allowed = cls.public_fields
+        if protection in WITHOUT_DP:
+            allowed |= cls.private_fields
+        undeclared = sorted(set(names) - allowed)
+        if undeclared:
+            message = f"The reply may only contain {', '.join(sorted(allowed))}, but it has $value."
+            raise ReleaseError(message, key="metrics", value=undeclared[:20])
+
+
+class Description(ScalarReply):
+    """The client's identity and public settings."""
+
+    reveals = "client name, number of private samples and teacher type"
+    protected_by = ANY_PROTECTION
+    public_fields = frozenset(
+        {"client", "num_samples", "label_id", "teacher", "pretrains", "noise_multiplier"}
+    )
+
+
+class TrainingMetrics(ScalarReply):
+    """The result of training a classifier or a topic model."""
+
+    reveals = "teacher training metrics"
+    protected_by = Probabilities.protected_by
+    public_fields = frozenset({"num_samples"})
+    private_fields = frozenset(
+        {"epochs", "num_empty_docs", "num_topics", "vocab_size", "reconstruction", "kl"}
+    )
+
+
+class CodistillationMetrics(TrainingMetrics):
+    """The result of training on a consensus, or the reason for declining to."""
+
+    reveals = "co-distillation metrics"
+    public_fields = TrainingMetrics.public_fields | {REFUSED, REFUSED_KEY, REFUSED_CODE}
+
+
+class Evaluation(ScalarReply):
+    """Exact metrics of a teacher, a personalized model or the student on private test data."""
+
+    reveals = "metrics on the client's local test set"
+    protected_by = WITHOUT_DP
+    private_fields = frozenset(
+        {
+            "num_samples",
+            *SCORES,
+            *(f"personal_{name}" for name in SCORES),
+            "log_likelihood",
+            "num_tokens",
+            "local_log_likelihood",
+            "local_num_tokens",
+        }
+    )
+
+
+class ConsensusReceipt(ScalarReply):
+    """Confirms the soft labels that precede a request for embeddings or subclasses."""
+
+    reveals = "number of consensus soft labels received"
+    protected_by = Embeddings.protected_by
+    public_fields = frozenset({"num_samples"})
+
+
+class StudentReceipt(ScalarReply):
+    """Confirms a chunk of the student's weights."""
+
+    reveals = "number of bytes of student weights received"
+    protected_by = ANY_PROTECTION
+    public_fields = frozenset({"bytes"})
+
+
+class PublicKeys(ScalarReply):
+    """The first step of secure aggregation."""
+
+    reveals = "public keys for secure aggregation"
+    protected_by = ANY_PROTECTION
+    public_fields = frozenset({"mask", "seal", "signature"})
+
+
+class EncryptedShares(ScalarReply):
+    """Messages to the committee of a secure aggregation."""
+
+    reveals = "encrypted secret shares or confirmations, independent of private data"
+    protected_by = ANY_PROTECTION
+    public_fields = frozenset({"messages", "commitment"})
+
+
+class RevealedShares(ScalarReply):
+    """The last step of secure aggregation."""
+
+    reveals = "secret shares for unmasking the aggregate"
+    protected_by = ANY_PROTECTION
+    public_fields = frozenset({"messages"})

@@ -1,0 +1,154 @@
+"""Additive statistics: integer arrays that each client computes and the server sums.
+
+A subclass declares the shapes and sensitivity of its arrays and computes them. Validation, DP
+noise, secure aggregation, ledger entries and approval texts need no further code.
+``docs/extending.md`` has an example.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd.config import BaseConfig
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM, scale_to_norm
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
+from fedkd.models.spec import ModelSpec
+
+STATISTIC_ROWS = (0, 1)  # A statistic is accounted as one query.
+Shapes = Mapping[str, tuple[int, ...]]
+
+
+@dataclass(frozen=True)
+class Query:
+    """The public inputs of a statistic, which the server and all clients share.
+
+    Attributes:
+        num_classes: Number of classes.
+        public: Samples of the transfer set.
+        parameters: Values that the server chose, such as a projection. They are untrusted.
+    """
+
+    num_classes: int
+    public: Sequence[Any]
+    parameters: Fields = field(default_factory=dict)
+
+    @property
+    def digest(self) -> str:
+        """Hash of the parameters, on which the clients of a secure aggregation agree."""
+        return fingerprint([repr(sorted(self.parameters.items()))])
+
+
+@dataclass(frozen=True)
+class PrivateData:
+    """A client's training set, and what it needs to compute features.
+
+    Attributes:
+        inputs: The private samples.
+        labels: Their class indices, shape (num_samples,).
+        teacher: The client's model settings.
+        cache_dir: Directory for the features of private samples.
+        public_cache_dir: Directory for the features of public samples.
+    """
+
+    inputs: Sequence[Any]
+    labels: Int64Array
+    teacher: ModelSpec
+    cache_dir: Path | None = None
+    public_cache_dir: Path | None = None
+
+
+class Statistic(BaseConfig, Declaration):
+    """Base class for an additive statistic and its settings.
+
+    A subclass sets ``name``, ``reveals`` and ``protected_by``, and implements :meth:`shapes`,
+    :meth:`sensitivity` and :meth:`compute`. In ``protected_by``, "noisy-sums" allows sending the
+    statistic with Gaussian noise, and None allows sending it exactly.
+    """
+
+    additive = True
+
+    name: str
+
+    @abstractmethod
+    def shapes(self, query: Query) -> Shapes:
+        """Return the shape of each array, by name."""
+
+    @abstractmethod
+    def sensitivity(self, query: Query) -> float:
+        """Bound the L2 norm of the change in all arrays when one record is added or removed.
+
+        The DP guarantee rests on this bound. It must hold for any data and ``query.parameters``.
+        """
+
+    @abstractmethod
+    def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
+        """Return one client's exact integer arrays, with the declared shapes.
+
+        Round real values per record: rounding their sum would raise the sensitivity. Whether this
+        method raises an error must not depend on the private data.
+        """
+
+    def replay_key(self, query: Query) -> str:
+        """Return an ID of the query. Queries with the same ID get the same noisy answer."""
+        return query.digest
+
+    def conform(self, arrays: Arrays, query: Query) -> Arrays:
+        """Adapt untrusted arrays that answer an earlier query with the same :meth:`replay_key`."""
+        return arrays
+
+    def max_reply_bytes(self, query: Query) -> int:
+        """Return the size above which the server drops a reply without parsing it."""
+        return self.declare(query).max_reply_bytes(1)
+
+    def declare(self, query: Query) -> ArrayRelease:
+        """Return the declaration of the arrays on the wire, without secure aggregation."""
+        declared = ArrayRelease()
+        declared.kind = self.name
+        declared.specs = {
+            name: ArraySpec(("int64",), shape) for name, shape in self.shapes(query).items()
+        }
+        return declared
+
+    def resolution(self, query: Query) -> int:
+        """Return the factor from computed to sent integers, which keeps integer noise fine."""
+        return max(1, math.floor(FIXED_POINT_NORM / self.sensitivity(query)))
+
+    def sent_sensitivity(self, query: Query) -> float:
+        """Return the L2 sensitivity of the result of :meth:`encode`."""
+        return self.resolution(query) * self.sensitivity(query)
+
+    def encode(self, arrays: Arrays, query: Query, *, client_level: bool = False) -> Int64Array:
+        """Convert exact arrays to the fixed-point vector that gets the noise, shape (num_values,).
+
+        With ``client_level``, the vector is scaled to the sensitivity, which then bounds the effect
+        of the client's whole dataset.
+        """
+        values = self.flatten(arrays, query).astype(np.int64) * self.resolution(query)
+        return scale_to_norm(values, self.sent_sensitivity(query)) if client_level else values
+
+    def flatten(self, arrays: Arrays, query: Query) -> AnyArray:
+        """Concatenate the arrays in their declared order, shape (num_values,)."""
+        return np.concatenate([np.ravel(arrays[name]) for name in self.shapes(query)])
+
+    def unflatten(self, values: AnyArray, query: Query) -> dict[str, AnyArray]:
+        """Split a vector of shape (num_values,) into the declared arrays."""
+        arrays, start = {}, 0
+        for name, shape in self.shapes(query).items():
+            stop = start + math.prod(shape)
+            arrays[name] = values[start:stop].reshape(shape)
+            start = stop
+        return arrays
+
+    def num_values(self, query: Query) -> int:
+        """Return the total number of values in the arrays."""
+        return sum(math.prod(shape) for shape in self.shapes(query).values())
