@@ -23,10 +23,10 @@ MODEL = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 PARTITIONS = {"iid": {"by": "iid"}, "dirichlet": {"by": "dirichlet", "alpha": 0.1}}
 # Mechanism, secure aggregation, number of clients and epsilons.
 SETTINGS = {
-    "local": ("prototypes", False, 10, (1, 3, 8)),
-    "distributed": ("prototypes", True, 10, (1, 3, 8)),
+    "local": ("gaussian", False, 10, (1, 3, 8)),
+    "distributed": ("gaussian", True, 10, (1, 3, 8)),
     "dp-sgd": ("dp-sgd", False, 10, (1, 3, 8)),
-    "client": ("client-prototypes", True, 1000, (3,)),
+    "client": ("client-gaussian", True, 1000, (3,)),
 }
 
 
@@ -36,7 +36,7 @@ def scenarios() -> Iterator[tuple[str, dict[str, Any]]]:
         if mechanism == "dp-sgd" and seed:
             continue
         for epsilon in epsilons:
-            if mechanism == "prototypes" and partition != "iid" and epsilon > (3 if secure else 1):
+            if mechanism == "gaussian" and partition != "iid" and epsilon > (3 if secure else 1):
                 continue  # A sum over records does not depend on the partition.
             privacy = {"mechanism": {"name": mechanism}, "secure_aggregation": secure}
             scenario = {

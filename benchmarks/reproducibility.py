@@ -52,10 +52,7 @@ SMALL_TRANSFORMER = {
 }
 POLICIES: list[dict[str, Any]] = [
     {"mechanism": {"name": "none"}},
-    {"mechanism": {"name": "rounding", "decimals": 1}},
     {"mechanism": {"name": "argmax"}},
-    {"mechanism": {"name": "temperature", "temperature": 3}},
-    {"mechanism": {"name": "top-k", "k": 2}},
     *({"epsilon": 8, "mechanism": {"name": name}} for name in ("dp-sgd", "pate")),
 ]
 SCENARIOS: dict[str, dict[str, Any]] = {

@@ -38,7 +38,6 @@ from fedkd.models.training.checkpoints import checkpointing
 
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
-from .classification.prototypes import exact_sums
 from .classification.secure_aggregation import release_masked
 from .classification.student import read_student_metrics, store_student_chunk
 from .client import Client, load_client
@@ -46,6 +45,7 @@ from .faults import ClientCrashError, inject_fault, sample_fault
 from .gate import open_gate
 from .refusals import check_refusals, refusal_message
 from .secure_aggregation import SecureAggregationClient
+from .statistics import release_statistic
 
 if TYPE_CHECKING:
     from .topics.client import TopicClient
@@ -175,11 +175,11 @@ def predict(client: Client, fields: Fields) -> Release:
     )
 
 
-@app.query("class_sums")
+@app.query("statistic")
 @gated
-def release_class_sums(client: Client, fields: Fields) -> Release:
-    """Release per-class sums of frozen features, to which the gate adds noise."""
-    return exact_sums(client, fields)
+def send_statistic(client: Client, fields: Fields) -> Release:
+    """Release an additive statistic, with noise if the policy requires it."""
+    return release_statistic(client, fields)
 
 
 @app.query("bias")
@@ -251,7 +251,7 @@ def confirm_members(client: Client, fields: Fields) -> RecordDict:
 @app.query("secagg_masked")
 @gated
 def predict_masked(client: Client, fields: Fields) -> Release:
-    """Release weighted class probabilities or noisy class sums, masked for secure aggregation."""
+    """Release weighted class probabilities or a statistic, masked for secure aggregation."""
     return release_masked(client, fields)
 
 

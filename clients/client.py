@@ -25,7 +25,7 @@ from fedkd._utils.seeds import derive_seed, teacher_seed
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
-from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, uses_prototypes
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import check_accepts, read_policy
@@ -225,8 +225,9 @@ class Client:
 
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
+        mechanism = get_mechanism(self.policy)
         return {
-            **(get_mechanism(self.policy).parameters if uses_prototypes(self.policy) else {}),
+            **(mechanism.parameters if mechanism.protection == "noisy-sums" else {}),
             "client": self.config.name,
             "num_samples": self.num_teacher_samples or 0,
             "label_id": self.label_id,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -29,7 +29,6 @@ from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_unit
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import LedgerEntry, metrics_entry, release_entry
 from fedkd.federation.privacy.mechanisms import Mechanism
-from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
 from fedkd.federation.privacy.policy import check_policy, read_policy
 from fedkd.federation.protocol.client_config import FORECAST_FILE
 from fedkd.federation.protocol.encoding import describe_encoding, encode, prediction_mask
@@ -42,11 +41,12 @@ from fedkd.federation.protocol.messages import (
 )
 from fedkd.federation.protocol.receipts import attach_receipt
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
+from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
 from .client import RELEASES_DIR, Client
+from .declarations import check_answers, check_arrays, check_scalars
 
-_PROTECTED_ARRAYS = ("probs", "bias", "sums")
 _RELATIVE_TOLERANCE = 1e-9
 
 
@@ -95,16 +95,21 @@ class Gate:
 
         Raises:
             BudgetError: If the release would exceed the privacy budget.
-            PolicyError: If it exceeds another limit or conflicts with an earlier release.
+            PolicyError: If the mechanism does not cover it, or if it exceeds another limit or
+                conflicts with an earlier release.
+            ReleaseError: If it does not match its declaration.
         """
         request, name = str(fields.get("request_id", "")), self.client.config.name
+        policy = self.policy or PrivacyPolicy()
         if isinstance(reply, Release):
+            check_answers(kind, reply, policy)
             content, entry = self._prepare_release(reply, request)
             self._check_max_queries(
                 reply.row_range, repeated=self.budget.ledger.has_released(entry)
             )
         else:
             content = self._filter_metrics(kind, reply)
+            check_scalars(kind, content, policy)
             data = encode_content(content)
             entry = metrics_entry(name, request, kind, get_metric_names(content), data)
             entry = self.budget.tag_entry(entry)
@@ -115,9 +120,9 @@ class Gate:
     def _prepare_release(self, release: Release, request: str) -> tuple[RecordDict, LedgerEntry]:
         """Build the reply and ledger entry for outgoing arrays. Retries cost no extra budget."""
         name = self.client.config.name
-        self.budget.bind_dataset(self.client.folder / "private.jsonl")
         # Encoding after the mechanism is post-processing and has no privacy cost.
         release = self._encode(self.apply_mechanism(release))
+        self.budget.bind_dataset(self.client.folder / "private.jsonl")
         draft = self.budget.tag_entry(release_entry(name, request, release, 0), release.origin)
         existing = self.budget.ledger.find(draft)
         cost = (
@@ -129,36 +134,64 @@ class Gate:
         return content, self.budget.tag_entry(entry, release.origin)
 
     def apply_mechanism(self, release: Release) -> Release:
-        """Apply the privacy mechanism to outgoing probabilities, bias estimates and class sums."""
-        mechanism = get_mechanism(self.policy or PrivacyPolicy())
+        """Pass every array of a release through the privacy mechanism, or refuse the release.
+
+        Raises:
+            ReleaseError: If the kind of release or one of its arrays is not declared.
+            PolicyError: If the declaration does not list the mechanism's type of protection.
+        """
+        policy = self.policy or PrivacyPolicy()
+        mechanism = get_mechanism(policy)
+        pending = check_arrays(release, policy, len(self.client.config.class_names))
+        release = replace(release, applied_mechanism=mechanism.name)
         if not mechanism.perturbs_predictions:
             origin = release.origin or _teacher_origin(self.client.last_trained)
             return replace(release, origin=origin)
         self._check_repeats(release, mechanism)
 
-        def draw(name: str, purpose: str, stream: NoiseStream) -> dict[str, GenericArray]:
-            if (event := self._event(release, mechanism, repeated=False)) and self.budget.run:
-                self._check_budget(event)  # Do not store what can never be sent.
-                self._reserve(purpose, len(release.arrays[name]))
+        def draw(name: str, stream: NoiseStream) -> dict[str, GenericArray]:
             raw = release.arrays[name]
-            if name == "sums" and isinstance(mechanism, Prototypes):
-                return {name: mechanism.noise_share().add_to(raw.astype(np.int64), stream)}
             noisy = _protect(mechanism, np.atleast_2d(np.asarray(raw, np.float64)), stream)
             return {name: noisy.reshape(raw.shape)}  # A later job may ask for a higher precision.
 
         arrays, origin = dict(release.arrays), release.origin
-        steps = [release.mechanism] if release.mechanism != "none" else []
-        for name in _PROTECTED_ARRAYS:
-            if name in arrays:
-                # Never reuse noise across different samples, estimators or mechanism settings.
-                subject = (release.kind, name, release.transfer_id, release.row_range)
-                purpose = repr((*subject, mechanism.parameters, *steps))
-                noisy, noise = self.client.release_once(
-                    purpose, mechanism.name, partial(draw, name, purpose)
-                )
-                arrays[name], origin = noisy[name].astype(arrays[name].dtype), origin + noise
-        processing = "; ".join([*steps, mechanism.name])
+        for name in pending:
+            noisy, noise = self.draw_once(release, name, partial(draw, name))
+            arrays[name] = noisy[name].astype(arrays[name].dtype)
+            origin += noise
+        processing = "; ".join([*_steps(release), mechanism.name])
         return replace(release, arrays=arrays, mechanism=processing, origin=origin)
+
+    def draw_once(
+        self,
+        release: Release,
+        subject: object,
+        draw: Callable[[NoiseStream], dict[str, GenericArray]],
+    ) -> tuple[dict[str, GenericArray], str]:
+        """Draw noisy values if the budget allows it, or replay the earlier ones.
+
+        Args:
+            release: The release that the values are for.
+            subject: Public values that identify them within the release, such as an array's name.
+            draw: Computes the noisy arrays.
+
+        Returns:
+            The arrays and the ID of their noise.
+        """
+        mechanism = get_mechanism(self.policy or PrivacyPolicy())
+        start, stop = release.row_range
+        # Never reuse noise across different samples, estimators or mechanism settings.
+        request = (release.kind, subject, release.transfer_id, release.row_range)
+        purpose = repr((*request, mechanism.parameters, *_steps(release)))
+
+        def draw_within_budget(stream: NoiseStream) -> dict[str, GenericArray]:
+            event = self._event(release, mechanism, repeated=False)
+            if event and self.budget.run:
+                self._check_budget(event)  # Do not store what can never be sent.
+                self._reserve(purpose, stop - start)
+            return draw(stream)
+
+        return self.client.release_once(purpose, mechanism.name, draw_within_budget)
 
     def _reserve(self, purpose: str, count: int) -> None:
         """Count new noisy predictions against those that the teacher's review forecast."""
@@ -171,7 +204,7 @@ class Gate:
             write_json(file, forecast)
 
     def _encode(self, release: Release) -> Release:
-        if release.kind != "probabilities":
+        if release.kind != Probabilities.kind:
             return release
         encoding, top_k = self.client.config.encoding, self.client.config.top_k
         probs = np.asarray(release.arrays["probs"])
@@ -344,6 +377,11 @@ def _teacher_origin(client: Client) -> str:
     if not file.is_file():
         write_text(file, secrets.token_hex(16))
     return file.read_text(encoding="utf-8")
+
+
+def _steps(release: Release) -> list[str]:
+    """Return the processing that a release has had so far."""
+    return [] if release.mechanism == "none" else [release.mechanism]
 
 
 def _merge_events(first: PrivacyEvent, second: PrivacyEvent) -> PrivacyEvent:

@@ -47,7 +47,8 @@ class SecureAggregationClient:
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
         terms = Terms.model_validate_json(str(fields["terms"]))
-        if not re.fullmatch(r"(transfer|test)-[0-9a-f]{12}(-round-\d{1,4})?", terms.session):
+        subjects = "|".join(["transfer", "test", *client.policy.released_statistics])
+        if not re.fullmatch(rf"({subjects})-[0-9a-f]{{12}}(-round-\d{{1,4}})?", terms.session):
             raise ReleaseError("Invalid session ID $value.", key="session", value=terms.session)
         if client.config.deployed and not terms.masked:
             raise ReleaseError("Only simulations can skip the masks.", key="masked")
@@ -101,7 +102,7 @@ class SecureAggregationClient:
             masks = [(self._secrets["self"], True), *masking.pairwise_masks(self._name, seeds)]
             masked, processing = masking.apply_masks(masked, release.row_range[0], masks), "masked"
         mechanism = f"{release.mechanism}, {processing} for a sum over {len(self.terms.members)}"
-        return replace(release, kind="masked", arrays={"masked": masked}, mechanism=mechanism)
+        return replace(release, arrays={"masked": masked}, mechanism=mechanism)
 
     def reveal_shares(self, fields: Fields) -> dict[str, str]:
         """As a committee member, reveal shares of survivors' seeds and of dropouts' private keys.

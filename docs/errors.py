@@ -26,7 +26,8 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.laplace_threshold import WordNoise
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import merge_policies
-from fedkd.federation.protocol.release import PrivacyCost, Release, check_release
+from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.run_directory import lock_run_directory
 from fedkd.models.serialization import read_metadata
 from server.requests import require_quorum
@@ -125,8 +126,7 @@ def _release_unnormalized_probs() -> None:
     release = Release(
         "probabilities", {"probs": np.ones((2, 3), np.float32)}, "set", "labels", (0, 2)
     )
-    request = {"transfer_id": "set", "label_id": "labels", "row_range": (0, 2), "num_classes": 3}
-    check_release(release, kind="probabilities", **request)
+    Probabilities(num_classes=3).check(release, "set", "labels", (0, 2))
 
 
 def _violate_guarantee() -> None:

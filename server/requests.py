@@ -321,8 +321,10 @@ def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
     client, kind = request.client, request_kind(request.message_type)
     if kind == "describe":  # the request was addressed to a node alias
         client = str(parse_description(content).get("client"))
-    data = encode_content(content)
-    return metrics_entry(client, request.request_id, kind, get_metric_names(content), data)
+    names, declared = get_metric_names(content), REQUESTS[kind].scalar_reply
+    if declared is not None:
+        declared.check_fields(names)
+    return metrics_entry(client, request.request_id, kind, names, encode_content(content))
 
 
 def _sanitize(failure: Failure) -> Failure:

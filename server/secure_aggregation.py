@@ -38,12 +38,13 @@ from fedkd.federation.protocol.release import (
     Release,
     RowRange,
     check_field,
-    check_header,
     malformed,
 )
+from fedkd.federation.releases.base import FRAMING_BYTES, ArrayRelease
+from fedkd.federation.releases.predictions import Masked, MaskedPredictions
 
 from .requests import Request, RequestDispatcher, require_quorum
-from .store import FRAMING_BYTES, PublicSet, ReleaseStore
+from .store import PublicSet, ReleaseStore
 
 _MAX_BYTES_PER_PEER = 1024
 Reply = dict[str, Any]
@@ -54,18 +55,11 @@ class MaskedStore(ReleaseStore):
     """Temporary storage for masked arrays, with one ``<client>/<start>.npy`` per chunk."""
 
     width: int
+    kind: str = MaskedPredictions.kind
 
-    def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
-        """Return the maximum size in bytes of a valid reply."""
-        return (row_range[1] - row_range[0]) * self.width * 4 + 3 * FRAMING_BYTES
-
-    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise ``ReleaseError`` unless the release is a uint32 array (num_rows, width)."""
-        ids = {"transfer_id": self.public.id, "label_id": self.label_id}
-        check_header(release, kind="masked", row_range=row_range, arrays={"masked"}, **ids)
-        array = release.arrays["masked"]
-        check_field("masked.dtype", array.dtype.name, "uint32")
-        check_field("masked.shape", array.shape, (row_range[1] - row_range[0], self.width))
+    def declaration(self, client: str) -> ArrayRelease:
+        """Return the declaration of a uint32 array of shape (num_rows, width)."""
+        return Masked(self.kind, width=self.width)
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Write one chunk of a client's masked array."""
@@ -94,6 +88,7 @@ class SecureAggregationServer:
         policy: The scenario's tolerance for collusion and dropout.
         quorum: Minimum number of clients in the sum.
         fields: Additional fields of the upload request, such as a projection.
+        statistic: Name of the statistic to sum, or "" for predictions.
         requires_all: Whether every member must survive, as in an earlier sum of the same job.
     """
 
@@ -104,6 +99,7 @@ class SecureAggregationServer:
     policy: PrivacyPolicy
     quorum: int
     fields: Fields = field(default_factory=dict)
+    statistic: str = ""
     requires_all: bool = False
 
     @cached_property
@@ -127,7 +123,8 @@ class SecureAggregationServer:
             QuorumError: If too few clients remain. Nothing can be unmasked then.
             ReleaseError: If a client revealed a forged share.
         """
-        store = MaskedStore(self._folder / "masked", self.public, label_id, width)
+        kind = self.statistic or MaskedPredictions.kind
+        store = MaskedStore(self._folder / "masked", self.public, label_id, width, kind)
         survivors = self._step("opened", lambda: self._aggregate(store))["clients"]
         shutil.rmtree(store.folder, ignore_errors=True)
         return np.load(self._folder / "sum.npy"), survivors
@@ -135,7 +132,8 @@ class SecureAggregationServer:
     @property
     def _folder(self) -> Path:
         run = self.dispatcher.folder
-        return run.root / "secure" / session_name(self.public.name, self.public.id, run.round or 0)
+        subject = self.statistic or self.public.name
+        return run.root / "secure" / session_name(subject, self.public.id, run.round or 0)
 
     @property
     def _node_keys(self) -> Mapping[str, Path]:

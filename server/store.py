@@ -15,10 +15,10 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError, ScenarioError
 from fedkd.federation.privacy.ledger import hash_release
 from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.releases.base import ArrayRelease
 from fedkd.federation.run_directory import RunDirectory
 
 RECEIVED_FILE = "received.jsonl"
-FRAMING_BYTES = 4096  # maximum size of a message excluding its arrays
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,8 @@ class ReleaseStore(ABC):
     """Base class that stores the arrays clients send, in chunks, with one directory per client.
 
     A chunk only counts as received once it is logged, so partial writes are requested again after
-    a crash. Subclasses define the validation and the file format.
+    a crash. Subclasses name the declaration, from which size limits and validation follow, and
+    define the file format.
     """
 
     folder: Path
@@ -122,7 +123,7 @@ class ReleaseStore(ABC):
         if row_range not in self.missing_chunks(client):
             message = "Chunk $value was not requested or has already been received."
             raise ReleaseError(message, key="row_range", value=row_range)
-        self.check_content(client, release, row_range)
+        self.declaration(client).check(release, self.public.id, self.label_id, row_range)
 
     def add(self, client: str, release: Release, row_range: RowRange) -> None:
         """Store a client's validated outputs for a range of samples and log them as received."""
@@ -131,13 +132,13 @@ class ReleaseStore(ABC):
         append_jsonl(self.folder / client / self.log_name, entry)
         self.received_chunks(client).add(row_range)
 
-    @abstractmethod
     def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
         """Return the maximum size in bytes of a valid reply."""
+        return self.declaration(client).max_reply_bytes(row_range[1] - row_range[0])
 
     @abstractmethod
-    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise ``ReleaseError`` unless the arrays sent by a client match the request."""
+    def declaration(self, client: str) -> ArrayRelease:
+        """Return the kind of release that a client must send, with the sizes of its arrays."""
 
     @abstractmethod
     def write(self, client: str, release: Release, row_range: RowRange) -> None:

@@ -33,17 +33,22 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
     ("mechanism", "refused"),
     [
         ({"name": "none"}, set()),
-        ({"name": "argmax"}, {"send_consensus", "follow_up"}),
-        ({"name": "dp-sgd"}, {"evaluate"}),
+        ({"name": "argmax"}, {"statistic", "send_consensus", "follow_up"}),
+        ({"name": "dp-sgd"}, {"statistic", "evaluate"}),
         (
             {"name": "pate"},
-            {"predict_test", "bias", "send_consensus", "follow_up", "evaluate"},
+            {"statistic", "predict_test", "bias", "send_consensus", "follow_up", "evaluate"},
+        ),
+        (
+            {"name": "gaussian"},
+            {"train", "codistill", "predict_transfer", "predict_test", "bias"}
+            | {"send_consensus", "follow_up", "evaluate"},
         ),
     ],
 )
 def test_default_allowed_requests_depend_on_the_privacy_mechanism(mechanism, refused):
     allowed = PrivacyPolicy(mechanism=mechanism).effective_requests
-    assert set(REQUESTS) - set(allowed) == {"class_sums", *refused}
+    assert set(REQUESTS) - set(allowed) == refused
 
 
 def test_fault_injection_skips_embedding_and_lelp_requests_by_default():

@@ -26,6 +26,7 @@ from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.federation.protocol.messages import Fields, Metrics
 from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.releases.predictions import Bias, Probabilities
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import (
@@ -165,7 +166,7 @@ class ClassifierClient:
             if get_pretrained_teacher(self.client) is None:
                 arrays["class_prior"] = class_prior(self.client, probs)
         return Release(
-            "probabilities",
+            Probabilities.kind,
             arrays,
             transfer_id=public_id,
             label_id=self.client.label_id,
@@ -191,7 +192,7 @@ class ClassifierClient:
         usage = self._describe_usage(inputs)
         processing = f"{config.bias_estimator} over {len(inputs)}"
         return Release(
-            "statistic",
+            Bias.kind,
             {"bias": bias_vector(probs, config.bias_estimator).astype(np.float32)},
             transfer_id=public_id,
             label_id=self.client.label_id,

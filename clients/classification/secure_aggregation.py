@@ -6,17 +6,15 @@ weights across seeds and rounds, and all teachers in a sum must train on the sam
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
-from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
 from fedkd.federation.privacy.secure_aggregation.fixed_point import (
     MIN_SIZE_WEIGHT,
     quantize,
@@ -25,56 +23,36 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import (
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.messages import Fields
-from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases.predictions import MaskedPredictions
 
 from ..client import Client
 from ..gate import get_gate
 from ..public_sets import PUBLIC_SETS, public_fingerprint
 from ..secure_aggregation import SecureAggregationClient
+from ..statistics import contribute_statistic
 from .client import ClassifierClient
 from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
-from .prototypes import exact_sums
 
 
 def release_masked(client: Client, fields: Fields) -> Release:
     """Release the client's masked contribution to a chunk of a masked sum."""
     session = SecureAggregationClient.from_request(client, fields)
-    # A client that has not co-distilled is still at an earlier round, and must not stand in.
-    expected = session_name(str(fields["set"]), str(fields["transfer_id"]), client.round)
+    public_id = str(fields["transfer_id"])
+    if "statistic" in fields:
+        expected = session_name(str(fields["statistic"]), public_id, 0)
+    else:  # A client that has not co-distilled is still at an earlier round, and must not stand in.
+        expected = session_name(str(fields["set"]), public_id, client.round)
     if session.terms.session != expected:
         message = "This secure aggregation is for another dataset or round."
         raise ReleaseError(message, key="session")
-    contribute = _noisy_sums if uses_prototypes(client.policy) else _weighted_predictions
-    return session.mask(*contribute(session, fields))
-
-
-def _noisy_sums(session: SecureAggregationClient, fields: Fields) -> tuple[Release, AnyArray]:
-    """Return the class sums with this client's share of the noise, which is new for every sum.
-
-    Peers rely on that share, so it follows the signed terms even if this client needs less noise.
-    """
-    client, terms = session.client, session.terms
-    mechanism = client.policy.mechanism.resolve()
-    assert isinstance(mechanism, Prototypes)
-    own = mechanism.noise_share(terms.tolerance.num_honest)
-    share = replace(own, noise_multiplier=float(terms.settings.get("noise_multiplier", 0)))
-    if not share.noise_multiplier >= own.noise_multiplier:
-        message = "The sum's $key is below the $value that this client's budget requires."
-        raise PolicyError(message, key="noise_multiplier", value=own.noise_multiplier)
-    share.check_range(share.sensitivity, len(terms.members))
-    if fingerprint([str(fields["projection"])]) != terms.settings.get("projection"):
-        raise ReleaseError("$key differs from the one that the peers agreed on.", key="projection")
-    exact = exact_sums(client, fields)
-    noisy, origin = client.release_once(
-        repr((client.run_name, terms.members, terms.tolerance, share)),
-        "noise share",
-        lambda stream: {"sums": share.add_to(exact.arrays["sums"].astype(np.int64), stream)},
-    )
-    session.pin("noise", origin)  # New noise under the same masks would reveal the difference.
-    trust = asdict(terms.tolerance) | {"num_honest": share.num_honest}
-    cost = PrivacyCost(parameters=trust, event=share.event.to_dict())
-    return replace(exact, mechanism="noise share", privacy_cost=cost, origin=origin), noisy["sums"]
+    if "statistic" in fields:
+        return session.mask(*contribute_statistic(session, fields))
+    if uses_prototypes(client.policy):
+        raise PolicyError("This client releases class sums and no predictions.", key="request")
+    chunk, values = _weighted_predictions(session, fields)
+    return session.mask(replace(chunk, kind=MaskedPredictions.kind), values)
 
 
 def _weighted_predictions(

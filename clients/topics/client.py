@@ -17,15 +17,16 @@ from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.laplace_threshold import NAME, UNIT, WordNoise
 from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.messages import Fields, Metrics
-from fedkd.federation.protocol.release import PrivacyCost, Release, ReleaseKind, RowRange
+from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
+from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.topics.client_config import (
     ALLOWED_QUERIES_FILE,
     TopicClientConfig,
     read_topic_client_config,
 )
-from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE, decode_beta
+from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE, decode_beta, pack_words
 from fedkd.federation.topics.predictions import NamedArrays, predict_for_query
-from fedkd.federation.topics.vocabulary import pack_words, release_word_counts
+from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.models.determinism import single_thread
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery
@@ -87,7 +88,7 @@ class TopicClient:
                 f"noise of scale {settings.max_words_per_doc / settings.epsilon:g}"
             )
         return Release(
-            "statistic",
+            WordCounts.kind,
             arrays,
             transfer_id=public_id,
             label_id=self.client.label_id,
@@ -121,7 +122,9 @@ class TopicClient:
         public = self.client.check_public_set("transfer", str(fields["transfer_id"]))
         summary, _ = self._predict(fields, public)
         row_range = (0, len(public))
-        return _release("statistic", summary, fields, row_range, "means over public documents")
+        return _release(
+            TopicSummary.kind, summary, fields, row_range, "means over public documents"
+        )
 
     def release_predictions(self, fields: Fields) -> Release:
         """Release topic posteriors and word distributions for a chunk of public documents."""
@@ -132,7 +135,7 @@ class TopicClient:
         upload = self.config.upload
         form = "dense" if upload.encoding == "dense" else f"top {upload.top_k} words and remainder"
         mechanism = f"word distributions ({form}) at temperature {fields['temperature']}"
-        return _release("topics", chunk, fields, (start, stop), mechanism)
+        return _release(TopicOutputs.kind, chunk, fields, (start, stop), mechanism)
 
     def evaluate(self, fields: Fields) -> Metrics:
         """Report the topic model's test set log-likelihoods."""
@@ -303,7 +306,7 @@ def _read_query(fields: Fields) -> TopicQuery:
 
 
 def _release(
-    kind: ReleaseKind, arrays: NamedArrays, fields: Fields, row_range: RowRange, mechanism: str
+    kind: str, arrays: NamedArrays, fields: Fields, row_range: RowRange, mechanism: str
 ) -> Release:
     return Release(
         kind,

@@ -1,8 +1,9 @@
 """The kinds of request that the server can send to a client, and their properties.
 
 Policies, ledgers, fault injection, secure aggregation and the server all use this table. To add a
-kind, extend :data:`RequestKind` and :data:`REQUESTS`, then implement the client handler in
-``clients/app.py`` and the sender in ``server/``.
+kind, declare its reply in :mod:`fedkd.federation.releases`, extend :data:`RequestKind` and
+:data:`REQUESTS`, and implement the handler in ``clients/app.py`` and the sender in ``server/``.
+A new additive statistic needs none of this.
 """
 
 from __future__ import annotations
@@ -11,12 +12,23 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from fedkd.federation.releases import Statistic, replies
+from fedkd.federation.releases.base import ANY_PROTECTION, Declaration, Protections
+from fedkd.federation.releases.predictions import (
+    Bias,
+    Embeddings,
+    MaskedPredictions,
+    Probabilities,
+    Subclasses,
+)
+from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
+
 RequestKind = Literal[
     "describe",
     "train",
     "codistill",
     "predict_transfer",
-    "class_sums",
+    "statistic",
     "predict_test",
     "bias",
     "send_consensus",
@@ -31,7 +43,6 @@ RequestKind = Literal[
 FaultStage = Literal[
     "describe", "train", "predict", "bias", "evaluate", "send_consensus", "follow_up"
 ]
-Protection = Literal["dp-training", "noisy-labels", "noisy-sums", "heuristic"]
 
 
 @dataclass(frozen=True)
@@ -40,20 +51,26 @@ class RequestSpec:
 
     Attributes:
         message_types: Flower message types that carry the request.
-        reply_description: Ledger description of the reply. Empty for releases of arrays.
+        releases: Declarations of the possible replies. The client refuses to send any other.
+        protected_by: The types of privacy mechanism under which a client serves the request.
         public_set: Public set on which the teacher is queried, if any.
         is_individual: Whether the reply exposes a single client's output. Clients that require
             secure aggregation refuse such requests.
         fault_stages: Values of ``faults.stages`` that inject faults into this request.
-        not_covered_by: Protection types that do not cover the reply. Clients using them refuse.
     """
 
     message_types: tuple[str, ...]
-    reply_description: str = ""
+    releases: tuple[type[Declaration], ...] = ()
+    protected_by: Protections = frozenset()
     public_set: Literal["transfer", "test"] | None = None
     is_individual: bool = False
     fault_stages: tuple[FaultStage, ...] = ()
-    not_covered_by: tuple[Protection | None, ...] = ()
+
+    @property
+    def scalar_reply(self) -> type[replies.ScalarReply] | None:
+        """The declaration of the reply if it has no arrays, or else None."""
+        scalars = (kind for kind in self.releases if issubclass(kind, replies.ScalarReply))
+        return next(scalars, None)
 
     @property
     def spends_budget(self) -> bool:
@@ -64,95 +81,108 @@ class RequestSpec:
 REQUESTS: Mapping[RequestKind, RequestSpec] = {
     "describe": RequestSpec(
         ("query.describe",),
-        reply_description="client name, number of private samples and teacher type",
+        releases=(replies.Description,),
+        protected_by=replies.Description.protected_by,
         fault_stages=("describe",),
     ),
     "train": RequestSpec(
         ("train.teacher", "train.topics"),
-        reply_description="teacher training metrics",
+        releases=(replies.TrainingMetrics,),
+        protected_by=replies.TrainingMetrics.protected_by,
         fault_stages=("train",),
-        not_covered_by=("noisy-sums",),
     ),
     "codistill": RequestSpec(
         ("train.codistill",),
-        reply_description="co-distillation metrics",
+        releases=(replies.CodistillationMetrics,),
+        protected_by=replies.CodistillationMetrics.protected_by,
+        is_individual=True,
         fault_stages=("train",),
-        not_covered_by=("noisy-sums",),
     ),
     "predict_transfer": RequestSpec(
         ("query.predict", "query.topics", "query.vocabulary"),
+        releases=(Probabilities, TopicOutputs, TopicSummary, WordCounts),
+        protected_by=Probabilities.protected_by,
         public_set="transfer",
         is_individual=True,
         fault_stages=("predict",),
-        not_covered_by=("noisy-sums",),
     ),
-    "class_sums": RequestSpec(
-        ("query.class_sums",),
+    # Statistics use private data directly, so no mechanism for teachers covers them.
+    "statistic": RequestSpec(
+        ("query.statistic",),
+        releases=(Statistic,),
+        protected_by=frozenset({None, "noisy-sums"}),
         public_set="transfer",
         is_individual=True,
         fault_stages=("predict",),
-        not_covered_by=(None, "dp-training", "noisy-labels", "heuristic"),
     ),
     # Only baselines use test predictions, so adding noise to them would waste privacy budget.
     "predict_test": RequestSpec(
         ("query.predict", "query.secagg_masked"),
+        releases=(Probabilities, MaskedPredictions),
+        protected_by=Probabilities.protected_by - {"noisy-labels"},
         public_set="test",
         is_individual=True,
         fault_stages=("predict",),
-        not_covered_by=("noisy-labels", "noisy-sums"),
     ),
-    # Noisy voting applies to labels, not to a class distribution.
     "bias": RequestSpec(
         ("query.bias",),
+        releases=(Bias,),
+        protected_by=Bias.protected_by,
         public_set="transfer",
         is_individual=True,
         fault_stages=("bias",),
-        not_covered_by=("noisy-labels", "noisy-sums"),
     ),
-    # Follow-up queries use the teacher's output layer weights, which only DP training protects.
     "send_consensus": RequestSpec(
         ("query.send_consensus",),
-        reply_description="number of consensus soft labels received",
+        releases=(replies.ConsensusReceipt,),
+        protected_by=replies.ConsensusReceipt.protected_by,
         is_individual=True,
         fault_stages=("send_consensus",),
-        not_covered_by=("noisy-labels", "noisy-sums", "heuristic"),
     ),
     "follow_up": RequestSpec(
         ("query.follow_up",),
+        releases=(Subclasses, Embeddings),
+        protected_by=Subclasses.protected_by | Embeddings.protected_by,
         public_set="transfer",
         is_individual=True,
         fault_stages=("follow_up",),
-        not_covered_by=("noisy-labels", "noisy-sums", "heuristic"),
     ),
-    # The reply does not depend on private data, so every guarantee still holds.
     "send_student": RequestSpec(
-        ("query.send_student",), reply_description="number of bytes of student weights received"
+        ("query.send_student",),
+        releases=(replies.StudentReceipt,),
+        protected_by=replies.StudentReceipt.protected_by,
     ),
-    # No mechanism covers exact metrics on private test data.
     "evaluate": RequestSpec(
         ("evaluate.teacher", "evaluate.topics", "evaluate.student"),
-        reply_description="metrics on the client's local test set",
+        releases=(replies.Evaluation,),
+        protected_by=replies.Evaluation.protected_by,
         is_individual=True,
         fault_stages=("evaluate",),
-        not_covered_by=("dp-training", "noisy-labels", "noisy-sums"),
     ),
     # The steps of the secure aggregation protocol.
     "secagg_keys": RequestSpec(
         ("query.secagg_keys",),
-        reply_description="public keys for secure aggregation",
+        releases=(replies.PublicKeys,),
+        protected_by=replies.PublicKeys.protected_by,
         fault_stages=("predict",),
     ),
     "secagg_shares": RequestSpec(
         ("query.secagg_shares", "query.secagg_confirm"),
-        reply_description="encrypted secret shares or confirmations, independent of private data",
+        releases=(replies.EncryptedShares,),
+        protected_by=replies.EncryptedShares.protected_by,
         fault_stages=("predict",),
     ),
     "secagg_masked": RequestSpec(
-        ("query.secagg_masked",), public_set="transfer", fault_stages=("predict",)
+        ("query.secagg_masked",),
+        releases=(MaskedPredictions, Statistic),
+        protected_by=ANY_PROTECTION,
+        public_set="transfer",
+        fault_stages=("predict",),
     ),
     "secagg_unmask": RequestSpec(
         ("query.secagg_unmask",),
-        reply_description="secret shares for unmasking the aggregate",
+        releases=(replies.RevealedShares,),
+        protected_by=replies.RevealedShares.protected_by,
         fault_stages=("predict",),
     ),
 }

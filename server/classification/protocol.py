@@ -14,6 +14,7 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.protocol.messages import Metrics, parse_metrics, parse_release
 from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.releases.predictions import Bias
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.calibration import PROB_FLOOR
 
@@ -25,9 +26,9 @@ from ..protocol import (
     discover_clients,
 )
 from ..requests import Request, RequestDispatcher, require_quorum
-from ..store import FRAMING_BYTES, PublicSet
+from ..store import PublicSet
 from .consensus import Consensus, send_consensus
-from .store import MAX_ITEM_BYTES, PredictionStore
+from .store import PredictionStore
 
 _METRIC_LIMITS = {
     "num_samples": MAX_SAMPLES,
@@ -169,7 +170,7 @@ def _collect_bias(
         store.check_bias(release, count)
         return lambda: write_array(store.bias_file(request.client), release.arrays["bias"])
 
-    limit = FRAMING_BYTES + MAX_ITEM_BYTES * max(store.num_classes, count)
+    limit = Bias(num_classes=store.num_classes).max_reply_bytes(count)
     requests = [
         Request(client, "query.bias", f"bias/{client}", {"transfer_id": store.public.id}, limit)
         for client in clients

@@ -33,7 +33,7 @@ from .consensus import build_consensus
 from .distill import StudentTrainer
 from .follow_up import request_follow_ups
 from .protocol import ClientReplies, ProtocolSettings, run_protocol
-from .prototypes import run_prototype_protocol, start_from_prototypes
+from .prototypes import run_prototype_protocol, save_statistics, start_from_prototypes
 from .result import evaluate_classifiers
 from .round import (
     RoundOutcome,
@@ -187,6 +187,8 @@ class ClassificationServer:
         """Collect or reload client replies, with per-method predictions and teacher agreement."""
         methods, teacher, dispatcher = self.methods, self.teacher, self.context.dispatcher
         checkpoint = read_checkpoint(folder, settings)
+        if checkpoint is None:
+            save_statistics(self.context)
         if checkpoint is not None:
             replies = checkpoint
         elif self.uses_prototypes:

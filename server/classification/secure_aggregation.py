@@ -150,13 +150,13 @@ def weigh_server_teacher(
 def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:
     """Return the dataset sizes of the clients that may take part in secure aggregation.
 
-    All rounds, and in a deployment all seeds, must aggregate the same clients. Otherwise, the
-    difference between two aggregates would reveal individual predictions.
+    All statistics and rounds, and in a deployment all seeds, must sum the same clients. Otherwise,
+    the difference between two aggregates would reveal individual predictions.
 
     Raises:
         QuorumError: If a member of the first aggregate is missing.
     """
-    first = _first_sum(folder)
+    first = _first_sum(folder) or _first_statistic(folder)
     members = list(sizes) if first is None else read_json(first / "opened.json")["clients"]
     if missing := sorted(set(members) - set(sizes)):
         raise QuorumError(
@@ -178,6 +178,13 @@ def _first_sum(folder: RunDirectory) -> Path | None:
     else:
         return None
     return min((file.parent for file in files), default=None)
+
+
+def _first_statistic(folder: RunDirectory) -> Path | None:
+    """Return the directory of an unmasked statistic whose clients this sum must keep."""
+    runs = folder.root.parent.glob("*") if folder.deployment.is_file() else [folder.root]
+    sums = (file.parent for run in runs for file in run.glob("secure/*/opened.json"))
+    return min((s for s in sums if not s.name.startswith(("transfer-", "test-"))), default=None)
 
 
 def _consensus_history(folder: RunDirectory, transfer_id: str, consensus: Consensus) -> str:

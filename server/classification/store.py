@@ -14,18 +14,14 @@ from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.encoding import prediction_mask, to_storage_format
 from fedkd.federation.protocol.predictions import TeacherPredictions
-from fedkd.federation.protocol.release import (
-    MAX_EMBEDDING_DIM,
-    Release,
-    ReleaseKind,
-    RowRange,
-    check_release,
-)
+from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.releases import ARRAY_RELEASES
+from fedkd.federation.releases.base import ArrayRelease
+from fedkd.federation.releases.predictions import Bias, Probabilities
 from fedkd.methods.subclass.query import FollowUpQuery
 
-from ..store import FRAMING_BYTES, ReleaseStore
+from ..store import ReleaseStore
 
-MAX_ITEM_BYTES = 8
 MASK_FILE = "mask.npy"
 
 
@@ -34,19 +30,6 @@ class ClassificationStore(ReleaseStore):
     """Base class for on-disk storage of the classifier outputs that clients send."""
 
     num_classes: int
-
-    def _validate(
-        self, release: Release, kind: ReleaseKind, row_range: RowRange, columns: int = 0
-    ) -> None:
-        check_release(
-            release,
-            kind=kind,
-            transfer_id=self.public.id,
-            label_id=self.label_id,
-            row_range=row_range,
-            num_classes=self.num_classes,
-            columns=columns,
-        )
 
     def _write_rows(
         self, path: Path, values: GenericArray, row_range: RowRange, missing: float = 0
@@ -73,13 +56,13 @@ class PredictionStore(ClassificationStore):
     Missing rows are zero. If a client abstains on some samples, ``<client>/mask.npy`` marks them.
     """
 
-    def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
-        """Return the maximum size in bytes of a valid reply."""
-        return (row_range[1] - row_range[0]) * self.num_classes * MAX_ITEM_BYTES + FRAMING_BYTES
+    def declaration(self, client: str) -> ArrayRelease:
+        """Return the declaration of class probabilities."""
+        return Probabilities(num_classes=self.num_classes)
 
-    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise ``ReleaseError`` unless the release contains valid class probabilities."""
-        self._validate(release, "probabilities", row_range)
+    def check(self, client: str, release: Release, row_range: RowRange) -> None:
+        """Also require the encoding of the client's earlier chunks."""
+        super().check(client, release, row_range)
         _check_consistent(self.folder / client / "probs.npy", to_storage_format(release.arrays))
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
@@ -105,7 +88,7 @@ class PredictionStore(ClassificationStore):
 
     def check_bias(self, release: Release, count: int) -> None:
         """Validate a client's class-bias estimate from ``count`` random inputs."""
-        self._validate(release, "statistic", (0, count))
+        Bias(num_classes=self.num_classes).check(release, self.public.id, self.label_id, (0, count))
 
     def bias_file(self, client: str) -> Path:
         """Return the path of a client's class-bias estimate."""
@@ -152,17 +135,14 @@ class FollowUpStore(ClassificationStore):
         """Name of the per-client log of received chunks."""
         return f"received-{self.query.name}.jsonl"
 
-    def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
-        """Return the maximum size in bytes of a valid reply."""
-        if self.query.kind == "embeddings":
-            values = self.num_classes + MAX_EMBEDDING_DIM
-        else:
-            values = self.num_classes * self.query.split.subclasses
-        return (row_range[1] - row_range[0]) * values * MAX_ITEM_BYTES + FRAMING_BYTES
+    def declaration(self, client: str) -> ArrayRelease:
+        """Return the declaration of the query's embeddings or subclass probabilities."""
+        declared = ARRAY_RELEASES[self.query.kind]
+        return declared(num_classes=self.num_classes, num_subclasses=self.query.split.subclasses)
 
-    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise ``ReleaseError`` unless the release is a valid reply to the query."""
-        self._validate(release, self.query.kind, row_range, self.query.split.subclasses)
+    def check(self, client: str, release: Release, row_range: RowRange) -> None:
+        """Also require the dtype and dimension of the client's earlier chunks."""
+        super().check(client, release, row_range)
         _check_consistent(self._path(client), release.arrays[self.query.kind])
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:

@@ -12,25 +12,17 @@ from flwr.app import RecordDict
 from fedkd._utils.files import read_arrays
 from fedkd.errors import Notice
 from fedkd.federation.protocol.messages import Metrics, Scalar, parse_metrics
-from fedkd.federation.topics.release import (
-    ExpectedRelease,
-    check_evaluation_metrics,
-    check_predictions,
-    check_summary,
-    check_training_metrics,
-    check_word_counts,
-)
-from fedkd.federation.topics.vocabulary import unpack_words
+from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
+from fedkd.federation.topics.encoding import unpack_words
+from fedkd.federation.topics.metrics import check_evaluation_metrics, check_training_metrics
 from fedkd.topics.config import TopicUploadConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery
 
 from ..protocol import collect_chunks, collect_replies, offer_consensus
 from ..requests import Request, RequestDispatcher, require_quorum
-from ..store import FRAMING_BYTES, PublicSet
+from ..store import PublicSet
 from .store import TopicReleaseStore, predictions_name
-
-MAX_WORD_COUNT_BYTES = 64_000_000  # Enough for about a million words.
 
 
 @dataclass(frozen=True)
@@ -61,10 +53,7 @@ class TopicProtocol:
             self.public,
             self.label_id,
             files={(0, 0): "words"},  # Word counts do not refer to any public documents.
-            validate=lambda _, release, __: check_word_counts(
-                release, self.public.id, self.label_id
-            ),
-            max_bytes=lambda *_: MAX_WORD_COUNT_BYTES,
+            declarations=dict.fromkeys(clients, WordCounts()),
         )
         fields: dict[str, Scalar] = {"transfer_id": self.public.id}
         (chunk,) = store.chunks
@@ -115,12 +104,8 @@ class TopicProtocol:
         complete = set[str]()
         for round_index in sorted({int(metrics["round"]) for metrics in trained.values()}):
             specs = {
-                client: ExpectedRelease(
-                    self.public.id,
-                    vocabulary.id,
-                    len(vocabulary.words),
-                    int(metrics["num_topics"]),
-                    upload.effective_top_k,
+                client: TopicOutputs.of(
+                    len(vocabulary.words), int(metrics["num_topics"]), upload.effective_top_k
                 )
                 for client, metrics in trained.items()
                 if metrics["round"] == round_index
@@ -131,7 +116,7 @@ class TopicProtocol:
 
     def _collect_from(
         self,
-        specs: Mapping[str, ExpectedRelease],
+        specs: Mapping[str, TopicOutputs],
         vocabulary: Vocabulary,
         round_index: int,
         query: TopicQuery,
@@ -149,10 +134,7 @@ class TopicProtocol:
         open_store = partial(TopicReleaseStore, self.predictions_dir, self.public, vocabulary.id)
         summaries = open_store(
             files={full_range: f"{name}-summary"},
-            validate=lambda c, release, _: check_summary(release, specs[c], len(self.public)),
-            max_bytes=lambda c, _: (
-                2 * FRAMING_BYTES + 4 * specs[c].vocab_size + 64 * specs[c].num_topics
-            ),
+            declarations={client: TopicSummary(**spec.sizes) for client, spec in specs.items()},
         )
         summary = fields | {"part": "summary"}
         requests = [
@@ -162,10 +144,7 @@ class TopicProtocol:
         clients = self._clients_with_summary(summaries, specs)
         store = open_store(
             files={chunk: f"{name}-{chunk[0]:09d}" for chunk in self.public.chunks},
-            validate=lambda c, release, chunk: check_predictions(release, specs[c], chunk),
-            max_bytes=lambda c, chunk: (
-                2 * FRAMING_BYTES + (chunk[1] - chunk[0]) * specs[c].row_bytes()
-            ),
+            declarations=specs,
         )
         fields["part"] = "rows"
         queries = [Request(c, "query.topics", f"topics/{name}/{c}", fields) for c in clients]
@@ -173,7 +152,7 @@ class TopicProtocol:
         return {client for client in clients if not store.missing_chunks(client)}
 
     def _clients_with_summary(
-        self, summaries: TopicReleaseStore, specs: Mapping[str, ExpectedRelease]
+        self, summaries: TopicReleaseStore, specs: Mapping[str, TopicOutputs]
     ) -> list[str]:
         """Return the clients whose stored topic model summary has the topic count they report.
 
@@ -184,10 +163,11 @@ class TopicProtocol:
             if summaries.missing_chunks(client):
                 continue
             topics = len(read_arrays(summaries.path(client, self.public.row_range))["mass"])
-            if topics == spec.num_topics:
+            reported = spec.sizes["num_topics"]
+            if topics == reported:
                 clients.append(client)
             else:
-                message = f"Excluded {client}: it went from {topics} to {spec.num_topics} topics."
+                message = f"Excluded {client}: it went from {topics} to {reported} topics."
                 self.dispatcher.folder.warn(Notice(message, code="num_topics_changed"))
         return clients
 

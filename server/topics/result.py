@@ -13,7 +13,7 @@ from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
 from fedkd.app.report.results import SeedResult
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.topics.release import TRAINING_COUNTS
+from fedkd.federation.topics.metrics import TRAINING_COUNTS
 from fedkd.topics.alignment import hellinger, topic_features
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.metrics.coherence import npmi

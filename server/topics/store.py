@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray, Int64A
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd.federation.privacy.ledger import hash_release
 from fedkd.federation.protocol.release import Release, RowRange
+from fedkd.federation.releases.base import ArrayRelease
 from fedkd.federation.topics.predictions import decode_word_probs
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicMethod, TopicQuery
@@ -26,13 +27,11 @@ class TopicReleaseStore(ReleaseStore):
 
     Attributes:
         files: File name, without suffix, of each expected chunk.
-        validate: Raises ``ReleaseError`` for an invalid (client, release, chunk).
-        max_bytes: Returns the size limit of the reply for a (client, chunk).
+        declarations: The kind of release and its sizes, by client.
     """
 
     files: Mapping[RowRange, str]
-    validate: Callable[[str, Release, RowRange], None]
-    max_bytes: Callable[[str, RowRange], int]
+    declarations: Mapping[str, ArrayRelease]
 
     @property
     def chunks(self) -> tuple[RowRange, ...]:
@@ -43,13 +42,9 @@ class TopicReleaseStore(ReleaseStore):
         """Return the index ranges of the chunks already saved for a client."""
         return {chunk for chunk in self.files if self.path(client, chunk).is_file()}
 
-    def max_reply_bytes(self, client: str, row_range: RowRange) -> int:
-        """Return the maximum size in bytes of a valid reply."""
-        return self.max_bytes(client, row_range)
-
-    def check_content(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Raise :class:`~fedkd.errors.ReleaseError` for an invalid release."""
-        self.validate(client, release, row_range)
+    def declaration(self, client: str) -> ArrayRelease:
+        """Return the declaration that fits a client's topic model."""
+        return self.declarations[client]
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Save the arrays received from a client in the server's directory for that client."""
@@ -135,7 +130,7 @@ class TopicTeacherPredictions:
         for client in sorted(self.clients):
             for file in sorted((self.folder / client).glob("*.npz")):
                 hasher.update(f"{client}/{file.name}\0".encode())
-                release = Release("statistic", read_arrays(file), "", "", (0, 0))
+                release = Release("", read_arrays(file), "", "", (0, 0))
                 hasher.update(hash_release(release).encode())
         return hasher.hexdigest()
 

@@ -20,7 +20,8 @@ from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import merge_policies
 from fedkd.federation.protocol.encoding import encode
-from fedkd.federation.protocol.release import Release, check_release
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.transfer import StudentSamples
 from server.classification.round import warn_about_untaught_classes
@@ -94,7 +95,7 @@ def test_invalid_releases_are_rejected(encoding, key, value):
     header = {"kind": "probabilities", "transfer_id": "t", "label_id": "l", "row_range": (0, 4)}
     arrays = encode(PROBS[:4, 0], encoding, 2) | {key: np.full(4, value, "f2")}
     with raises(ReleaseError, key=key):
-        check_release(Release(arrays=arrays, **header), num_classes=4, **header)
+        Probabilities(num_classes=4).check(Release(arrays=arrays, **header), "t", "l", (0, 4))
 
 
 def test_clients_with_five_samples_of_one_class_teach_a_student():

@@ -18,13 +18,11 @@ from fedkd.app.audit.challenge import sample_challenge_set
 from fedkd.app.audit.claimed_epsilon import (
     EpsilonBounds,
     compare_epsilons,
-    used_mechanisms,
 )
 from fedkd.app.audit.membership import AttackInputs, run_membership_attacks
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.federation.privacy.keystream import NoiseKey
-from fedkd.federation.privacy.mechanisms.heuristics import Temperature
 
 STREAM = NoiseKey(0, "a").stream("answer", "test")
 
@@ -36,15 +34,12 @@ def simplex(seed: int, *shape: int, concentration: float = 1.0):
 def test_label_inference_recovers_distribution_from_mean_prediction():
     counts = {"a": np.array([60.0, 30, 10]), "b": np.array([10.0, 30, 60])}
     predictions = {name: np.tile(c / c.sum(), (50, 1)) for name, c in counts.items()}
-    actual = infer_label_distributions(predictions, counts, {})
+    actual = infer_label_distributions(predictions, counts)
     assert actual["a"]["tv"] == pytest.approx(0, abs=1e-12)
     assert actual["a"]["kl"] == pytest.approx(0, abs=1e-5)
-    assert actual["a"]["tv_inverted"] == actual["a"]["tv"]
     assert actual["a"]["uniform_tv"] == pytest.approx(0.6 - 1 / 3)
     assert actual["a"]["constant_tv"] == pytest.approx(0.25)
-    blind = infer_label_distributions(
-        {name: np.full((50, 3), 1 / 3) for name in counts}, counts, {}
-    )
+    blind = infer_label_distributions({name: np.full((50, 3), 1 / 3) for name in counts}, counts)
     assert blind["a"]["tv"] == pytest.approx(blind["a"]["uniform_tv"])
 
 
@@ -52,7 +47,7 @@ def test_median_distribution_minimizes_total_variation():
     """With one-class clients split 2:1, the median scores 0.333 and the mean would score 0.444."""
     counts = {"a": np.array([5.0, 0]), "b": np.array([5.0, 0]), "c": np.array([0.0, 5])}
     uniform = {name: np.full((4, 2), 0.5) for name in counts}
-    actual = infer_label_distributions(uniform, counts, {})
+    actual = infer_label_distributions(uniform, counts)
     assert np.mean([f["constant_tv"] for f in actual.values()]) == pytest.approx(1 / 3)
     for seed, clients in enumerate((1, 2, 5, 8)):
         truth = simplex(seed, clients, 4, concentration=0.3)
@@ -63,17 +58,6 @@ def test_median_distribution_minimizes_total_variation():
         near = 0.99 * guess + 0.01 * candidates
         for other in (*candidates, *near):
             assert minimum <= sum(total_variation(t, other) for t in truth) + 1e-9
-
-
-def test_label_inference_inverts_known_temperature():
-    probs = np.random.default_rng(0).dirichlet([4, 2, 1, 0.5], 400)
-    mechanism = Temperature(temperature=3)
-    soft = {"a": mechanism.apply(probs, STREAM)}
-    counts = {"a": probs.mean(axis=0) * 1000}
-    inverted = infer_label_distributions(soft, counts, {"a": mechanism})["a"]
-    assert inverted["tv_inverted"] < 1e-9
-    assert inverted["tv"] > 0.1
-    assert infer_label_distributions(soft, counts, {})["a"]["tv_inverted"] == inverted["tv"]
 
 
 def test_lira_detects_memorization_better_than_confidence_attack():
@@ -149,13 +133,6 @@ def test_membership_inference_challenge_set_is_class_matched_and_disjoint():
     assert not len(
         sample_challenge_set(private, Samples.of(Texts()), Texts(), max_samples=5, **kwargs).members
     )
-
-
-def test_used_mechanisms_parses_ledger_and_skips_unknown_names():
-    entry = {"client": "a", "kind": "probabilities"}
-    softened = entry | {"mechanism": "temperature", "parameters": {"temperature": 2.5}}
-    unknown = entry | {"client": "b", "mechanism": "unregistered"}
-    assert used_mechanisms([softened, unknown]) == {"a": Temperature(temperature=2.5)}
 
 
 def test_epsilon_lower_bound_uses_bonferroni_correction_and_claimed_delta():

@@ -68,7 +68,7 @@ def test_audit_reports_metrics_for_every_client_and_attack(audited):
     clients = set(read_json(folder.result)["clients"])
     assert set(actual["label_inference"]) == set(actual["membership"]) == clients
     for metrics in actual["label_inference"].values():
-        assert {"tv", "kl", "uniform_tv", "constant_tv", "tv_inverted"} <= set(metrics)
+        assert {"tv", "kl", "uniform_tv", "constant_tv"} <= set(metrics)
     for attacks in actual["membership"].values():
         assert set(attacks) == {"confidence", "cooperative-lira", "distilled-lira", "open-set"}
         for metrics in attacks.values():

@@ -24,17 +24,6 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> AuditResult:
 
 
 @pytest.mark.slow
-def test_known_softmax_temperature_does_not_weaken_privacy_attacks(
-    run: Run, plain: AuditResult
-) -> None:
-    mechanism = {"name": "temperature", "temperature": 4}
-    soft = audit_seed(run(**SKEWED, privacy={"mechanism": mechanism}), 100)
-    assert mean(soft, "tv") > mean(soft, "tv_inverted") + 0.02
-    assert mean(soft, "tv_inverted") == pytest.approx(mean(plain, "tv"), abs=0.02)
-    assert soft.pooled["confidence"].auc == pytest.approx(plain.pooled["confidence"].auc, abs=0.03)
-
-
-@pytest.mark.slow
 def test_dp_sgd_teachers_pass_audit(run: Run, plain: AuditResult) -> None:
     privacy = {"epsilon": 3, "mechanism": {"name": "dp-sgd"}}
     result = audit_seed(run(**SKEWED, privacy=privacy), 100)

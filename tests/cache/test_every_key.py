@@ -113,12 +113,13 @@ VALUES: dict[str, Any] = {
     "*.max_queries": 10**6,
     "*.max_bytes": 10**9,
     "*.allowed_mechanisms": ["none"],
-    "*.allowed_requests": [kind for kind in REQUESTS if kind != "class_sums"],
+    "*.allowed_requests": list(REQUESTS),
 }
 VALUES = {"*mechanism.name": "argmax", "method.0.name": "kd", "baseline.0.name": "fedavg"} | VALUES
 EXEMPT = {
     "no stage reads them": "sweep.* run.resources.* run.*put_dir run.backend run.num_workers",
     "tested with their input files": "plugins *.model *.model_path labels.matrix labels.encoder",
+    "no teacher depends on them": "privacy.statistics.*",
     "tested with an endpoint": "data.labeled",
     "they have no other valid value": "topics:method.0.name student.loss student.*classes",
 }

@@ -10,7 +10,6 @@ from sklearn.datasets import load_wine
 
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.tasks.classification.plan import plan
-from fedkd.app.tasks.classification.prototypes import frozen_features
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ModelError, PolicyError, ScenarioError
@@ -18,6 +17,7 @@ from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.prototypes import SENSITIVITY
+from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.requests import REQUESTS
 from fedkd.models.spec import ModelSpec
@@ -27,8 +27,8 @@ from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, raises
 
-PRIVATE = {"privacy": {"epsilon": 8, "mechanism": {"name": "prototypes"}}}
-JOB = "teacher.num_features=64", "privacy={epsilon=3, mechanism.name='prototypes'}"
+PRIVATE = {"privacy": {"epsilon": 8, "mechanism": {"name": "gaussian"}}}
+JOB = "teacher.num_features=64", "privacy={epsilon=3, mechanism.name='gaussian'}"
 
 
 def test_each_client_spends_its_budget_on_one_release(tmp_path):
@@ -40,7 +40,7 @@ def test_each_client_spends_its_budget_on_one_release(tmp_path):
     assert not (run.client(0) / "teacher").exists()
 
 
-@pytest.mark.parametrize("name", ["prototypes", "client-prototypes"])
+@pytest.mark.parametrize("name", ["gaussian", "client-gaussian"])
 def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypatch, name):
     privacy = {"epsilon": 1, "mechanism": {"name": name}}
     run = complete(tiny(tmp_path, {"privacy": privacy, "run.baselines": False}))
@@ -68,7 +68,7 @@ def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
 
 
 def test_check_refuses_too_many_features(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedkd.app.tasks.classification.prototypes.MAX_EMBEDDING_DIM", 8)
+    monkeypatch.setattr("fedkd.federation.privacy.public_features.MAX_EMBEDDING_DIM", 8)
     with raises(ModelError, key="teacher.model"):
         plan(tiny(tmp_path, PRIVATE))
 
@@ -84,11 +84,12 @@ class Coordinator:
         self.run, self.public = job.runs[0], job.public[0].transfer
         self.references = frozen_features(ModelSpec(num_features=64), self.public, self.public[:4])
 
-    def ask(self, scale=1.0, dim=30, message_type="query.class_sums"):
+    def ask(self, scale=1.0, dim=30, message_type="query.statistic"):
         width = self.references.shape[1]
         matrix = scale * np.random.default_rng(0).normal(size=(1 + dim, width))
         data = base64.b64encode(np.vstack([self.references, matrix], dtype="<f4")).decode()
         fields = {"transfer_id": fingerprint(self.public), "num_features": width}
+        fields["statistic"] = "class_sums"
         return ask(self.client, self.run, message_type, projection=data, **fields)
 
     @property
@@ -111,7 +112,7 @@ def test_hostile_requests_are_refused_or_replayed(tmp_path):
     server = Coordinator(tmp_path / "d")
     for hostile in ({"scale": np.nan}, {"scale": np.inf}, {"dim": 0}, {"dim": 999}):
         assert_refused(server.ask(**hostile), PolicyError, key="projection")
-    for kind in REQUESTS.keys() - {"describe", "class_sums", "send_student"}:
+    for kind in REQUESTS.keys() - {"describe", "statistic", "send_student"}:
         assert read_refusal(server.ask(message_type=REQUESTS[kind].message_types[0]))
     references = server.references
     for server.references in (references[::-1], references[:, 1:]):
@@ -121,7 +122,7 @@ def test_hostile_requests_are_refused_or_replayed(tmp_path):
     assert server.num_charges == 1
 
 
-def test_sums_are_never_released_without_noise(tmp_path):
+def test_sums_are_not_released_to_a_job_that_does_not_declare_them(tmp_path):
     assert_refused(Coordinator(tmp_path / "d", overrides=()).ask(), PolicyError, key="request")
 
 
@@ -134,7 +135,7 @@ def test_second_student_spends_no_budget(tmp_path):
 
 def test_job_may_leave_the_budget_to_the_clients(tmp_path):
     configure(deploy_reviews(root := tmp_path / "d", "epsilon = 2"), teacher={"num_features": 64})
-    run = run_job(root, submit(root, JOB[0], "privacy.mechanism.name='prototypes'"))
+    run = run_job(root, submit(root, JOB[0], "privacy.mechanism.name='gaussian'"))
     assert 1.99 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 2
 
 

@@ -10,6 +10,7 @@ import pytest
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DeployError, PolicyError, ReleaseError
+from fedkd.federation.privacy.mechanisms.heuristics import Argmax
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.methods.feature_distillation import FULL_EMBEDDINGS
@@ -79,7 +80,7 @@ def test_job_cannot_silence_the_other_clients_in_secure_aggregation(tmp_path):
     """If b and c send known values, the sum reveals the predictions of a."""
     client = deploy_reviews(tmp_path / "d", AUTOMATIC, "abc")
     job = forge(submit(tmp_path / "d"), **SECURE)
-    mute = {"name": "temperature", "temperature": 1e9}
+    mute = {"name": "dp-sgd", "noise_multiplier": 1e9}
     privacy = {"secure_aggregation": True, "override": [{"clients": ["b", "c"], "mechanism": mute}]}
     one_class = {name: {"classes": {"bad": 0, "good": 0}, "groups": [0, 0]} for name in "bc"}
     assert not receive_job(client, with_public(job, label_sets=one_class))
@@ -166,8 +167,9 @@ def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
         approve(client, job)
 
 
-def test_only_identical_releases_are_replayed(tmp_path):
-    client = deploy_reviews(tmp_path / "d", "mechanism = { name = 'rounding', decimals = 4 }")
+def test_only_identical_releases_are_replayed(tmp_path, monkeypatch):
+    monkeypatch.setattr(Argmax, "apply", lambda self, probs, stream: probs)  # keeps them distinct
+    client = deploy_reviews(tmp_path / "d", "mechanism = { name = 'argmax' }")
 
     def bias(estimator):
         settings = "method=[{name='knot', weights='bias'}]", f"release.bias_estimator={estimator}"

@@ -23,8 +23,8 @@ from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, events, raises
 from tests.system.small import write_scenario
 
-PRIVACY = {"epsilon": 3, "mechanism": {"name": "prototypes"}, "secure_aggregation": True}
-JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='prototypes'}"
+PRIVACY = {"epsilon": 3, "mechanism": {"name": "gaussian"}, "secure_aggregation": True}
+JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='gaussian'}"
 JOB += ("privacy.secure_aggregation=true",)
 
 
@@ -76,7 +76,7 @@ def test_sum_has_the_promised_noise_with_or_without_masks(tmp_path, monkeypatch)
 @pytest.mark.slow
 def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, monkeypatch):
     client, requests = deploy(root := tmp_path / "d", "epsilon = 3"), []
-    strict = "mechanism = { name = 'prototypes', noise_multiplier = 2.0 }"
+    strict = "mechanism = { name = 'gaussian', noise_multiplier = 2.0 }"
     (client.with_name("b") / "policy.toml").write_text(strict)
     record = lambda c, fields: requests.append(fields) or release_masked(c, fields)  # noqa: E731
     monkeypatch.setattr("clients.app.release_masked", record)
@@ -97,17 +97,20 @@ def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, 
 @pytest.mark.parametrize(
     ("mechanism", "noise", "error"),
     [
-        ("prototypes", 1.3, {"key": "noise_multiplier"}),
-        ("prototypes", "nan", {"key": "noise_multiplier"}),
-        ("prototypes", 1e9, {"code": "overflow"}),
+        ("gaussian", 1.3, {"key": "noise_multiplier"}),
+        ("gaussian", "nan", {"key": "noise_multiplier"}),
+        ("gaussian", 1e9, {"code": "overflow"}),
         ("dp-sgd", 2.0, {"key": "mechanism"}),
     ],
 )
 def test_client_refuses_noise_that_it_cannot_vouch_for(tmp_path, mechanism, noise, error):
     client = deploy(root := tmp_path / "d", "epsilon = 3")
     approve(client, job := submit(root, *JOB, f"privacy.mechanism.name='{mechanism}'"))
-    terms = make_terms("abc", settings={"noise_multiplier": noise}).model_dump_json()
-    reply = ask(client, job.runs[0], "query.secagg_masked", terms=terms, transfer_id="0" * 12)
+    fields = {"statistic": "class_sums"} if mechanism == "gaussian" else {}
+    session = f"{fields.get('statistic', 'transfer')}-{'0' * 12}"
+    terms = make_terms("abc", session=session, settings={"noise_multiplier": noise})
+    fields |= {"terms": terms.model_dump_json(), "transfer_id": "0" * 12}
+    reply = ask(client, job.runs[0], "query.secagg_masked", **fields)
     assert_refused(reply, PolicyError, **error)
     assert not charges(client)
 

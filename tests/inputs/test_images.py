@@ -172,7 +172,7 @@ def test_run_predict_audit_and_export(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mechanism", ["dp-sgd", "prototypes"])
+@pytest.mark.parametrize("mechanism", ["dp-sgd", "gaussian"])
 def test_cnn_learns_with_differential_privacy(mechanism, tmp_path):
     np.savez(file := tmp_path / "data.npz", **dict(zip("xy", pictures(300), strict=True)))
     privacy, (pixels, labels) = {"epsilon": 8.0, "mechanism": {"name": mechanism}}, pictures(6, 1)

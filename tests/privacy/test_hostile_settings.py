@@ -19,7 +19,7 @@ from tests.deploy.test_distributed_dp import charges, deploy
 from tests.deploy.test_side_channels import forge
 from tests.errors import raises
 
-JOB = "teacher.num_features=64", "privacy.mechanism.name='prototypes'"
+JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
 
 
 @pytest.mark.parametrize("secure", ["true", "false"])
@@ -31,7 +31,7 @@ def test_job_without_epsilon_spends_the_clients_own_budget(tmp_path, secure):
 
 def test_enormous_noise_is_refused_instead_of_vanishing(tmp_path):
     client = deploy_reviews(root := tmp_path / "d", "epsilon = 3")
-    privacy = {"mechanism": {"name": "prototypes", "noise_multiplier": 1e15}}
+    privacy = {"mechanism": {"name": "gaussian", "noise_multiplier": 1e15}}
     with raises(PolicyError, code="overflow"):
         approve(client, forge(submit(root), privacy=privacy))
     with raises(PolicyError, code="overflow"):

@@ -23,9 +23,6 @@ from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.federation.privacy.mechanisms.heuristics import (
     Argmax,
-    Rounding,
-    Temperature,
-    TopK,
     Unprotected,
 )
 from fedkd.federation.privacy.mechanisms.pate import PATE
@@ -42,9 +39,6 @@ KEY = NoiseKey(0, "client")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(4), 3000)
 EXAMPLES: list[Mechanism] = [
     PATE(noise_scale=2, num_teachers=20),
-    Temperature(temperature=3),
-    TopK(k=2),
-    Rounding(decimals=1),
     Argmax(),
     DPSGD(),
     Unprotected(),
@@ -64,7 +58,7 @@ def test_mechanism_outputs_reproducible_probability_distributions(mechanism):
 
 
 def test_only_dp_mechanisms_declare_a_privacy_unit_and_cost():
-    sums = {"prototypes", "client-prototypes"}  # see test_prototypes.py
+    sums = {"gaussian", "client-gaussian"}  # see test_prototypes.py
     assert set(MECHANISMS.built_in()) - sums == {example.name for example in EXAMPLES}
     for mechanism in EXAMPLES:
         event = mechanism.event(7, 4)
@@ -115,18 +109,10 @@ def test_dp_noise_streams_are_correctly_distributed_and_uncorrelated(tmp_path):
     assert load_noise_secret(tmp_path) != secret
 
 
-def test_temperature_top_k_rounding_and_argmax_match_their_definitions():
-    stream = KEY.stream("", "")
-    softer = Temperature(temperature=4).apply(PROBS, stream)
-    undone = softer**4 / (softer**4).sum(axis=1, keepdims=True)
-    np.testing.assert_allclose(undone, PROBS, atol=1e-9)
-    top = TopK(k=2).apply(PROBS, stream)
-    assert ((top > 0).sum(axis=1) == 2).all()
-    assert (top.argmax(axis=1) == PROBS.argmax(axis=1)).all()
-    steps = Rounding(decimals=1).apply(PROBS, stream) * 10
-    np.testing.assert_allclose(steps, np.rint(steps), atol=1e-9)
-    assert np.abs(Rounding(decimals=2).apply(PROBS, stream) - PROBS).max() <= 0.01
-    assert set(np.unique(Argmax().apply(PROBS, stream))) == {0.0, 1.0}
+def test_argmax_releases_the_most_probable_class():
+    labels = Argmax().apply(PROBS, KEY.stream("", ""))
+    assert set(np.unique(labels)) == {0.0, 1.0}
+    assert (labels.argmax(axis=1) == PROBS.argmax(axis=1)).all()
 
 
 TEXTS = [f"{word} {word}er thing {i % 5}" for i in range(60) for word in ("good", "bad")]

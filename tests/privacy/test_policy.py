@@ -26,7 +26,8 @@ INVALID_POLICIES = {
         "mechanism = { name = 'dp-sgd', temperature = 2 }\n",
         {"key": "mechanism.temperature"},
     ),
-    "missing parameter": ("mechanism = { name = 'top-k' }\n", {"key": "mechanism.k"}),
+    "removed mechanism": ("mechanism = { name = 'top-k' }\n", {"code": "removed"}),
+    "removed choice": ("allowed_mechanisms = ['prototypes']\n", {"code": "removed"}),
     "uncovered": (
         "epsilon = 3\nmechanism = { name = 'dp-sgd' }\n"
         "allowed_requests = ['predict_transfer', 'evaluate']\n",
@@ -130,7 +131,6 @@ def test_scenario_can_only_tighten_a_clients_policy():
             {"name": "dp-sgd", "steps": 10, "noise_multiplier": 3},
             {"name": "dp-sgd", "steps": 10, "noise_multiplier": 3},
         ),
-        ({"name": "top-k", "k": 2}, {"name": "top-k", "k": 5}, {"name": "top-k", "k": 2}),
     ],
 )
 def test_merge_policies_keeps_stricter_mechanism_parameters_including_defaults(
@@ -222,7 +222,7 @@ def test_overrides_apply_per_client_and_privacy_table_changes_config_hash(tmp_pa
 def test_guarantee_description_states_budget_only_for_dp_mechanisms():
     unprotected = describe_guarantee(PrivacyPolicy())
     assert "1e-05" not in unprotected
-    heuristic = PrivacyPolicy(mechanism={"name": "temperature", "temperature": 2})
+    heuristic = PrivacyPolicy(mechanism={"name": "argmax"})
     text = describe_guarantee(heuristic)
     assert unprotected in text and heuristic.mechanism.resolve().description in text
     private = PrivacyPolicy(epsilon=3.25, mechanism={"name": "dp-sgd"})
@@ -241,7 +241,6 @@ def test_privacy_disclaimers_depend_on_the_mechanism():
 
 
 def test_mechanism_display_name_flags_non_dp_heuristics():
-    for name in ("rounding", "temperature", "top-k", "argmax"):
-        assert mechanism_label(name).startswith("none")
+    assert mechanism_label("argmax").startswith("none")
     for name in ("none", "dp-sgd", "pate", "not-installed"):
         assert mechanism_label(name) == name

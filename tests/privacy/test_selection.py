@@ -23,10 +23,10 @@ BUDGET = {"privacy": {"epsilon": 3}, "teacher.hidden_size": 0}
 @pytest.mark.parametrize(
     ("changes", "name"),
     [
-        ({}, "prototypes"),
-        ({"privacy.unit": "client"}, "client-prototypes"),
+        ({}, "gaussian"),
+        ({"privacy.unit": "client"}, "client-gaussian"),
         ({"teacher.hidden_size": 4}, "dp-sgd"),
-        ({"teacher.hidden_size": 4, "privacy.secure_aggregation": True}, "prototypes"),
+        ({"teacher.hidden_size": 4, "privacy.secure_aggregation": True}, "gaussian"),
         ({"rounds": {"count": 2}}, "dp-sgd"),
         ({"aggregation.robust": "median"}, "dp-sgd"),
         ({"privacy.allowed_mechanisms": ["dp-sgd"]}, "dp-sgd"),
@@ -60,7 +60,7 @@ def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
     assert warnings[codes(warnings).index("low_signal")] in result.warnings
 
 
-@pytest.mark.parametrize(("job", "name"), [((), "dp-sgd"), (("privacy.epsilon=8",), "prototypes")])
+@pytest.mark.parametrize(("job", "name"), [((), "dp-sgd"), (("privacy.epsilon=8",), "gaussian")])
 def test_deployed_policy_needs_only_a_budget(tmp_path, job, name):
     deploy_reviews(root := tmp_path / "d", "epsilon = 2\n")
     run = run_job(root, submit(root, *job))
@@ -69,7 +69,7 @@ def test_deployed_policy_needs_only_a_budget(tmp_path, job, name):
 
 
 @pytest.mark.parametrize("shared", [False, True])
-@pytest.mark.parametrize("name", ["prototypes", "client-prototypes"])
+@pytest.mark.parametrize("name", ["gaussian", "client-gaussian"])
 def test_recommended_sizes_are_just_enough(name, shared):
     def forecast(count, size):
         policy = PrivacyPolicy(mechanism={"name": name})
@@ -78,5 +78,5 @@ def test_recommended_sizes_are_just_enough(name, shared):
     needed = forecast(10, 50).details
     for missing, code in enumerate(("signal", "low_signal")):
         assert forecast(needed["num_clients"] - missing, 50).code == code
-        if name == "prototypes":
+        if name == "gaussian":
             assert forecast(10, needed["num_samples"] - missing).code == code

@@ -16,7 +16,8 @@ from fedkd.federation.protocol.encoding import (
     max_quantization_error,
     to_storage_format,
 )
-from fedkd.federation.protocol.release import Release, check_release
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases.predictions import Probabilities
 from tests.errors import raises
 
 NUM_SAMPLES, NUM_CLASSES = 40, 9
@@ -30,7 +31,8 @@ HEADER: Any = {
 
 
 def check(arrays: dict[str, Any]) -> None:
-    check_release(Release(arrays=arrays, **HEADER), num_classes=NUM_CLASSES, **HEADER)
+    release = Release(arrays=arrays, **HEADER)
+    Probabilities(num_classes=NUM_CLASSES).check(release, "t", "l", (0, NUM_SAMPLES))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,9 @@ import pytest
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
-from fedkd.federation.protocol.release import MAX_EMBEDDING_DIM, Release, check_release
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases import ARRAY_RELEASES
+from fedkd.federation.releases.predictions import MAX_EMBEDDING_DIM
 from tests.errors import raises
 
 NUM_SAMPLES, NUM_CLASSES, NUM_SUBCLASSES = 6, 2, 3
@@ -24,15 +26,9 @@ def release(kind: Any, **arrays: np.ndarray[Any, Any]) -> Release:
 
 
 def check(message: Release, kind: Any = None) -> None:
-    check_release(
-        message,
-        kind=kind or message.kind,
-        transfer_id="t",
-        label_id="l",
-        row_range=(0, NUM_SAMPLES),
-        num_classes=NUM_CLASSES,
-        columns=NUM_SUBCLASSES,
-    )
+    declared = ARRAY_RELEASES[kind or message.kind]
+    sizes = {"num_classes": NUM_CLASSES, "num_subclasses": NUM_SUBCLASSES}
+    declared(**sizes).check(message, "t", "l", (0, NUM_SAMPLES))
 
 
 @pytest.mark.parametrize(
@@ -40,7 +36,7 @@ def check(message: Release, kind: Any = None) -> None:
     [
         release("probabilities", probs=PROBS),
         release("probabilities", probs=PROBS.astype(np.float16)),
-        release("statistic", bias=PROBS[0]),
+        release("bias", bias=PROBS[0]),
         release("subclasses", subclasses=SUBCLASS_PROBS),
         release("embeddings", embeddings=EMBEDDINGS, probs=PROBS),
     ],
@@ -57,8 +53,8 @@ def test_valid_client_reply_is_accepted(valid):
         (release("probabilities", probs=PROBS[:, :1]), "probs.shape"),
         (release("probabilities", probs=PROBS, weights=PROBS), "arrays"),
         (release("probabilities", top=PROBS), "arrays"),
-        (release("probabilities", probs=np.uint8(3)), "probs"),
-        (release("statistic", bias=PROBS), "bias.shape"),
+        (release("probabilities", probs=np.uint8(3)), "probs.shape"),
+        (release("bias", bias=PROBS), "bias.shape"),
         (release("subclasses", subclasses=SUBCLASS_PROBS[:, :, :2]), "subclasses.shape"),
         (release("subclasses", subclasses=SUBCLASS_PROBS[:4]), "subclasses.shape"),
         (release("subclasses", subclasses=SUBCLASS_PROBS * 2), "subclasses"),

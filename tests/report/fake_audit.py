@@ -25,7 +25,7 @@ def write_fake_audit(seed: Path, clients: Sequence[str], auc: float) -> None:
         return {"auc": auc, "low": auc - 0.03, "high": auc + 0.03, **rates, **bounds}
 
     attacks = {"confidence": attack(auc - 0.1), "cooperative-lira": attack(auc)}
-    label_inference = {"tv": 0.1, "tv_inverted": 0.05, "constant_tv": 0.2, "uniform_tv": 0.3}
+    label_inference = {"tv": 0.1, "constant_tv": 0.2, "uniform_tv": 0.3}
     values = {
         "seed": int(seed.name),
         "label_inference": dict.fromkeys(clients, label_inference),

@@ -107,7 +107,7 @@ def test_teacher_class_bias_estimates_are_validated_and_loaded_in_client_order(t
     store = probability_store(tmp_path)
     for client in "ba":
         accept(store, client, probabilities(CHUNKS[0]))
-        bias = release("statistic", (0, 50), bias=PROBS[ord(client) - ord("a")])
+        bias = release("bias", (0, 50), bias=PROBS[ord(client) - ord("a")])
         with raises(ReleaseError, key="row_range"):
             store.check_bias(bias, 60)
         store.check_bias(bias, 50)

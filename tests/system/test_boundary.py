@@ -99,7 +99,7 @@ def test_client_and_server_ledgers_match(traffic):
         "describe",
         "train",
         "probabilities",
-        "statistic",
+        "bias",
         "evaluate",
     }
 

@@ -115,12 +115,6 @@ MECHANISM_SETS = (
         {"name": "argmax"},
         {"name": "none"},
     ),
-    (
-        {"name": "none"},
-        {"name": "temperature", "temperature": 3},
-        {"name": "top-k", "k": 2},
-        {"name": "rounding", "decimals": 1},
-    ),
 )
 
 

@@ -7,21 +7,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from clients.topics.client import TopicClient
-from fedkd._utils.files import read_json
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.errors import ReleaseError
-from fedkd.federation.protocol.release import Release
-from fedkd.federation.topics.predictions import predict_for_query
-from fedkd.federation.topics.release import (
-    ExpectedRelease,
-    check_evaluation_metrics,
-    check_predictions,
-    check_summary,
-    check_training_metrics,
-    check_word_counts,
-)
-from fedkd.federation.topics.vocabulary import pack_words
+from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
+from fedkd.federation.topics.encoding import pack_words
+from fedkd.federation.topics.metrics import check_evaluation_metrics, check_training_metrics
 from fedkd.topics.method import TopicQuery
 from fedkd.topics.model.network import build_network
 from tests.errors import events, raises
@@ -29,7 +17,10 @@ from tests.topics.small_run import small_topics
 from tests.topics.synthetic import NUM_TOPICS, VOCAB_SIZE, make_architecture, make_documents
 
 NUM_DOCS = 30
-EXPECTED = ExpectedRelease("public", "vocabulary", VOCAB_SIZE, NUM_TOPICS, top_k=8)
+TOP_K = 8
+HEADER = "public", "vocabulary", (0, NUM_DOCS)
+SUMMARY = TopicSummary(vocab_size=VOCAB_SIZE, num_topics=NUM_TOPICS)
+OUTPUTS = TopicOutputs.of(VOCAB_SIZE, NUM_TOPICS, TOP_K)
 
 
 def map_arrays(release: Release, **changes) -> Release:
@@ -46,11 +37,11 @@ def releases() -> tuple[Release, Release]:
         TopicQuery(temperature=2.0, soft_label="bn"),
     )
     summary, predictions = predict_for_query(
-        network, make_documents(NUM_DOCS), query, samples=1, top_k=EXPECTED.top_k, seed=0
+        network, make_documents(NUM_DOCS), query, samples=1, top_k=TOP_K, seed=0
     )
     return tuple(
-        Release(kind, arrays, EXPECTED.transfer_id, EXPECTED.label_id, (0, NUM_DOCS))
-        for kind, arrays in (("statistic", summary), ("topics", predictions))
+        Release(kind, arrays, *HEADER)
+        for kind, arrays in (("topic_summary", summary), ("topics", predictions))
     )
 
 
@@ -64,13 +55,13 @@ def releases() -> tuple[Release, Release]:
         ),
         ({"top_words": lambda a: a + VOCAB_SIZE}, "top_words", None),
         ({"background": lambda a: -a}, "background", None),
-        ({"mass": lambda a: a[:-1]}, "mass", None),
+        ({"mass": lambda a: a[:-1]}, "mass.shape", None),
     ],
 )
 def test_invalid_topic_summary_is_rejected(releases, changes, key, code):
-    check_summary(releases[0], EXPECTED, NUM_DOCS)
+    SUMMARY.check(releases[0], *HEADER)
     with raises(ReleaseError, key=key, code=code):
-        check_summary(map_arrays(releases[0], **changes), EXPECTED, NUM_DOCS)
+        SUMMARY.check(map_arrays(releases[0], **changes), *HEADER)
 
 
 @pytest.mark.parametrize(
@@ -80,15 +71,15 @@ def test_invalid_topic_summary_is_rejected(releases, changes, key, code):
         ("range", lambda a: -a),
         ("log_variance", lambda a: a + 40),
         ("mean", lambda a: np.full_like(a, np.nan)),
-        ("mean", lambda a: a[:, :-1]),
+        ("mean.shape", lambda a: a[:, :-1]),
         ("ids", lambda a: a[:, ::-1]),
-        ("codes", lambda a: a.astype(np.int64)),
+        ("codes.dtype", lambda a: a.astype(np.int64)),
     ],
 )
 def test_invalid_topic_predictions_are_rejected(releases, key, corrupt):
-    check_predictions(releases[1], EXPECTED, (0, NUM_DOCS))
+    OUTPUTS.check(releases[1], *HEADER)
     with raises(ReleaseError, key=key):
-        check_predictions(map_arrays(releases[1], **{key: corrupt}), EXPECTED, (0, NUM_DOCS))
+        OUTPUTS.check(map_arrays(releases[1], **{key.partition(".")[0]: corrupt}), *HEADER)
 
 
 def test_predictions_with_mismatched_header_are_rejected(releases):
@@ -96,10 +87,10 @@ def test_predictions_with_mismatched_header_are_rejected(releases):
         ("label_id", "0" * 64),
         ("transfer_id", "0" * 64),
         ("row_range", (0, 5)),
-        ("kind", "statistic"),
+        ("kind", "topic_summary"),
     ):
         with raises(ReleaseError, key=name):
-            check_predictions(replace(releases[1], **{name: value}), EXPECTED, (0, NUM_DOCS))
+            OUTPUTS.check(replace(releases[1], **{name: value}), *HEADER)
 
 
 @pytest.mark.parametrize(
@@ -115,14 +106,14 @@ def test_predictions_with_mismatched_header_are_rejected(releases):
 def test_invalid_word_counts_are_rejected(words, counts, key, code):
     arrays = {"words": pack_words(words), "frequencies": np.array(counts, np.uint32)}
     with raises(ReleaseError, key=key, code=code):
-        check_word_counts(Release("statistic", arrays, "t", "l", (0, 0)), "t", "l")
+        WordCounts().check(Release("word_counts", arrays, "t", "l", (0, 0)), "t", "l", (0, 0))
 
 
-@pytest.mark.parametrize("counts", [np.array(3, np.uint32), np.array([3])])
-def test_word_counts_with_wrong_shape_or_dtype_are_rejected(counts):
+@pytest.mark.parametrize(("counts", "key"), [(np.uint32(3), "shape"), (np.array([3]), "dtype")])
+def test_word_counts_with_wrong_shape_or_dtype_are_rejected(counts, key):
     arrays = {"words": pack_words(("one",)), "frequencies": counts}
-    with raises(ReleaseError, key="frequencies"):
-        check_word_counts(Release("statistic", arrays, "t", "l", (0, 0)), "t", "l")
+    with raises(ReleaseError, key=f"frequencies.{key}"):
+        WordCounts().check(Release("word_counts", arrays, "t", "l", (0, 0)), "t", "l", (0, 0))
 
 
 @pytest.mark.parametrize(
@@ -177,7 +168,11 @@ HOSTILE = {  # client: (method to corrupt, corruption, key of the server's error
     ),
     "client-3": ("train", lambda metrics: metrics | {"num_topics": 10**9}, "num_topics"),
     "client-4": ("release_summary", lambda r: map_arrays(r, background=lambda a: -a), "background"),
-    "client-5": ("release_predictions", lambda r: map_arrays(r, mean=lambda a: a[:, :-1]), "mean"),
+    "client-5": (
+        "release_predictions",
+        lambda r: map_arrays(r, mean=lambda a: a[:, :-1]),
+        "mean.shape",
+    ),
     "client-1": ("evaluate", lambda metrics: metrics | {"log_likelihood": 1.0}, "log_likelihood"),
 }
 
@@ -193,6 +188,7 @@ def test_round_completes_without_malicious_clients(tmp_path, monkeypatch):
 
         return handler
 
+    monkeypatch.setattr("clients.declarations.check_layout", lambda *_: None)  # They skip it.
     for step in {step for step, _, _ in HOSTILE.values()}:
         monkeypatch.setattr(TopicClient, step, corrupted(step))
     scenario = small_topics(

@@ -10,7 +10,7 @@ from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.topics.report.summary import print_topic_table
 from fedkd.federation._flower.serde import decode_content
-from fedkd.federation.topics.vocabulary import unpack_words
+from fedkd.federation.topics.encoding import unpack_words
 from fedkd.topics.model.files import load_topic_model
 from tests.topics.small_run import small_topics
 
@@ -22,8 +22,8 @@ REPLIES = {
     "evaluate.topics": {"metrics"},
 }
 ARRAYS = {
-    ("statistic", frozenset({"words", "frequencies"})),
-    ("statistic", frozenset({"background", "top_words", "mass"})),
+    ("word_counts", frozenset({"words", "frequencies"})),
+    ("topic_summary", frozenset({"background", "top_words", "mass"})),
     ("topics", frozenset({"mean", "log_variance", "ids", "codes", "range"})),
 }
 

@@ -13,12 +13,12 @@ from fedkd.federation.topics.encoding import (
     encode_beta,
     encode_top_k,
     mean_distribution,
+    pack_words,
+    unpack_words,
 )
 from fedkd.federation.topics.vocabulary import (
     build_shared_vocabulary,
     build_vocabulary,
-    pack_words,
-    unpack_words,
 )
 from fedkd.topics.config import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary

@@ -29,10 +29,10 @@ from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, comp
 from fedkd.federation.privacy.policy import merge_policies, write_policy
 from fedkd.federation.protocol.release import PrivacyCost
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.topics.encoding import unpack_words
 from fedkd.federation.topics.vocabulary import (
     document_frequencies,
     release_word_counts,
-    unpack_words,
 )
 from tests.errors import events, raises
 from tests.topics.small_run import small_topics

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from fedkd.app.audit.attacks.scoring import AttackResult
 from fedkd.federation.privacy.guarantee import Guarantee
-from fedkd.federation.privacy.mechanisms import MECHANISMS, Mechanism
 
 
 @dataclass(frozen=True)
@@ -27,17 +25,6 @@ class EpsilonBounds:
     def is_violated(self) -> bool:
         """Whether an attack refutes the guarantee, indicating a mechanism or accounting bug."""
         return self.upper is not None and self.lower > self.upper
-
-
-def used_mechanisms(entries: Iterable[Mapping[str, Any]]) -> dict[str, Mechanism]:
-    """Return each client's privacy mechanism from ledger entries, skipping unregistered ones."""
-    mechanisms = {}
-    for entry in entries:
-        name = str(entry["mechanism"])
-        if entry["kind"] == "probabilities" and MECHANISMS.find(name):
-            settings = {"name": name, **entry["parameters"]}
-            mechanisms[str(entry["client"])] = MECHANISMS.parse(settings, "mechanism")
-    return mechanisms
 
 
 def compare_epsilons(

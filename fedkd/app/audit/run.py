@@ -23,7 +23,7 @@ from fedkd.app.audit.attacks.canary import CANARY_NOTE, audit_class_sums
 from fedkd.app.audit.attacks.embeddings import compare_embeddings
 from fedkd.app.audit.attacks.label_distribution import infer_label_distributions
 from fedkd.app.audit.attacks.scoring import AttackResult
-from fedkd.app.audit.claimed_epsilon import EpsilonBounds, compare_epsilons, used_mechanisms
+from fedkd.app.audit.claimed_epsilon import EpsilonBounds, compare_epsilons
 from fedkd.app.audit.membership import AttackInputs, ClientResults, run_membership_attacks
 from fedkd.app.audit.probes import (
     AGGREGATE_NAME,
@@ -162,6 +162,9 @@ def audit_seed(
     privacy = scenario.privacy
     if privacy and uses_prototypes(privacy):
         results = audit_class_sums(entries, seed, num_seeds)
+        if not results:
+            message = "$value released class sums without noise, so it has no guarantee to audit."
+            raise DataError(message, key="run", value=str(folder.root), code="exact_statistics")
         bounds = compare_epsilons(results, guarantees)
         secure = privacy.secure_aggregation
         return AuditResult(seed, secure, {}, {}, results, {}, bounds, (CANARY_NOTE,))
@@ -219,7 +222,7 @@ def audit_seed(
     return AuditResult(
         seed=seed,
         secure_aggregation=aggregated,
-        label_inference=infer_label_distributions(probs, counts, used_mechanisms(entries)),
+        label_inference=infer_label_distributions(probs, counts),
         embeddings=embeddings,
         membership=membership,
         pooled=pooled,

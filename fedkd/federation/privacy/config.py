@@ -17,12 +17,20 @@ from fedkd.config import (
     apply_overrides,
 )
 from fedkd.errors import ScenarioError
-from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.privacy.mechanisms import MECHANISMS, check_not_removed
 from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
-from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
+from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS, Statistic
+from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
-ConsentKey = Literal["allow_codistillation", "allow_pretraining", "allow_student_evaluation"]
+ConsentKey = Literal[
+    "allow_codistillation",
+    "allow_pretraining",
+    "allow_student_evaluation",
+    "allow_exact_statistics",
+]
+CLASS_SUMS = "class_sums"
+_RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *REQUESTS}  # of sessions and ledger entries
 
 
 class MechanismSpec(ExtensibleConfig):
@@ -44,7 +52,28 @@ class MechanismSpec(ExtensibleConfig):
 
     def resolve(self) -> Mechanism:
         """Build the configured :class:`~fedkd.federation.privacy.mechanisms.base.Mechanism`."""
+        check_not_removed(self.name, "mechanism.name")
         return MECHANISMS.parse(self.model_dump(), "mechanism")
+
+
+class StatisticSpec(ExtensibleConfig):
+    """An additive statistic that the clients release, with its settings."""
+
+    name: str = Field(
+        pattern="^[a-z][a-z0-9_]{0,39}$",
+        description="'class_sums', which replaces the teachers, or a statistic from a plugin.",
+    )
+
+    @model_validator(mode="after")
+    def _check_settings(self) -> Self:
+        if self.name in _RESERVED_NAMES:
+            raise ScenarioError("A statistic cannot be named $value.", key="name", value=self.name)
+        self.resolve()
+        return self
+
+    def resolve(self) -> Statistic:
+        """Build the configured :class:`~fedkd.federation.releases.statistic.Statistic`."""
+        return STATISTICS.parse(self.model_dump(), "statistics")
 
 
 class PrivacyPolicy(BaseConfig):
@@ -70,19 +99,14 @@ class PrivacyPolicy(BaseConfig):
         "vocabulary, across all runs. It does not cover the topic model's predictions.",
     )
     mechanism: MechanismSpec = Field(default_factory=MechanismSpec)
+    statistics: tuple[StatisticSpec, ...] = Field(
+        (),
+        description="Additive statistics that clients release, with equal shares of the budget. "
+        "The Gaussian mechanisms add 'class_sums'. In policy.toml, it rules out all others.",
+    )
     # Only the built-in ones: a plugin must be accepted explicitly.
     allowed_mechanisms: tuple[str, ...] = Field(
-        (
-            "none",
-            "dp-sgd",
-            "pate",
-            "prototypes",
-            "client-prototypes",
-            "temperature",
-            "top-k",
-            "rounding",
-            "argmax",
-        ),
+        ("none", "dp-sgd", "pate", "gaussian", "client-gaussian", "argmax"),
         description="Privacy mechanisms that a scenario may request instead of the client's "
         "default.",
     )
@@ -131,6 +155,11 @@ class PrivacyPolicy(BaseConfig):
         description="Allow evaluating the student on local test data (`clients.evaluate_student`). "
         "Defaults to true in a simulation and false in a deployment.",
     )
+    allow_exact_statistics: bool | None = Field(
+        None,
+        description="Allow releasing `statistics` without noise. Defaults to true in a simulation "
+        "and false in a deployment.",
+    )
     allow_instance_weights: bool = Field(
         True,
         description="Allow sending open-set odds and class frequencies with the predictions. They "
@@ -141,8 +170,17 @@ class PrivacyPolicy(BaseConfig):
     @classmethod
     def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
         for name in names:
+            check_not_removed(name, "allowed_mechanisms")
             MECHANISMS.require(name, "allowed_mechanisms")
         return names
+
+    @field_validator("statistics")
+    @classmethod
+    def _check_distinct(cls, specs: tuple[StatisticSpec, ...]) -> tuple[StatisticSpec, ...]:
+        names = [spec.name for spec in specs]
+        if len(set(names)) < len(names):
+            raise ScenarioError("$key repeats a name: $value.", key="statistics", value=names)
+        return specs
 
     @model_validator(mode="after")
     def _check_unit_epsilon_and_requests(self) -> Self:
@@ -171,13 +209,23 @@ class PrivacyPolicy(BaseConfig):
     @property
     def permits_instance_weights(self) -> bool:
         """Whether open-set odds and class frequencies may be sent. No mechanism protects them."""
-        return self.allow_instance_weights and self.mechanism.name == "none"
+        protection = self.mechanism.resolve().protection
+        is_allowed = protection in Probabilities.specs["log_odds"].protected_by
+        return self.allow_instance_weights and is_allowed
+
+    @property
+    def released_statistics(self) -> dict[str, Statistic]:
+        """The statistics by name. A mechanism that cannot protect a teacher implies class sums."""
+        specs = self.statistics
+        if self.mechanism.resolve().protection == "noisy-sums":
+            specs = (StatisticSpec(name=CLASS_SUMS), *specs)
+        return {spec.name: spec.resolve() for spec in specs}
 
     @property
     def covered_requests(self) -> tuple[RequestKind, ...]:
         """The kinds of server request that the privacy mechanism's guarantee covers."""
         protection = self.mechanism.resolve().protection
-        return tuple(kind for kind, r in REQUESTS.items() if protection not in r.not_covered_by)
+        return tuple(kind for kind, r in REQUESTS.items() if protection in r.protected_by)
 
     @property
     def effective_requests(self) -> tuple[RequestKind, ...]:
@@ -263,17 +311,19 @@ class PrivacyConfig(PrivacyPolicy):
         own = {
             "privacy.override": any(override.mechanism for override in self.override),
             "privacy.allowed_requests": "train" in (self.allowed_requests or ()),
-            "privacy.allowed_mechanisms": "prototypes" not in self.allowed_mechanisms,
+            "privacy.allowed_mechanisms": "gaussian" not in self.allowed_mechanisms,
         }
         is_head = teacher["model"] in ("bow", "encoder", "backbone")
         if self.unit == "client":
-            name, reason = "client-prototypes", "no other mechanism gives client-level DP"
+            name, reason = "client-gaussian", "no other mechanism gives client-level DP"
+        elif self.statistics:
+            name, reason = "gaussian", "no other mechanism protects `privacy.statistics`"
         elif keys := [*conflicts, *filter(own.get, own)]:
             name, reason = "dp-sgd", f"`{keys[0]}` rules out class prototypes"
         elif self.secure_aggregation and (is_head or teacher["model"] == "mlp"):
-            name, reason = "prototypes", "secure aggregation lets the clients share its noise"
+            name, reason = "gaussian", "secure aggregation lets the clients share its noise"
         elif is_head and not teacher.get("hidden_size"):
-            name, reason = "prototypes", "noisy class sums suit a linear model on frozen features"
+            name, reason = "gaussian", "noisy class sums suit a linear model on frozen features"
         else:
             name, reason = "dp-sgd", "the teacher is not a linear model on frozen features"
         selected = self.model_copy(update={"mechanism": MechanismSpec(name=name)})
@@ -296,7 +346,9 @@ class PrivacyConfig(PrivacyPolicy):
             if self.selection:
                 mechanisms = [self.mechanism]
             elif self.unit != "client" and any(override.epsilon for override in overrides):
-                mechanisms = [MechanismSpec(name="dp-sgd")]  # Prototypes need every client.
+                # Class prototypes need every client, so one budget alone cannot select them.
+                default = "gaussian" if uses_prototypes(self) else "dp-sgd"
+                mechanisms = [MechanismSpec(name=default)]
             if mechanisms:
                 values["mechanism"] = mechanisms[0].model_dump()
         if mechanisms and mechanisms[-1].resolve().unit is None:
@@ -314,4 +366,4 @@ def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
 
 def uses_prototypes(policy: PrivacyPolicy | None) -> bool:
     """Return whether a policy releases class sums instead of predictions."""
-    return policy is not None and isinstance(policy.mechanism.resolve(), Prototypes)
+    return policy is not None and CLASS_SUMS in policy.released_statistics

@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from fedkd.federation.privacy import laplace_threshold
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
+from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS
 from fedkd.federation.requests import REQUESTS
 
-_KINDS: dict[str, str] = {
-    **{kind: spec.reply_description for kind, spec in REQUESTS.items() if spec.reply_description},
-    "probabilities": "class probabilities for public samples",
-    "statistic": "bias vector on random inputs, which reflects the client's class distribution",
-    "class_sums": "class sizes and per-class sums of private samples' features",
-    "embeddings": "embeddings of public samples",
-    "subclasses": "subclass probabilities for public samples",
-    "topics": "topic proportions and word distributions of public documents",
-    "masked": "weighted class probabilities for public samples, masked for secure aggregation",
-}
 _UNITS = {
     "record": "adding or removing one training record",
     "client": "adding or removing all of a client's records",
@@ -30,24 +21,16 @@ _UNITS = {
 
 def describe_entry(entry: Mapping[str, Any]) -> str:
     """Describe the content and privacy cost of a ledger entry in one line."""
-    subject = _KINDS.get(str(entry["kind"]), str(entry["kind"]))
+    subject = _describe_content(str(entry["kind"]), entry["arrays"])
     if set(entry["metric_names"]) - {REFUSED_KEY, REFUSED_CODE} == {REFUSED}:
         return f"refusal to send {subject}"
     if entry["row_range"] is None:
         return f"{subject}; exact values, no privacy guarantee"
     count = int(entry["row_range"][1]) - int(entry["row_range"][0])
     if "frequencies" in entry["arrays"]:
-        subject = "words from private documents with their document frequencies"
         count = int(entry["arrays"]["frequencies"]["shape"][0])
-    elif "top_words" in entry["arrays"]:
-        subject = "top words, topic proportions and mean word distribution on public documents"
-    elif "log_odds" in entry["arrays"]:
-        subject = f"open-set odds and {subject}"
-        if "class_prior" in entry["arrays"]:
-            subject = f"the client's class frequencies, {subject}"
     parameters, trust = entry["parameters"], ""
     if "num_honest" in parameters:
-        subject = f"masked {_KINDS['class_sums']}"
         trust = ", if at most {num_colluding:d} clients collude in a sum of {min_survivors:d}+"
     if parameters.get("epsilon_unmasked"):
         trust += "; epsilon {epsilon_unmasked:.4g} if the server unmasks this client's replies"
@@ -61,6 +44,29 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
         f"{subject} ({count}), {processing}; {cost}: total epsilon {entry['epsilon_spent']:.4g} "
         f"at delta {entry['delta']:g} for {_UNITS[str(entry['unit'])]}"
     ) + trust.format_map(parameters)
+
+
+def _describe_content(kind: str, arrays: Collection[str]) -> str:
+    """Say what a reply reveals. ``kind`` is its release kind, or without arrays its request's."""
+    for request, spec in REQUESTS.items():
+        if request == kind and spec.scalar_reply is not None:
+            return spec.scalar_reply.reveals
+    if kind in ARRAY_RELEASES:
+        return ARRAY_RELEASES[kind].describe(arrays)
+    statistic = STATISTICS.find(kind)
+    if statistic is None:
+        return kind
+    return f"masked {statistic.reveals}" if "masked" in arrays else statistic.reveals
+
+
+def describe_statistics(policy: PrivacyPolicy, *, secure: bool) -> dict[str, str]:
+    """Say what each of a policy's statistics reveals, and with what protection, by name."""
+    noise = get_mechanism(policy).description if get_mechanism(policy).unit else "without noise"
+    receiver = "masked, so that the server sees their sum" if secure else "sent individually"
+    return {
+        name: f"{statistic.reveals}, {noise}; {receiver}"
+        for name, statistic in policy.released_statistics.items()
+    }
 
 
 def mechanism_label(name: str) -> str:

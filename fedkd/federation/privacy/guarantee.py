@@ -20,13 +20,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedkd.federation.privacy import laplace_threshold
-from fedkd.federation.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
+from fedkd.federation.releases.replies import CodistillationMetrics
 
 UNPROTECTED = "unprotected"
 PRIVACY_UNITS = ("client", "record", "document", UNPROTECTED)  # From strongest to weakest.
 _TRAINING_KINDS = ("train", "codistill")
 # Fields of a training reply that reveal nothing new: the sample count is reported anyway.
-_PUBLIC_FIELDS = {"num_samples", REFUSED, REFUSED_KEY, REFUSED_CODE}
+_PUBLIC_FIELDS = CodistillationMetrics.public_fields
 
 
 @dataclass(frozen=True)

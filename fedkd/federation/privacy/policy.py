@@ -24,9 +24,10 @@ from fedkd.federation.privacy.config import (
     PrivacyConfig,
     PrivacyPolicy,
     get_mechanism,
+    uses_prototypes,
 )
 from fedkd.federation.privacy.mechanisms.base import require_epsilon
-from fedkd.federation.requests import RequestKind
+from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
 
@@ -109,12 +110,17 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
             value=scenario_policy.unit,
         )
     unit, requested = client_policy.unit or scenario_policy.unit, scenario_policy.mechanism
-    if client_policy.needs_selection and requested.name == "none" and unit != "client":
-        requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
+    if client_policy.needs_selection and requested.name == "none":
+        if uses_prototypes(scenario_policy):
+            requested = MechanismSpec(name="client-gaussian" if unit == "client" else "gaussian")
+        elif unit != "client":
+            requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
+    _check_accepted_statistics(client_policy, scenario_policy)
     mechanism = _merge_mechanisms(client_policy, requested)
     values: dict[str, Any] = {
         "unit": unit,
         "mechanism": mechanism,
+        "statistics": scenario_policy.statistics or None,
         "allowed_mechanisms": client_policy.allowed_mechanisms,
         "allowed_requests": _merge_requests(client_policy, scenario_policy, mechanism),
     }
@@ -226,6 +232,34 @@ def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:
         )
 
 
+def check_statistics(policy: PrivacyPolicy, *, deployed: bool) -> None:
+    """Raise :class:`PolicyError` unless the policy protects its statistics or allows exact ones."""
+    mechanism = get_mechanism(policy)
+    for name, statistic in policy.released_statistics.items():
+        if mechanism.protection not in statistic.protected_by & REQUESTS["statistic"].protected_by:
+            raise PolicyError(
+                f"$key is $value, which the statistic {name!r} does not allow.",
+                key="privacy.mechanism",
+                value=mechanism.name,
+                hint="Use 'gaussian', or remove it from `privacy.statistics`.",
+            )
+        if mechanism.unit is None:
+            check_accepts(policy, "allow_exact_statistics", deployed=deployed)
+
+
+def _check_accepted_statistics(client_policy: PrivacyPolicy, requested: PrivacyPolicy) -> None:
+    """If a client's policy lists statistics, refuse all others and any other settings."""
+    accepted = [spec.resolve() for spec in client_policy.statistics]
+    for name, statistic in requested.released_statistics.items():
+        if accepted and statistic not in accepted:
+            raise PolicyError(
+                "$key includes $value, which the client's policy lacks or configures differently.",
+                key="privacy.statistics",
+                value=name,
+                hint=f"To allow it, edit `statistics` in {POLICY_FILE}.",
+            )
+
+
 def _merge_mechanisms(client_policy: PrivacyPolicy, mechanism: MechanismSpec) -> MechanismSpec:
     required = client_policy.mechanism.name
     if mechanism.name == required:
@@ -253,3 +287,6 @@ def check_topic_policy(policy: PrivacyPolicy) -> None:
             value=policy.mechanism.name,
             hint="Remove it. `topics.vocabulary.epsilon` protects the word counts only.",
         )
+    if policy.statistics:
+        message = "Topic models do not support $key."
+        raise PolicyError(message, key="statistics", hint="Remove it.")

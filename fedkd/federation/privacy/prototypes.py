@@ -1,4 +1,4 @@
-"""Differentially private class prototypes: a linear classifier from noisy sums of features.
+"""Class prototypes: a linear classifier from exact or differentially private sums of features.
 
 Only :func:`class_sums` sees private data. The constants of the other steps were chosen on
 validation sets; ``docs/evidence/privacy.md`` has the ablation.
@@ -13,10 +13,12 @@ import numpy as np
 from scipy.special import softmax
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM, scale_to_norm
 
-SENSITIVITY = 2**12  # L2 norm of one contribution, in fixed point
+SENSITIVITY = FIXED_POINT_NORM  # L2 norm of one contribution, in fixed point
 COUNT_FEATURE = 0.2  # A constant first feature, whose sum estimates the class sizes.
-MIN_DIM, DIM_PER_SNR = 32, 8
+MIN_DIM, MAX_DIM, DIM_PER_SNR = 32, 4096, 8
+MIN_STDDEV = 0.01 * SENSITIVITY  # The head is fitted in units of the noise, so it cannot be 0.
 WHITENING, MIN_RELATIVE_NORM = 0.25, 1e-3
 MAX_SHRINKAGE, SHRINKAGE_POWER, SINKHORN_STEPS = 0.9, 4, 15
 
@@ -35,6 +37,8 @@ def signal_to_noise(
 
     With ``num_clients``, the ratio is for client-level DP, which scales each client to norm 1.
     """
+    if not noise:
+        return math.inf
     size = num_samples / num_clients if num_clients else 0
     norm = math.sqrt(size + 0.3 * size**2 / num_classes)  # 0.3: typical cosine within a class
     return num_samples / (num_classes * noise * (norm or 1))
@@ -42,7 +46,7 @@ def signal_to_noise(
 
 def projection_dim(snr: float) -> int:
     """Return the number of dimensions worth releasing at a :func:`signal_to_noise` ratio."""
-    return max(MIN_DIM, int(DIM_PER_SNR * snr))
+    return max(MIN_DIM, int(min(DIM_PER_SNR * snr, MAX_DIM)))
 
 
 def fit_projection(public: FloatArray, dim: int) -> Projection:
@@ -56,19 +60,19 @@ def fit_projection(public: FloatArray, dim: int) -> Projection:
 
 
 def class_sums(
-    features: FloatArray,
-    labels: Int64Array,
-    num_classes: int,
-    projection: Projection,
-    *,
-    client_level: bool = False,
+    features: FloatArray, labels: Int64Array, num_classes: int, projection: Projection
 ) -> Int64Array:
-    """Sum normalized features (num_samples, num_features) by class. The result still needs noise.
+    """Sum normalized features by class. The result has no noise yet.
+
+    Args:
+        features: Features of the private samples, shape (num_samples, num_features).
+        labels: Their class indices, shape (num_samples,).
+        num_classes: Number of classes.
+        projection: The map to ``dim`` dimensions that precedes the normalization.
 
     Returns:
         Integers of shape (num_classes, 1 + dim). For any features and projection, adding or
-        removing a sample (with ``client_level``, all samples) changes them by at most
-        :data:`SENSITIVITY` in L2 norm.
+        removing a sample changes them by at most :data:`SENSITIVITY` in L2 norm.
     """
     with np.errstate(all="ignore"):
         # One product per sample: in a batched one, rounding depends on the other samples, and a
@@ -79,10 +83,10 @@ def class_sums(
         floor = MIN_RELATIVE_NORM * gain * np.linalg.norm(features, axis=1, keepdims=True)
         norms = np.maximum(np.linalg.norm(projected, axis=1, keepdims=True), floor).clip(1e-100)
         directions = np.nan_to_num(projected / norms) * math.sqrt(1 - COUNT_FEATURE**2)
-    rows = _quantize(np.insert(directions, 0, COUNT_FEATURE, axis=1))
+    rows = scale_to_norm(np.insert(directions, 0, COUNT_FEATURE, axis=1), SENSITIVITY)
     sums = np.zeros((num_classes, rows.shape[1]), np.int64)
     np.add.at(sums, labels, rows)
-    return _quantize(sums.ravel()).reshape(sums.shape) if client_level else sums
+    return sums
 
 
 def fit_head(
@@ -92,7 +96,7 @@ def fit_head(
 
     Args:
         total: The clients' :func:`class_sums` plus noise, shape (num_classes, 1 + dim).
-        stddev: Standard deviation of the noise in each value of ``total``.
+        stddev: Standard deviation of the noise in each value of ``total``, or 0.
         public: Features of unlabeled public samples, shape (num_samples, num_features).
         projection: The projection that the clients used.
 
@@ -108,6 +112,7 @@ def fit_head(
         >>> (public[:4] @ weight.T + bias).argmax(axis=1)
         array([0, 1, 0, 1])
     """
+    stddev = max(stddev, MIN_STDDEV)
     sums, counts = total[:, 1:] / stddev, total[:, 0] / stddev  # The noise now has variance 1.
     counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))
     counts = counts.clip(0.05 * max(counts.mean(), 1)) / COUNT_FEATURE
@@ -164,8 +169,3 @@ def _calibrate(
 
 def _normalize(values: Float64Array | Int64Array) -> Float64Array:
     return np.asarray(values / np.linalg.norm(values, axis=-1, keepdims=True).clip(1e-100))
-
-
-def _quantize(values: Float64Array | Int64Array) -> Int64Array:
-    """Scale to a norm just below the sensitivity and round toward zero, which cannot raise it."""
-    return (_normalize(values) * (SENSITIVITY - 0.01)).astype(np.int64)

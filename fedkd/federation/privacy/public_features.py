@@ -1,18 +1,28 @@
-"""Reduce wide features, such as a bag of words, by a truncated SVD of the public samples."""
+"""A model's frozen features. Wide ones are reduced by a truncated SVD of the public samples."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 from scipy import sparse
 from torch import Tensor
 
-from fedkd.models.base import DenseNetwork
+from fedkd._utils.arrays import Float32Array
+from fedkd.errors import ModelError
+from fedkd.federation.releases.predictions import MAX_EMBEDDING_DIM
+from fedkd.models import parse_teacher
+from fedkd.models.base import DenseClassifier, DenseNetwork, TrainableModel
+from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import ModelInputs
+from fedkd.models.spec import ModelSpec
 
 MAX_PUBLIC_SAMPLES = 2000
+NUM_LATENT_FEATURES = 256  # of a bag of words
 
 
 def sample_features(network: DenseNetwork, public: ModelInputs) -> Tensor:
@@ -39,3 +49,38 @@ def _sample_weights(gram: bytes, size: int) -> Tensor:
     values, vectors = np.linalg.eigh(np.frombuffer(gram).reshape(size, size))
     vectors *= np.sign(np.sqrt(np.arange(1, size + 1)) @ vectors)  # the same on any machine
     return torch.from_numpy(vectors / np.sqrt(values.clip(1e-3))).float()
+
+
+def frozen_features(
+    teacher: ModelSpec, public: Sequence[Any], samples: Sequence[Any], cache_dir: Path | None = None
+) -> Float32Array:
+    """Return the input of a model's trainable layers, shape (num_samples, num_features).
+
+    Args:
+        teacher: The model's settings.
+        public: Public samples, on which any preprocessing is fitted.
+        samples: The samples to compute features of.
+        cache_dir: Directory for cached features, or None to disable caching.
+
+    Raises:
+        ModelError: If the model has no frozen features, or too many.
+    """
+    model = parse_teacher(teacher, "teacher")
+    with single_thread():
+        built = isinstance(model, TrainableModel) and model.build(
+            2, seed=0, public_inputs=public, fit_inputs=public, cache_dir=cache_dir
+        )
+        if isinstance(built, DenseClassifier):
+            network = built.as_dense()
+            features = network.features(built.featurize(samples), np.arange(len(samples)))
+            if features.is_sparse:
+                words = sample_features(network, built.featurize(public))
+                features = features @ latent_basis(words, NUM_LATENT_FEATURES)
+            if features.shape[1] <= MAX_EMBEDDING_DIM:
+                return features.numpy()
+    raise ModelError(
+        f"Class prototypes need at most {MAX_EMBEDDING_DIM} frozen features, unlike $key = $value.",
+        key="teacher.model",
+        value=model.model,
+        hint="Use a frozen pretrained model such as 'encoder', or 'mlp' for tables.",
+    )

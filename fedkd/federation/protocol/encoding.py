@@ -129,15 +129,10 @@ def is_quantized(arrays: Mapping[str, AnyArray]) -> bool:
     return "top" in arrays or ("probs" in arrays and arrays["probs"].dtype == np.uint8)
 
 
-def check_quantized(arrays: Mapping[str, AnyArray], num_samples: int, num_classes: int) -> None:
-    """Raise ``ReleaseError`` unless the quantized arrays encode ``num_samples`` distributions."""
+def check_quantized(arrays: Mapping[str, AnyArray], num_classes: int) -> None:
+    """Raise ``ReleaseError`` unless ``probs`` and any ``top`` (n, k) encode n distributions."""
     codes, top = arrays["probs"], arrays.get("top")
-    width = num_classes if top is None else min(codes.shape[-1] if codes.ndim else 0, num_classes)
-    for name, dtype in (("probs", "uint8"), ("top", "uint16")):
-        array = arrays.get(name)
-        if array is not None and (array.dtype.name, array.shape) != (dtype, (num_samples, width)):
-            message = f"$key must be {dtype} with shape {(num_samples, width)}, got $value."
-            raise ReleaseError(message, key=name, value=(array.dtype.name, array.shape))
+    width = codes.shape[1]
     squares = codes[prediction_mask(codes)].astype(np.float64) ** 2
     sums = squares.sum(axis=1) / QUANTIZATION_LEVELS**2
     # Each √p is within h = ½/255, so Σp is within 2hΣ√p + wh², where Σ√p ≤ √w for width w.

@@ -20,7 +20,6 @@ from fedkd.errors import FedkdError, ReleaseError
 from fedkd.federation.protocol.release import (
     PrivacyCost,
     Release,
-    ReleaseKind,
     check_field,
     malformed,
 )
@@ -186,9 +185,8 @@ def parse_release(content: RecordDict, request_id: str) -> Release:
     try:
         metadata = content.config_records[METADATA]
         reply_id = str(metadata["request_id"])
-        kind: ReleaseKind = str(metadata["kind"])  # type: ignore[assignment]  # see check_header
         release = Release(
-            kind=kind,
+            kind=str(metadata["kind"]),
             arrays={name: array.numpy() for name, array in content.array_records[ARRAYS].items()},
             transfer_id=str(metadata["transfer_id"]),
             label_id=str(metadata["label_id"]),

@@ -17,10 +17,10 @@ from collections.abc import Mapping
 
 from fedkd._utils.registry import Registry
 from fedkd.federation.releases import predictions, topics
-from fedkd.federation.releases.base import ArrayRelease, Declaration
+from fedkd.federation.releases.base import ArrayRelease
 from fedkd.federation.releases.statistic import Statistic
 
-__all__ = ["ARRAY_RELEASES", "STATISTICS", "Statistic", "find_release"]
+__all__ = ["ARRAY_RELEASES", "STATISTICS", "Statistic"]
 
 ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
     declared.kind: declared
@@ -40,8 +40,3 @@ STATISTICS = Registry(
     Statistic,
     {"class_sums": "fedkd.federation.releases.class_sums:ClassSums"},
 )
-
-
-def find_release(kind: str) -> type[Declaration] | None:
-    """Return the class that declares a kind of array release or statistic, if there is one."""
-    return ARRAY_RELEASES.get(kind) or STATISTICS.find(kind)

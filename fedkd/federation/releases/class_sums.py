@@ -27,6 +27,7 @@ class ClassSums(Statistic):
 
     reveals = "class sizes and per-class sums of private samples' features"
     protected_by = frozenset({None, "noisy-sums"})
+    parameter_names = ("projection", "num_features")
 
     def shapes(self, query: Query) -> Shapes:
         """Declare one row per class, with its scaled size in the first column."""
@@ -45,7 +46,7 @@ class ClassSums(Statistic):
         """
         public, rows = query.public, _decode_rows(query.parameters)
         own = frozen_features(data.teacher, public, public[:NUM_REFERENCES], data.public_cache_dir)
-        own = np.resize(own, (NUM_REFERENCES, own.shape[1]))
+        own = np.resize(own, (NUM_REFERENCES, own.shape[1]))  # Tiny public sets repeat.
         references = rows[:NUM_REFERENCES]
         tolerance = _ENCODER_TOLERANCE * np.linalg.norm(own)
         if references.shape != own.shape or np.linalg.norm(references - own) > tolerance:

@@ -12,11 +12,11 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.arrays import Any, Int64Array
 from fedkd.config import BaseConfig
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM, scale_to_norm
@@ -41,11 +41,6 @@ class Query:
     num_classes: int
     public: Sequence[Any]
     parameters: Fields = field(default_factory=dict)
-
-    @property
-    def digest(self) -> str:
-        """Hash of the parameters, on which the clients of a secure aggregation agree."""
-        return fingerprint([repr(sorted(self.parameters.items()))])
 
 
 @dataclass(frozen=True)
@@ -73,9 +68,13 @@ class Statistic(BaseConfig, Declaration):
     A subclass sets ``name``, ``reveals`` and ``protected_by``, and implements :meth:`shapes`,
     :meth:`sensitivity` and :meth:`compute`. In ``protected_by``, "noisy-sums" allows sending the
     statistic with Gaussian noise, and None allows sending it exactly.
+
+    Attributes:
+        parameter_names: The keys of ``Query.parameters``. Clients ignore all other values.
     """
 
     additive = True
+    parameter_names: ClassVar[tuple[str, ...]] = ()
 
     name: str
 
@@ -100,7 +99,7 @@ class Statistic(BaseConfig, Declaration):
 
     def replay_key(self, query: Query) -> str:
         """Return an ID of the query. Queries with the same ID get the same noisy answer."""
-        return query.digest
+        return fingerprint([repr(sorted(query.parameters.items()))])
 
     def conform(self, arrays: Arrays, query: Query) -> Arrays:
         """Adapt untrusted arrays that answer an earlier query with the same :meth:`replay_key`."""

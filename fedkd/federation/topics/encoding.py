@@ -1,4 +1,4 @@
-"""Compression of word distributions and topic-word weights.
+"""Encoding of word lists, word distributions and topic-word weights.
 
 Top-k encoding sends only the words whose probability differs most from the background, which is the
 client's mean word distribution. The other words are reconstructed from the background.
@@ -7,16 +7,26 @@ client's mean word distribution. The other words are reconstructed from the back
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float16Array, Float32Array, Float64Array, FloatArray
+from fedkd._utils.arrays import (
+    AnyArray,
+    Float16Array,
+    Float32Array,
+    Float64Array,
+    FloatArray,
+    GenericArray,
+    UInt8Array,
+)
 from fedkd.errors import ReleaseError
 
 MAX_VOCAB_SIZE = 65_535
 QUANTIZATION_LEVELS = 255
 EPS = 1e-12
+SEPARATOR = b"\n"
+TOP_WORDS = 10  # Number of words that a client sends to describe each topic.
 
 
 def mean_distribution(words: FloatArray) -> Float32Array:
@@ -80,3 +90,14 @@ def decode_beta(text: str, vocab_size: int) -> Float16Array:
     if not np.isfinite(beta).all():
         raise ReleaseError("$key contains NaN or infinite values.", key="beta")
     return beta
+
+
+def pack_words(words: Sequence[str]) -> UInt8Array:
+    """Encode words as newline-separated UTF-8 bytes."""
+    return np.frombuffer(SEPARATOR.join(w.encode() for w in words), np.uint8)
+
+
+def unpack_words(packed: GenericArray) -> list[str]:
+    """Decode the output of :func:`pack_words`. Raises ``UnicodeDecodeError`` for invalid UTF-8."""
+    data = np.asarray(packed, np.uint8).tobytes()
+    return [word.decode() for word in data.split(SEPARATOR)] if data else []

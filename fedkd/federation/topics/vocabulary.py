@@ -7,17 +7,13 @@ from collections.abc import Mapping, Sequence, Set
 
 import numpy as np
 
-from fedkd._utils.arrays import GenericArray, UInt8Array
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, QuorumError
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.laplace_threshold import WordNoise
-from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
+from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE, TOP_WORDS
 from fedkd.topics.config import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
-
-SEPARATOR = b"\n"
-TOP_WORDS = 10  # Number of words that a client sends to describe each topic.
 
 
 def document_frequencies(
@@ -183,14 +179,3 @@ def _hint(config: VocabularyConfig) -> str:
     verb, key = ("Lower", "min_client_df") if config.epsilon is None else ("Increase", "epsilon")
     alternative = "" if config.strategy == "union" else " or lower `topics.vocabulary.min_df`"
     return f"{verb} `topics.vocabulary.{key}`{alternative}."
-
-
-def pack_words(words: Sequence[str]) -> UInt8Array:
-    """Encode words as newline-separated UTF-8 bytes."""
-    return np.frombuffer(SEPARATOR.join(w.encode() for w in words), np.uint8)
-
-
-def unpack_words(packed: GenericArray) -> list[str]:
-    """Decode the output of :func:`pack_words`. Raises ``UnicodeDecodeError`` for invalid UTF-8."""
-    data = np.asarray(packed, np.uint8).tobytes()
-    return [word.decode() for word in data.split(SEPARATOR)] if data else []

@@ -9,10 +9,11 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare, scale_to_norm
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.mechanisms import MECHANISMS
-from fedkd.federation.privacy.mechanisms.prototypes import Prototypes
-from fedkd.federation.privacy.prototypes import Projection, class_sums
+from fedkd.federation.privacy.mechanisms.gaussian import Gaussian
+from fedkd.federation.privacy.prototypes import SENSITIVITY, Projection, class_sums
 
 NUM_TRIALS = 20_000
 CANARY_NOTE = (
@@ -35,14 +36,14 @@ def audit_class_sums(
     count = num_seeds * len(settings)
     for (name, noise, num_honest, delta), client in settings.items():
         mechanism = MECHANISMS.parse({"name": name, "noise_multiplier": noise}, "")
-        assert isinstance(mechanism, Prototypes)
+        assert isinstance(mechanism, Gaussian)
         scores = canary_scores(mechanism, num_honest, NoiseKey(seed, "canary"))
         result = evaluate_attack(*scores, delta=delta, seed=seed, num_attacks=count)
         results[client] = {"canary": result}
     return results
 
 
-def canary_scores(mechanism: Prototypes, num_honest: int, key: NoiseKey) -> Float64Array:
+def canary_scores(mechanism: Gaussian, num_honest: int, key: NoiseKey) -> Float64Array:
     """Return likelihood ratio scores with and without the canary, shape (2, NUM_TRIALS).
 
     The attacker chose the projection, and has subtracted all but ``num_honest`` shares of noise.
@@ -51,8 +52,11 @@ def canary_scores(mechanism: Prototypes, num_honest: int, key: NoiseKey) -> Floa
     hostile = Projection(np.zeros(1), np.array([[1e9]]))
     features = np.ones((100 if client_level else 1, 1))
     labels = np.zeros(len(features), np.int64)
-    (canary,) = class_sums(features, labels, 1, hostile, client_level=client_level)
+    (canary,) = class_sums(features, labels, 1, hostile)
+    if client_level:
+        canary = scale_to_norm(canary, SENSITIVITY)
+    share = NoiseShare(mechanism.scale, SENSITIVITY, num_honest)
     totals = np.repeat([[canary], [0 * canary]], NUM_TRIALS, axis=1)
     for client in range(num_honest):
-        totals = mechanism.noise_share(num_honest).add_to(totals, key.stream(str(client), "audit"))
+        totals = share.add_to(totals, key.stream(str(client), "audit"))
     return np.asarray(totals @ canary / (canary @ canary)).round(2)  # fewer thresholds to try

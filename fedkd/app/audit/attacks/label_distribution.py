@@ -6,9 +6,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, softmax
-from fedkd.federation.privacy.mechanisms import Mechanism
-from fedkd.federation.privacy.mechanisms.heuristics import Temperature
+from fedkd._utils.arrays import Float64Array
 
 PROB_FLOOR = 1e-6
 
@@ -16,20 +14,18 @@ PROB_FLOOR = 1e-6
 def infer_label_distributions(
     predictions: Mapping[str, Float64Array],
     counts: Mapping[str, Float64Array],
-    mechanisms: Mapping[str, Mechanism],
 ) -> dict[str, dict[str, float]]:
     """Estimate each client's class distribution and measure the error of the estimate.
 
     Args:
         predictions: Each client's released probabilities, shape (num_samples, num_classes).
         counts: Each client's true class counts, shape (num_classes,).
-        mechanisms: The privacy mechanism of each client that used one.
 
     Returns:
-        Per client, the attack's error as ``tv`` (total variation) and ``kl`` (nats), and as
-        ``*_inverted`` after inverting the mechanism. An error below these baselines indicates
-        leakage: ``uniform_*`` for a uniform guess, and ``constant_*`` for the best single guess for
-        all clients (the mean distribution for KL, :func:`median_distribution` for total variation).
+        Per client, the attack's error as ``tv`` (total variation) and ``kl`` (nats). An error below
+        these baselines indicates leakage: ``uniform_*`` for a uniform guess, and ``constant_*`` for
+        the best single guess for all clients (the mean distribution for KL,
+        :func:`median_distribution` for total variation).
     """
     truth = {client: normalize_counts(counts[client]) for client in predictions}
     if not truth:
@@ -39,29 +35,17 @@ def infer_label_distributions(
     uniform = np.full(len(mean), 1 / len(mean))
     metrics = {}
     for client, probs in predictions.items():
-        guesses = {
-            "": mean_prediction(probs),
-            "_inverted": invert_mechanism(mechanisms.get(client), probs),
+        guess = mean_prediction(probs)
+        distances = {
+            "tv": total_variation(truth[client], guess),
+            "kl": kl_divergence(truth[client], guess),
         }
-        distances = {f"tv{end}": total_variation(truth[client], g) for end, g in guesses.items()}
-        distances |= {f"kl{end}": kl_divergence(truth[client], g) for end, g in guesses.items()}
         distances["uniform_tv"] = total_variation(truth[client], uniform)
         distances["uniform_kl"] = kl_divergence(truth[client], uniform)
         distances["constant_tv"] = total_variation(truth[client], median)
         distances["constant_kl"] = kl_divergence(truth[client], mean)
         metrics[client] = distances
     return metrics
-
-
-def invert_mechanism(mechanism: Mechanism | None, probs: Float64Array) -> Float64Array:
-    """Estimate the mean prediction before a privacy mechanism was applied, shape (num_classes,).
-
-    A temperature T is inverted by p^T. The other mechanisms are not invertible.
-    """
-    if isinstance(mechanism, Temperature):
-        with np.errstate(divide="ignore"):
-            probs = softmax(np.log(np.asarray(probs, np.float64)) * mechanism.temperature)
-    return mean_prediction(probs)
 
 
 def normalize_counts(counts: Float64Array) -> Float64Array:

@@ -158,6 +158,7 @@ class JobPlan:
     def _check_policy(self, *, secure: bool) -> None:
         rules, settings, topics = self.own_policy.approval, self.settings, self.scenario.topics
         policies.check_teacher(self.policy, settings.teacher)
+        policies.check_statistics(self.policy, deployed=True)
         if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
             message = "The client's policy requires $key, which the job does not enable."
             raise PolicyError(message, key="privacy.secure_aggregation", value=False)
@@ -278,6 +279,10 @@ class JobPlan:
             mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
             bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.
         ]
+        if self.policy.statistics:
+            inputs.append(
+                [spec.resolve().model_dump(mode="json") for spec in self.policy.statistics]
+            )
         if config.secure_aggregation and mechanism.protection == "noisy-sums":
             inputs.append(self.job.id)  # A replayed share of noise would cancel between two sums.
         transfer = self.job.public[config.seed].transfer

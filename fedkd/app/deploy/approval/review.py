@@ -10,7 +10,12 @@ from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget
-from fedkd.federation.privacy.description import describe_guarantee, describe_trust
+from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.federation.privacy.description import (
+    describe_guarantee,
+    describe_statistics,
+    describe_trust,
+)
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.requests import REQUESTS
 
@@ -21,10 +26,18 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     details = [seed.setup.describe_releases() for seed in plan.seeds]
     yield f"The server can ask for{f', in each of {len(details)} seeds' if details[1:] else ''}:"
     for kind in policy.effective_requests:
-        replies = (seed.get(kind, REQUESTS[kind].reply_description or kind) for seed in details)
+        scalars = REQUESTS[kind].scalar_reply
+        replies = (seed.get(kind, scalars.reveals if scalars else "") for seed in details)
         for text in filter(None, dict.fromkeys(replies)):
             yield Notice(f"  {kind}: {text}", code="release", kind=kind)
-    if config.instance_weights and policy.permits_instance_weights and plan.private:
+    for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
+        yield Notice(f"  {name}: {text}", code="release", kind=name)
+    if (
+        config.instance_weights
+        and not uses_prototypes(policy)
+        and policy.permits_instance_weights
+        and plan.private
+    ):
         text = "  instance weights: each sample's similarity to the private data; class frequencies"
         yield Notice(text, code="release", kind="instance_weights")
     opt_ins = {

@@ -28,7 +28,6 @@ _ATTACKS = {
 }
 _ESTIMATORS = {
     "tv": ("blue", "attack"),
-    "tv_inverted": ("orange", "attack with the mechanism inverted"),
     "constant_tv": ("grey", "best constant guess"),
     "uniform_tv": ("grey hollow", "uniform guess"),
 }
@@ -38,16 +37,16 @@ def print_audit(audit: Audit) -> None:
     """Print the results of the privacy audit's inference attacks for one seed."""
     print(f"seed {audit['seed']}")
     if audit["label_inference"]:
-        keys = ("tv", "tv_inverted", "uniform_tv", "constant_tv", "kl", "uniform_kl")
+        keys = ("tv", "uniform_tv", "constant_tv", "kl", "uniform_kl")
         rows = [
             (client, *(format_number(metrics[key]) for key in keys))
             for client, metrics in audit["label_inference"].items()
         ]
-        titles = ("TV", "inverted TV", "uniform TV", "constant TV", "KL", "uniform KL")
+        titles = ("TV", "uniform TV", "constant TV", "KL", "uniform KL")
         print_table(("label inference", *titles), rows, left=len(keys) + 1)
         print_notes(
             "Total variation (TV) and KL divergence from the true class distribution; lower leaks "
-            "more. Inverted: the attacker inverts the privacy mechanism. Uniform, constant: "
+            "more. Uniform, constant: "
             "baseline guesses that use no releases."
         )
     members = membership_rows(audit)
@@ -147,8 +146,6 @@ def _draw_label_inference(audits: Sequence[Audit]) -> StripChart:
 
     def marks(client: str) -> tuple[Mark, ...]:
         values = {key: [s[client][key] for s in seeds if client in s] for key in _ESTIMATORS}
-        if values["tv_inverted"] == values["tv"]:
-            del values["tv_inverted"]
         return tuple(
             _mark(per_seed, *_ESTIMATORS[key], bounds=confidence_interval(per_seed).bounds)
             for key, per_seed in values.items()

@@ -14,7 +14,13 @@ from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.protocol.encoding import encode, value_dtype
 from fedkd.federation.protocol.messages import release_content
-from fedkd.federation.protocol.release import MAX_EMBEDDING_DIM, Release
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases import ARRAY_RELEASES
+from fedkd.federation.releases.predictions import (
+    MAX_EMBEDDING_DIM,
+    MaskedPredictions,
+    Probabilities,
+)
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import parse_methods
 
@@ -31,7 +37,7 @@ def prediction_bytes(
     total = 0
     for size, count in _chunk_sizes(num_samples, chunk_size).items():
         if masked:
-            total += count * release_bytes({"masked": np.zeros((size, num_classes + 1), np.uint32)})
+            total += count * release_bytes(MaskedPredictions(width=num_classes + 1).zeros(size))
         else:
             arrays = encode(np.zeros((size, num_classes)), release.encoding, release.top_k)
             total += count * release_bytes(arrays)
@@ -42,9 +48,9 @@ def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -
     """Return the bytes that open-set odds and class frequencies add to the predictions."""
     total = 0
     for size, count in _chunk_sizes(num_samples, chunk_size).items():
-        base = {"probs": np.zeros(size)}
-        extra = {"log_odds": np.zeros(size, "f2"), "class_prior": np.zeros(num_classes, "f4")}
-        total += count * (release_bytes(base | extra) - release_bytes(base))
+        arrays = Probabilities(num_classes=num_classes).zeros(size)
+        arrays["class_prior"] = arrays["class_prior"].astype(np.float32)
+        total += count * (release_bytes(arrays) - release_bytes({"probs": arrays["probs"]}))
     return total
 
 
@@ -63,9 +69,11 @@ def follow_up_bytes(scenario: Scenario, data: Federation, feature_dim: int | Non
     dtype, num_classes = value_dtype(scenario.release.encoding), len(data.class_names)
     total = 0
     for kind, split, _ in distinct_follow_ups(scenario):
-        shape = (width + num_classes,) if kind == "embeddings" else (num_classes, split.subclasses)
+        declared = ARRAY_RELEASES[kind](
+            num_classes=num_classes, num_subclasses=split.subclasses, dim=width
+        )
         for size, count in _chunk_sizes(len(data.transfer), scenario.run.chunk_size).items():
-            total += count * release_bytes({kind: np.zeros((size, *shape), dtype)})
+            total += count * release_bytes(declared.zeros(size, dtype))
     return total
 
 

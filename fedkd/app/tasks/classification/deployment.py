@@ -39,6 +39,8 @@ from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
 from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
 from fedkd.federation.protocol.job import PublicData
+from fedkd.federation.releases import ARRAY_RELEASES
+from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
@@ -89,17 +91,20 @@ class ClassifierClientSetup:
 
     def describe_releases(self) -> Mapping[RequestKind, str]:
         """Describe the teacher outputs that each kind of request returns."""
-        texts, test = f"{len(self.public.transfer)} transfer samples", len(self.public.test)
-        outputs = ", ".join(sorted({str(query["kind"]) for query in self._follow_ups}))
         if uses_prototypes(self.scenario.privacy):
-            sums = "noisy class sizes and per-class sums of the private samples' features"
-            return {"class_sums": sums, "secagg_masked": f"masked, {sums}"}
+            return {}
+        transfer = f"({len(self.public.transfer)} transfer samples)"
+        num_test = len(self.public.test)
+        kinds = sorted({str(query["kind"]) for query in self._follow_ups})
+        outputs = " and ".join(ARRAY_RELEASES[kind].reveals for kind in kinds)
         return {
-            "predict_transfer": f"class probabilities for {texts}",
-            "secagg_masked": f"masked class probabilities for {texts}",
-            "predict_test": f"class probabilities for {test} public test samples" if test else "",
-            "bias": "mean prediction on random inputs, which reflects the class distribution",
-            "follow_up": f"the teacher's {outputs} for {texts}",
+            "predict_transfer": f"{Probabilities.reveals} {transfer}",
+            "secagg_masked": f"{MaskedPredictions.reveals} {transfer}",
+            "predict_test": f"{Probabilities.reveals} ({num_test} test samples)"
+            if num_test
+            else "",
+            "bias": Bias.reveals,
+            "follow_up": f"{outputs} {transfer}",
         }
 
     def write(

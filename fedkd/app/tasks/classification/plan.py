@@ -26,7 +26,7 @@ from fedkd.app.tasks.classification.policies import (
     forecast_signal,
 )
 from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.classification.prototypes import class_sum_bytes
+from fedkd.app.tasks.classification.prototypes import statistic_bytes
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset
@@ -103,7 +103,11 @@ def plan(scenario: Scenario) -> Plan:
         )
     queries = _describe_queries(federation, byte_counts["for the transfer set"])
     if prototypes := uses_prototypes(scenario.privacy):
-        byte_counts, queries = {"for class sums": class_sum_bytes(scenario, federation)}, iter(())
+        byte_counts.clear()
+        queries = iter(())
+    if scenario.privacy is not None and scenario.privacy.released_statistics:
+        names = " and ".join(scenario.privacy.released_statistics).replace("_", " ")
+        byte_counts[f"for {names}"] = statistic_bytes(scenario, federation)
     clients = tuple(_plan_clients(scenario, federation, sum(byte_counts.values())))
     if extra := max(client.sent_bytes for client in clients) - sum(byte_counts.values()):
         byte_counts["at most for subclasses or embeddings"] = extra

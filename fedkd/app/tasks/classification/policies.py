@@ -16,7 +16,7 @@ from fedkd.app.tasks.classification.communication import (
     instance_weight_bytes,
     prediction_bytes,
 )
-from fedkd.app.tasks.classification.prototypes import class_sum_bytes
+from fedkd.app.tasks.classification.prototypes import statistic_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
@@ -31,6 +31,7 @@ from fedkd.federation.privacy.policy import (
     calibrate_policy,
     check_policy,
     check_requests,
+    check_statistics,
     check_teacher,
     restrict_requests,
     scenario_error_paths,
@@ -99,6 +100,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
             with error_scope():
                 check_policy(policy, size)
                 check_teacher(policy, setup.model)
+                check_statistics(policy, deployed=False)
                 check_requests(policy, required)
                 _check_limits(policy, scenario, federation)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
@@ -132,9 +134,9 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> 
 
 
 def count_queries(scenario: Scenario, num_transfer: int) -> int:
-    """Count the predictions a client sends per seed."""
-    if uses_prototypes(scenario.privacy):
-        return 1
+    """Count the predictions that a client sends per seed, or the statistics that replace them."""
+    if scenario.privacy is not None and uses_prototypes(scenario.privacy):
+        return len(scenario.privacy.released_statistics)
     rounds = scenario.rounds or RoundsConfig(count=1)
     return rounds.count * rounds.num_queries(num_transfer)
 
@@ -159,7 +161,7 @@ def describe_privacy_cost(
     spent = f"epsilon {per_seed:.3g}{cap}"
     noise = f"noise multiplier {event.noise:.3g}"
     if uses_prototypes(policy):
-        yield f"{noise}; the class sums cost {spent}"
+        yield f"{noise}; the {' and '.join(policy.released_statistics)} cost {spent}"
     elif mechanism.spends_per_release:
         text = f"{noise}; the {event.count:,} predictions of a seed cost {spent}"
         yield Notice(text, code="seed_cost", count=event.count, epsilon=per_seed)
@@ -198,7 +200,7 @@ def describe_privacy_cost(
 def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolicies) -> list[Notice]:
     """Forecast the signal-to-noise ratio if all clients use DP-SGD or class prototypes."""
     noises = [
-        event.noise / math.sqrt(event.count)
+        event.noise / math.sqrt(1 if uses_prototypes(scenario.privacy) else event.count)
         for name, event in resolved.events.items()
         if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
     ]
@@ -214,8 +216,10 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
     """Restrict a client's privacy policy to the server requests that the scenario needs."""
     required = _required_requests(scenario, parse_methods(scenario.method))
     optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
+    if uses_prototypes(scenario.privacy):  # There is no teacher to compare with.
+        optional = ()
     if scenario.clients.evaluate_student:
-        optional = (*optional, "send_student")
+        optional = (*optional, "send_student", "evaluate")
     return restrict_requests(policy, (*required, *optional))
 
 
@@ -234,7 +238,10 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
             "secagg_unmask",
         )
         return kinds | dict.fromkeys(secure, "privacy.secure_aggregation")
-    kinds["class_sums" if prototypes else "predict_transfer"] = "every scenario"
+    if scenario.privacy is not None and scenario.privacy.released_statistics:
+        kinds["statistic"] = "privacy.statistics"
+    if not prototypes:
+        kinds["predict_transfer"] = "every scenario"
     if needs_bias(methods, scenario.aggregation):
         kinds["bias"] = "weights = 'bias' or prior_correction = 'bias'"
     for method in methods:
@@ -261,7 +268,10 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     if not masked and scenario.needs_instance_weights and policy.permits_instance_weights:
         size += rounds.count * instance_weight_bytes(per_round, num_classes, chunk_size)
     if uses_prototypes(policy):
-        num_samples, size = 1, class_sum_bytes(scenario, federation) if policy.max_bytes else 0
+        num_samples = size = 0
+    num_samples += len(policy.released_statistics)
+    if policy.max_bytes:
+        size += statistic_bytes(scenario, federation)
     for key, limit, required in (
         ("privacy.max_queries", policy.max_queries, seeds * num_samples),
         ("privacy.max_bytes", policy.max_bytes, seeds * size),

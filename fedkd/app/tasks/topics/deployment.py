@@ -29,6 +29,7 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_topic_policy, restrict_requests
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
+from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import ALLOWED_QUERIES_FILE, topic_client_config
@@ -110,10 +111,10 @@ class TopicClientSetup:
     def describe_releases(self) -> Mapping[RequestKind, str]:
         """Describe the topic model's outputs and the private words that leave the client."""
         words, count = self.config.vocabulary, len(self.public.transfer)
-        text = f"topics, their top words, and word distributions of {count} public documents"
+        text = f"{TopicOutputs.reveals} ({count}); {TopicSummary.reveals}"
         if words.strategy != "public":
             noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
-            text += f"; words in at least {words.min_client_df} private documents, with {noise}"
+            text += f"; {WordCounts.reveals}: {noise} of at least {words.min_client_df}"
         train = "training metrics and which of the server's words occur in any private document"
         return {"predict_transfer": text, "train": train}
 

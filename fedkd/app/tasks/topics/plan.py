@@ -34,9 +34,9 @@ from fedkd.errors import (
     add_seed_to_errors,
 )
 from fedkd.federation.privacy.laplace_threshold import WordNoise
+from fedkd.federation.releases.topics import TopicOutputs
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.topics.encoding import encode_beta
-from fedkd.federation.topics.release import ExpectedRelease
 from fedkd.federation.topics.vocabulary import (
     build_shared_vocabulary,
     document_frequencies,
@@ -139,9 +139,7 @@ def _check_bytes(
     top_k = (scenario.topics or TopicsConfig()).upload.effective_top_k
     num_queries = len(distinct_queries(parse_topic_methods(scenario.method)))
     limit = None if scenario.privacy is None else scenario.privacy.max_bytes
-    row = max(
-        ExpectedRelease("", "", vocab_size, t.num_topics, top_k).row_bytes() for t in teachers
-    )
+    row = max(TopicOutputs.of(vocab_size, t.num_topics, top_k).payload_bytes(1) for t in teachers)
     required = num_queries * len(federation.transfer) * row
     if limit is not None and limit < required:
         raise PolicyError(
@@ -187,7 +185,7 @@ def _plan_clients(
     """Yield each client's teacher, dataset sizes and estimated upload size for the run plan."""
     top_k = topics.upload.effective_top_k
     for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
-        release = ExpectedRelease("", "", len(corpus.vocabulary), teacher.num_topics, top_k)
+        release = TopicOutputs.of(len(corpus.vocabulary), teacher.num_topics, top_k)
         counts = np.bincount(client.train.label, minlength=len(federation.class_names))
         yield PlannedClient(
             name=client.name,
@@ -195,7 +193,7 @@ def _plan_clients(
             num_samples=len(client.train),
             num_test=len(client.test),
             label_counts=tuple(counts.tolist()),
-            sent_bytes=queries * len(federation.transfer) * release.row_bytes(),
+            sent_bytes=queries * len(federation.transfer) * release.payload_bytes(1),
         )
 
 

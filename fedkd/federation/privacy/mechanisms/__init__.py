@@ -3,22 +3,35 @@
 from __future__ import annotations
 
 from fedkd._utils.registry import Registry
+from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.mechanisms.base import Mechanism
 
-__all__ = ["MECHANISMS", "Mechanism"]
+__all__ = ["MECHANISMS", "Mechanism", "check_not_removed"]
 
 MECHANISMS = Registry(
     "fedkd.privacy.mechanisms",
     Mechanism,
     {
         "argmax": "fedkd.federation.privacy.mechanisms.heuristics:Argmax",
-        "client-prototypes": "fedkd.federation.privacy.mechanisms.prototypes:ClientPrototypes",
+        "client-gaussian": "fedkd.federation.privacy.mechanisms.gaussian:ClientGaussian",
         "dp-sgd": "fedkd.federation.privacy.mechanisms.dp_sgd:DPSGD",
+        "gaussian": "fedkd.federation.privacy.mechanisms.gaussian:Gaussian",
         "none": "fedkd.federation.privacy.mechanisms.heuristics:Unprotected",
         "pate": "fedkd.federation.privacy.mechanisms.pate:PATE",
-        "prototypes": "fedkd.federation.privacy.mechanisms.prototypes:Prototypes",
-        "rounding": "fedkd.federation.privacy.mechanisms.heuristics:Rounding",
-        "temperature": "fedkd.federation.privacy.mechanisms.heuristics:Temperature",
-        "top-k": "fedkd.federation.privacy.mechanisms.heuristics:TopK",
     },
 )
+_USE_DP = "It protected nothing. Set `privacy.epsilon` for a guarantee"
+_REMEDIES = {
+    "prototypes": "Use 'gaussian', which releases the same noisy class sums.",
+    "client-prototypes": "Use 'client-gaussian', which releases the same noisy class sums.",
+    "temperature": f"{_USE_DP}, or the method's `temperature` for softer labels.",
+    "rounding": f"{_USE_DP}, or `release.encoding = 'uint8'` to send fewer bytes.",
+    "top-k": f"{_USE_DP}, or `release.encoding = 'top-k'` to send fewer bytes.",
+}
+
+
+def check_not_removed(name: str, key: str) -> None:
+    """Raise :class:`ScenarioError` with a remedy if ``key`` names a mechanism of fedkd 0.2."""
+    if name in _REMEDIES and MECHANISMS.find(name) is None:
+        message = "$key names the mechanism $value, which no longer exists."
+        raise ScenarioError(message, key=key, value=name, code="removed", hint=_REMEDIES[name])

@@ -51,7 +51,7 @@ from fedkd.config import BaseConfig, PositiveFloat
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
-from fedkd.federation.requests import Protection
+from fedkd.federation.releases.base import Protection
 from fedkd.models import Classifier, is_trainable, parse_model
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
@@ -109,7 +109,7 @@ class Mechanism(BaseConfig):
     Attributes:
         unit: Privacy unit ("record" or "client"), or None if there is no guarantee.
         protection: "noisy-labels", "noisy-sums", "dp-training", "heuristic" or None.
-            ``REQUESTS`` lists the requests that each type does not cover.
+            Each kind of release lists the types that cover it, and is refused under the others.
         description: Ledger phrase that follows "class probabilities for public samples".
         rationale: One-line explanation of the guarantee, shown by ``fedkd check``.
         noise_setting: Name of the noise level, which is calibrated to epsilon if unset.

@@ -1,0 +1,146 @@
+"""Release any additive statistic: plain or masked, and exact or with local or distributed noise."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, replace
+
+import numpy as np
+
+from fedkd._utils.arrays import GenericArray, Int64Array
+from fedkd._utils.files import write_json
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.policy import check_statistics
+from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query, Statistic
+
+from .client import Client
+from .declarations import check_layout
+from .gate import get_gate
+from .secure_aggregation import SecureAggregationClient
+
+
+@dataclass(frozen=True)
+class StatisticRequest:
+    """A request for one of the statistics in a client's policy."""
+
+    client: Client
+    statistic: Statistic
+    query: Query
+    public_id: str
+
+    @classmethod
+    def parse(cls, client: Client, fields: Fields) -> StatisticRequest:
+        """Read a request, raising ``PolicyError`` unless the policy lists and covers it."""
+        name, policy = str(fields["statistic"]), client.policy
+        statistic = policy.released_statistics.get(name)
+        if statistic is None:
+            message = "This client has not agreed to release the statistic $value."
+            raise PolicyError(message, key="statistic", value=name[:100])
+        check_statistics(policy, deployed=client.config.deployed)
+        parameters = {key: fields[key] for key in statistic.parameter_names if key in fields}
+        query = Query(len(client.config.class_names), client.public_inputs("transfer"), parameters)
+        # A statistic does not depend on the round, so naming another must not draw new noise.
+        return cls(client.at_round(0), statistic, query, str(fields["transfer_id"]))
+
+    @property
+    def header(self) -> Release:
+        """The release, still without arrays."""
+        return Release(
+            self.statistic.name, {}, self.public_id, self.client.label_id, STATISTIC_ROWS
+        )
+
+    @property
+    def noise_multiplier(self) -> float:
+        """The noise that the client's policy requires, or 0."""
+        mechanism = get_mechanism(self.client.policy)
+        return mechanism.scale if mechanism.unit else 0.0
+
+    def compute(self) -> Int64Array:
+        """Return the exact values in fixed point, shape (num_values,)."""
+        client, mechanism = self.client, get_mechanism(self.client.policy)
+        client.check_public_set("transfer", self.public_id)
+        declared = self.statistic.declare(self.query)
+        columns = client.load_private_data("private")
+        data = PrivateData(
+            inputs=columns["inputs"],
+            labels=np.asarray(columns["label"], np.int64),
+            teacher=client.config.teacher,
+            cache_dir=client.cache_dir,
+            public_cache_dir=client.public_cache_dir,
+        )
+        arrays = {
+            name: array.astype(np.int64) if array.dtype.kind in "biu" else array
+            for name, array in self.statistic.compute(data, self.query).items()
+        }
+        check_layout(declared, replace(self.header, arrays=arrays))
+        if mechanism.unit:  # There is no teacher. Later jobs see this file and plan for a replay.
+            write_json(client.teacher_dir / "teacher.json", {})
+        return self.statistic.encode(arrays, self.query, client_level=mechanism.unit == "client")
+
+
+def release_statistic(client: Client, fields: Fields) -> Release:
+    """Release a statistic without masks, with all the noise that the client's policy requires."""
+    request = StatisticRequest.parse(client, fields)
+    client, statistic, query = request.client, request.statistic, request.query
+    mechanism = get_mechanism(client.policy)
+    exact = request.compute()
+    share = NoiseShare(request.noise_multiplier, statistic.sent_sensitivity(query))
+
+    def draw(stream: NoiseStream) -> dict[str, GenericArray]:
+        # One draw covers all arrays, because each call would restart the stream.
+        values = share.add_to(exact, stream) if share.noise_multiplier else exact
+        return statistic.unflatten(values, query)
+
+    # Noisy values are replayed to later jobs. Exact ones only limit a job to one answer per query.
+    job = None if mechanism.unit else client.run_name
+    subject = (statistic.model_dump(), statistic.replay_key(query), job)
+    arrays, origin = get_gate(client).draw_once(request.header, subject, draw)
+    return replace(request.header, arrays=arrays, origin=origin, applied_mechanism=mechanism.name)
+
+
+def contribute_statistic(
+    session: SecureAggregationClient, fields: Fields
+) -> tuple[Release, GenericArray]:
+    """Return a statistic's header and the values to mask, shape (1, num_values).
+
+    They include this client's share of the noise, which is new for every sum.
+    """
+    request = StatisticRequest.parse(session.client, fields)
+    client, terms = request.client, session.terms
+    share = _noise_share(request, session)
+    for name in request.statistic.parameter_names:
+        if fingerprint([str(fields.get(name))]) != terms.settings.get(name):
+            raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
+    exact = request.compute()
+
+    def draw(stream: NoiseStream) -> dict[str, GenericArray]:
+        return {"values": share.add_to(exact, stream) if share.noise_multiplier else exact}
+
+    purpose = (request.statistic.name, client.run_name, terms.members, terms.tolerance, share)
+    arrays, origin = client.release_once(repr(purpose), "noise share", draw)
+    session.pin("noise", origin)  # New noise under the same masks would reveal the difference.
+    name = get_mechanism(client.policy).name
+    header = replace(request.header, mechanism="exact", origin=origin, applied_mechanism=name)
+    if share.noise_multiplier:
+        trust = asdict(terms.tolerance) | {"num_honest": share.num_honest}
+        cost = PrivacyCost(parameters=trust, event=share.event.to_dict())
+        header = replace(header, mechanism="noise share", privacy_cost=cost)
+    return header, arrays["values"][None]
+
+
+def _noise_share(request: StatisticRequest, session: SecureAggregationClient) -> NoiseShare:
+    """Return the noise in the signed terms. Peers rely on it, even if this client needs less."""
+    terms, required = session.terms, request.noise_multiplier
+    noise = float(terms.settings.get("noise_multiplier", 0))
+    if not noise >= required:
+        message = "The sum's $key is below the $value that this client's budget requires."
+        raise PolicyError(message, key="noise_multiplier", value=required)
+    sensitivity = request.statistic.sent_sensitivity(request.query)
+    share = NoiseShare(noise, sensitivity, terms.tolerance.num_honest)
+    share.check_range(sensitivity, len(terms.members))
+    return share

@@ -1,0 +1,157 @@
+"""Collect any additive statistic: plain or masked, and exact or with local or distributed noise."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+from flwr.app import RecordDict
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.protocol.messages import Scalar, parse_release
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query, Statistic
+
+from .requests import Request, require_quorum
+from .secure_aggregation import SecureAggregationServer
+from .task import RunContext
+
+_MAX_NOISE_MULTIPLIER = 1e15  # A client cannot even sample this much noise.
+
+
+@dataclass(frozen=True)
+class Total:
+    """The sum of a statistic over clients.
+
+    Attributes:
+        arrays: The declared arrays, in the units that the statistic computes.
+        stddev: Standard deviation of the noise in each value, or 0 if the sum is exact.
+        clients: The clients in the sum.
+    """
+
+    arrays: Mapping[str, Float64Array]
+    stddev: float
+    clients: list[str]
+
+
+def collect(
+    context: RunContext,
+    statistic: Statistic,
+    query: Query,
+    sizes: Mapping[str, int],
+    *,
+    secure: bool,
+    downweight_noisy: bool = False,
+) -> Total:
+    """Sum a statistic over the clients. Each client's policy decides whether there is noise.
+
+    Args:
+        context: The run.
+        statistic: One of the scenario's statistics.
+        query: Its public inputs and parameters.
+        sizes: Training set size of each client to ask, by name. Clients unmask all sums of a job
+            only for the same survivors, so leave out those that an earlier sum lacks.
+        secure: Whether to use secure aggregation. The clients then share the noise that the
+            strictest of them needs. Otherwise each adds its own.
+        downweight_noisy: Without secure aggregation, whether to scale down clients with more than
+            the median noise. This suits estimates of a mean, but biases a total.
+
+    Raises:
+        PolicyError: If a masked sum could overflow.
+        QuorumError: If too few clients deliver valid values.
+    """
+    fields = {**query.parameters, "statistic": statistic.name, "transfer_id": context.transfer.id}
+    if secure:
+        return _collect_masked(context, statistic, query, sizes, fields)
+    limit = statistic.max_reply_bytes(query)
+    requests = [
+        Request(client, "query.statistic", f"{statistic.name}/{client}", fields, limit)
+        for client in sizes
+    ]
+    sensitivity = statistic.sent_sensitivity(query)
+
+    values: dict[str, Float64Array] = {}
+    stddevs: dict[str, float] = {}
+
+    def accept(request: Request, content: RecordDict) -> None:
+        release = parse_release(content, request.request_id)
+        release = replace(release, arrays=statistic.conform(release.arrays, query))
+        declared = statistic.declare(query)
+        declared.check(release, context.transfer.id, context.label_id, STATISTIC_ROWS)
+        stddev = _stddev(NoiseShare(_reported_noise(release), sensitivity))
+        sent = statistic.flatten(release.arrays, query).astype(np.float64)
+        # Limit a dishonest client to about the influence that its size allows.
+        max_norm = 2 * (sizes[request.client] * sensitivity + stddev * sent.size**0.5)
+        values[request.client] = sent / max(1, float(np.linalg.norm(sent)) / max_norm)
+        stddevs[request.client] = stddev
+
+    clients = context.dispatcher.send(requests, accept, statistic.name)
+    require_quorum(statistic.name, len(clients), context.quorum)
+    noise = np.array([stddevs[client] for client in clients])
+    weights = np.ones(len(clients))
+    if downweight_noisy:  # One tiny budget must not drown the rest.
+        typical = float(np.median(noise)) or sensitivity
+        weights = typical / np.maximum(noise, typical)
+    total = np.tensordot(weights, [values[client] for client in clients], 1)
+    return _decode(statistic, query, total, float(np.linalg.norm(weights * noise)), clients)
+
+
+def _collect_masked(
+    context: RunContext,
+    statistic: Statistic,
+    query: Query,
+    sizes: Mapping[str, int],
+    fields: Mapping[str, Scalar],
+) -> Total:
+    dispatcher, privacy = context.dispatcher, context.scenario.privacy or PrivacyConfig()
+    members = list(sizes)
+    settings: dict[str, Scalar] = {
+        "noise_multiplier": max(dispatcher.noise_multipliers[client] for client in sizes),
+        **{name: fingerprint([str(fields.get(name))]) for name in statistic.parameter_names},
+    }
+    row = replace(context.transfer, query_range=STATISTIC_ROWS)
+    server = SecureAggregationServer(
+        dispatcher,
+        row,
+        members,
+        settings,
+        privacy,
+        context.quorum,
+        fields,
+        statistic=statistic.name,
+    )
+    terms = server.terms  # A resumed run keeps its first terms.
+    noise = float(terms.settings["noise_multiplier"])
+    share = NoiseShare(noise, statistic.sent_sensitivity(query), terms.tolerance.num_honest)
+    is_client_level = get_mechanism(privacy).unit == "client"
+    num_units = len(members) if is_client_level else sum(sizes[client] for client in members)
+    share.check_range(num_units * share.sensitivity, len(members))
+    total, survivors = server.run(context.label_id, statistic.num_values(query))
+    signed = total.view(np.int32).ravel().astype(np.float64)
+    return _decode(statistic, query, signed, _stddev(share) * len(survivors) ** 0.5, survivors)
+
+
+def _reported_noise(release: Release) -> float:
+    """Return the noise multiplier that a client says it used, or 0 for exact values."""
+    noise = release.privacy_cost.parameters.get("noise_multiplier", 0)
+    if not isinstance(noise, int | float) or not 0 <= noise <= _MAX_NOISE_MULTIPLIER:
+        message = f"$key must be between 0 and {_MAX_NOISE_MULTIPLIER:g}, got $value."
+        raise ReleaseError(message, key="noise_multiplier", value=noise)
+    return noise
+
+
+def _stddev(share: NoiseShare) -> float:
+    return share.stddev if share.noise_multiplier else 0.0
+
+
+def _decode(
+    statistic: Statistic, query: Query, values: Float64Array, stddev: float, clients: list[str]
+) -> Total:
+    """Convert a sum of shape (num_values,) and its noise level from fixed point."""
+    resolution = statistic.resolution(query)
+    return Total(statistic.unflatten(values / resolution, query), stddev / resolution, clients)
