@@ -147,3 +147,31 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
     result = outcome(complete(tiny(tmp_path, PRIVATE, changes)))
     head, student = result["baselines"]["teachers-mean"], result["methods"]["cross-entropy"]
     assert student["nll"] == pytest.approx(head["nll"], abs=0.01) and student["accuracy"] > 0.8
+
+
+@pytest.mark.parametrize("secure", [False, True])
+def test_class_sums_work_without_noise(tmp_path, secure):
+    privacy = {"statistics": [{"name": "class_sums"}], "secure_aggregation": secure}
+    plan(scenario := tiny(tmp_path, {"privacy": privacy}))
+    run = complete(scenario)
+    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.9
+    releases = [entry for entry in run.records("ledger") if entry["arrays"]]
+    assert [(entry["kind"], entry["unit"]) for entry in releases] == [("class_sums", None)] * 3
+    assert not (run.client(0) / "teacher").exists()
+
+
+def test_deployed_client_sends_exact_sums_only_by_consent(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d")
+    configure(client, teacher={"num_features": 64})
+    exact = JOB[0], "privacy.statistics=[{name='class_sums'}]"
+    for policy, key in (
+        ("", "allow_exact_statistics"),
+        ("mechanism.name = 'argmax'", "privacy.mechanism"),
+        ("mechanism.name = 'dp-sgd'\nepsilon = 3", "privacy.mechanism"),
+    ):
+        (client / "policy.toml").write_text(policy)
+        with raises(PolicyError, key=key):
+            approve(client, submit(root, *exact))
+    (client / "policy.toml").write_text("epsilon = 2")  # The client adds noise of its own accord.
+    run = run_job(root, submit(root, *exact))
+    assert 1.99 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 2

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from fedkd.federation.privacy import prototypes
+from fedkd.federation.privacy.discrete_gaussian import scale_to_norm
 from fedkd.federation.privacy.prototypes import (
     SENSITIVITY,
     Projection,
@@ -27,10 +28,10 @@ def floats(*shape):
 def test_sensitivity_holds_in_integers_for_any_input(features, labels, mean, matrix):
     projection = Projection(mean, matrix)
     full, rest = (class_sums(features[i:], labels[i:], 3, projection) for i in (0, 1))
-    client = class_sums(features, labels, 3, projection, client_level=True)
+    client = scale_to_norm(full.ravel(), SENSITIVITY)
     for change in (full - rest, client):
         assert 0.99 < sum(value**2 for value in change.ravel().tolist()) / SENSITIVITY**2 <= 1
-    assert not class_sums(features[:0], labels[:0], 3, projection, client_level=True).any()
+    assert not scale_to_norm(class_sums(features[:0], labels[:0], 3, projection), SENSITIVITY).any()
 
 
 def test_projection_onto_rounding_errors_does_not_couple_samples():

@@ -108,21 +108,13 @@ def test_resumed_run_spends_same_budget_as_uninterrupted_run(message, budget_run
     check_ledgers_match(compare_ledgers(folder.root))
 
 
-MECHANISM_SETS = (
-    (
+def test_clients_send_only_predictions_and_metrics_under_every_mechanism(tmp_path):
+    mechanisms = (
         {"name": "dp-sgd", "noise_multiplier": 2, "steps": 4},
         {"name": "pate", "noise_scale": 3, "num_teachers": 3},
         {"name": "argmax"},
         {"name": "none"},
-    ),
-)
-
-
-@pytest.mark.parametrize(
-    "mechanisms",
-    [MECHANISM_SETS[0], *(pytest.param(m, marks=pytest.mark.slow) for m in MECHANISM_SETS[1:])],
-)
-def test_clients_send_only_predictions_and_metrics_under_every_mechanism(mechanisms, tmp_path):
+    )
     messages: list[tuple[str, str, bytes]] = []
     overrides = [{"clients": [i], "mechanism": spec} for i, spec in enumerate(mechanisms)]
     scenario = small(

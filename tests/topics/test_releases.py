@@ -7,9 +7,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from clients.topics.client import TopicClient
+from fedkd._utils.files import read_json
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.topics.encoding import pack_words
 from fedkd.federation.topics.metrics import check_evaluation_metrics, check_training_metrics
+from fedkd.federation.topics.predictions import predict_for_query
 from fedkd.topics.method import TopicQuery
 from fedkd.topics.model.network import build_network
 from tests.errors import events, raises

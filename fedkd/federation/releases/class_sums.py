@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Mapping
-from typing import Literal
+from typing import ClassVar, Literal
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from fedkd.errors import PolicyError
 from fedkd.federation.privacy.prototypes import SENSITIVITY, Projection, class_sums
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.messages import Fields
-from fedkd.federation.releases.base import FRAMING_BYTES, Arrays
+from fedkd.federation.releases.base import FRAMING_BYTES, Arrays, Protections
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
 
 NUM_REFERENCES = 4  # Leading transfer samples, on which two encoders must agree.
@@ -25,8 +25,8 @@ class ClassSums(Statistic):
 
     name: Literal["class_sums"] = "class_sums"
 
-    reveals = "class sizes and per-class sums of private samples' features"
-    protected_by = frozenset({None, "noisy-sums"})
+    reveals: ClassVar[str] = "class sizes and per-class sums of private samples' features"
+    protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
     parameter_names = ("projection", "num_features")
 
     def shapes(self, query: Query) -> Shapes:

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fedkd._utils.arrays import Any, Int64Array
+from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.config import BaseConfig
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM, scale_to_norm
@@ -73,7 +73,7 @@ class Statistic(BaseConfig, Declaration):
         parameter_names: The keys of ``Query.parameters``. Clients ignore all other values.
     """
 
-    additive = True
+    additive: ClassVar[bool] = True
     parameter_names: ClassVar[tuple[str, ...]] = ()
 
     name: str

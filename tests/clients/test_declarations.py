@@ -1,0 +1,109 @@
+"""The gate refuses whatever is undeclared or uncovered, before it is sent or charged."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord
+
+from clients.client import load_client
+from clients.gate import get_gate
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.messages import metrics_content
+from fedkd.federation.protocol.release import Release
+from tests.errors import raises
+
+MECHANISMS = {
+    "none": {},
+    "argmax": {},
+    "dp-sgd": {"noise_multiplier": 2},
+    "pate": {"noise_scale": 5, "num_teachers": 2},
+    "gaussian": {"noise_multiplier": 2},
+}
+ALLOWED = {  # written by hand, so that a change to a declaration shows up here
+    "probabilities": "none argmax dp-sgd pate",
+    "odds": "none",
+    "prior": "none",
+    "bias": "none argmax dp-sgd",
+    "subclasses": "none dp-sgd",
+    "embeddings": "none dp-sgd",
+    "word_counts": "none",
+    "topic_summary": "none",
+    "topics": "none",
+    "masked": "",  # unless the mechanism was applied before masking
+}
+
+
+def example(name: str, num_classes: int) -> tuple[str, Release]:
+    probs = np.full((4, num_classes), 1 / num_classes, np.float32)
+    posterior = dict.fromkeys(("mean", "log_variance", "words"), probs.astype(np.float16))
+    words = {"words": np.ones(3, np.uint8), "frequencies": np.ones(1, np.uint32)}
+    summary = {"background": probs[0], "mass": probs[0]}
+    summary["top_words"] = np.ones((num_classes, 10), np.uint16)
+    request, kind, arrays = {
+        "probabilities": ("predict_transfer", name, {"probs": probs}),
+        "odds": ("predict_transfer", "probabilities", {"probs": probs, "log_odds": probs[:, 0]}),
+        "prior": ("predict_transfer", "probabilities", {"probs": probs, "class_prior": probs[0]}),
+        "bias": ("bias", name, {"bias": probs[0]}),
+        "subclasses": ("follow_up", name, {"subclasses": probs[..., None]}),
+        "embeddings": ("follow_up", name, {"embeddings": probs, "probs": probs}),
+        "word_counts": ("predict_transfer", name, words),
+        "topic_summary": ("predict_transfer", name, summary),
+        "topics": ("predict_transfer", name, posterior),
+        "masked": ("secagg_masked", name, {"masked": probs.astype(np.uint32)}),
+    }[name]
+    return request, Release(kind, arrays, "t", "l", (0, 4))
+
+
+def open_gate(run_dir, mechanism):
+    settings = {"name": mechanism, **MECHANISMS[mechanism]}
+    write_policy(run_dir.client(0), PrivacyPolicy(mechanism=settings))
+    gate = get_gate(load_client(run_dir.client(0)))
+    return gate, len(gate.client.config.class_names)
+
+
+@pytest.mark.parametrize("mechanism", MECHANISMS)
+def test_release_passes_only_under_the_mechanisms_that_it_lists(run_dir, mechanism):
+    gate, num_classes = open_gate(run_dir, mechanism)
+    for name, allowed in ALLOWED.items():
+        request, release = example(name, num_classes)
+        if mechanism in allowed.split():
+            gate.apply_mechanism(release)
+        else:
+            with raises(PolicyError, code="unprotected", value=mechanism):
+                gate.release_reply(request, release, {})
+    assert not gate.budget.ledger.hashes
+
+
+@pytest.mark.parametrize("mechanism", ["none", "dp-sgd", "pate"])
+def test_undeclared_kinds_arrays_and_fields_are_refused(run_dir, mechanism):
+    gate, num_classes = open_gate(run_dir, mechanism)
+    probs = example("probabilities", num_classes)[1].arrays["probs"]
+    smuggled = metrics_content({"bytes": 1})
+    smuggled["metrics"] = ArrayRecord({"weights": Array(probs)})
+    for request, reply in (
+        ("predict_transfer", Release("gradients", {"probs": probs}, "t", "l", (0, 4))),
+        ("predict_transfer", Release("class_sums", {"sums": probs}, "t", "l", (0, 4))),
+        (
+            "predict_transfer",
+            Release("probabilities", {"probs": probs, "x": probs}, "t", "l", (0, 4)),
+        ),
+        ("predict_transfer", Release("probabilities", {"probs": probs}, "t", "l", (0, 1))),
+        ("predict_transfer", metrics_content({"num_samples": 1})),
+        ("describe", example("probabilities", num_classes)[1]),
+        ("send_student", metrics_content({"bytes": 1, "loss": 0.5})),
+        ("send_student", smuggled),
+    ):
+        with raises(ReleaseError, code="undeclared"):
+            gate.release_reply(request, reply, {})
+    assert not gate.budget.ledger.hashes
+
+
+def test_private_metrics_are_refused_under_dp(run_dir):
+    gate, _ = open_gate(run_dir, "dp-sgd")
+    with raises(ReleaseError, code="undeclared"):
+        gate.release_reply("codistill", metrics_content({"num_samples": 1, "epochs": 3}), {})
+    with raises(PolicyError, code="unprotected"):
+        gate.release_reply("evaluate", metrics_content({"accuracy": 1}), {})

@@ -1,0 +1,50 @@
+"""Budgets that fedkd 0.2.0 spent keep counting, also under mechanisms that no longer exist.
+
+Each directory in ``ledgers_0_2/`` is the state of a client after one job with that mechanism.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from fedkd.errors import BudgetError
+from fedkd.federation.privacy.guarantee import compose_guarantee
+from fedkd.federation.privacy.ledger import read_ledger
+from tests.deploy.jobs import approve, run_job, submit
+from tests.deploy.reviews import configure, deploy_reviews
+from tests.deploy.test_side_channels import ask
+from tests.errors import assert_refused, raises
+
+JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
+
+
+def upgraded_client(root: Path, mechanism: str, policy: str) -> Path:
+    client = deploy_reviews(root, policy)
+    configure(client, teacher={"num_features": 64})
+    old_state = Path(__file__).with_name("ledgers_0_2") / mechanism
+    shutil.copytree(old_state, client / "state", dirs_exist_ok=True)
+    return client
+
+
+@pytest.mark.parametrize("mechanism", ["prototypes", "client-prototypes"])
+def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism):
+    client = upgraded_client(root := tmp_path / "d", mechanism, "epsilon = 3")
+    with raises(BudgetError, key="epsilon"):
+        approve(client, submit(root, *JOB))
+    (client / "policy.toml").write_text("epsilon = 4")
+    run_job(root, submit(root, *JOB))
+    old, new = (entry for entry in read_ledger(client / "state/ledger.jsonl") if entry["event"])
+    assert (old["mechanism"], new["mechanism"]) == (mechanism, "gaussian")
+    assert new["event"]["noise"] > old["event"]["noise"]  # A fresh epsilon of 4 would need less.
+    assert new["epsilon_spent"] == pytest.approx(4, abs=0.01)
+
+
+def test_old_unprotected_release_still_voids_the_guarantee(tmp_path):
+    client = upgraded_client(root := tmp_path / "d", "temperature", "epsilon = 3")
+    assert compose_guarantee(read_ledger(client / "state/ledger.jsonl")).unit is None
+    approve(client, job := submit(root, "privacy.mechanism.name='dp-sgd'"))
+    reply = ask(client, job.runs[0], "train.teacher")
+    assert_refused(reply, BudgetError, code="unprotected_releases")

@@ -1,0 +1,150 @@
+"""A statistic from one plugin file gets validation, noise, masks, ledger entries and a review."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from dp_accounting import get_sigma_gaussian
+
+from clients import app
+from fedkd._utils.files import read_arrays, read_json
+from fedkd._utils.registry import load_plugins
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.review import describe_plan
+from fedkd.errors import PolicyError, QuorumError, ScenarioError
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.policy import check_statistics, merge_policies
+from fedkd.federation.releases import STATISTICS
+from fedkd.federation.releases.statistic import Query
+from tests.cache.tiny import complete, tiny
+from tests.deploy.jobs import run_job, submit
+from tests.deploy.test_distributed_dp import charges, deploy
+from tests.errors import events, raises
+
+PLUGIN = str(Path(__file__).with_name("label_counts.py"))
+LISTED = [{"name": "label_counts"}]
+
+
+@pytest.fixture(autouse=True)
+def declared():
+    load_plugins([PLUGIN])
+    return STATISTICS.find("label_counts")
+
+
+def simulate(folder, changes=None, **privacy):
+    settings = {"plugins": [PLUGIN], "run.baselines": False, "run.max_retries": 0}
+    privacy = {"privacy": {"statistics": LISTED, **privacy}}
+    return complete(tiny(folder, settings, privacy, changes or {}))
+
+
+def total(run):
+    return read_arrays(run.root / "statistics/label_counts.npz")
+
+
+def true_counts(run, skip=()):
+    clients = read_json(run.manifest)["clients"]
+    return np.sum([info["label_counts"] for name, info in clients.items() if name not in skip], 0)
+
+
+@pytest.mark.parametrize("secure", [False, True])
+def test_exact_total_is_the_pooled_statistic(tmp_path, declared, secure):
+    run = simulate(tmp_path, secure_aggregation=secure)
+    assert total(run)["classes"].tolist() == true_counts(run).tolist()
+    assert total(run)["_stddev"] == 0
+    entries = [entry for entry in run.records("ledger") if entry["kind"] == "label_counts"]
+    assert len(entries) == 3
+    for entry in entries:
+        assert set(entry["arrays"]) == ({"masked"} if secure else {"classes", "lengths"})
+        assert declared.reveals in entry["description"] and entry["unit"] is None
+    assert (run.client(0) / "teacher").exists()
+
+
+@pytest.mark.parametrize(("secure", "num_honest"), [(False, 1), (True, 2)])
+def test_two_statistics_share_the_budget_and_get_its_noise(tmp_path, secure, num_honest):
+    run = simulate(tmp_path, epsilon=4, secure_aggregation=secure)
+    multiplier = get_sigma_gaussian(4, 1e-5) * 2**0.5  # for each of two releases
+    expected = multiplier * 2**0.5 * (3 / num_honest) ** 0.5
+    assert total(run)["_stddev"] == pytest.approx(expected, rel=0.01)
+    assert total(run)["lengths"][1].std() == pytest.approx(expected, rel=0.15)  # truly all zero
+    first, second = (e for e in read_ledger(run.client(0) / "ledger.jsonl") if e["event"])
+    assert (first["kind"], second["kind"]) == ("label_counts", "class_sums")
+    assert first["epsilon_spent"] < 3 < 3.99 < second["epsilon_spent"] <= 4
+
+
+def test_client_level_encoding_bounds_any_dataset(declared):
+    statistic, query = declared(), Query(3, ())
+    arrays = {"classes": np.full(3, 10**6), "lengths": np.ones((2, 200), int)}
+    norm = np.linalg.norm(statistic.encode(arrays, query, client_level=True))
+    assert 0.99 < norm / statistic.sent_sensitivity(query) <= 1
+
+
+@pytest.mark.parametrize("secure", [False, True])
+@pytest.mark.parametrize("change", [{"secret": np.ones(1, int)}, {"classes": np.ones(3)}])
+def test_undeclared_array_is_neither_sent_nor_charged(
+    tmp_path, monkeypatch, declared, secure, change
+):
+    compute = declared.compute
+    monkeypatch.setattr(declared, "compute", lambda *arguments: compute(*arguments) | change)
+    with pytest.raises(QuorumError):
+        simulate(tmp_path, epsilon=4, secure_aggregation=secure)
+    ledgers = list(tmp_path.rglob("ledger.jsonl"))
+    assert len(ledgers) == 4
+    assert not any(entry["arrays"] or entry["event"] for f in ledgers for entry in read_ledger(f))
+
+
+def test_server_rejects_a_malformed_statistic(tmp_path, monkeypatch):
+    honest = app.release_statistic
+
+    def release(client, fields):
+        reply = honest(client, fields)
+        if int(client.folder.name):
+            return reply
+        return replace(reply, arrays={**reply.arrays, "classes": np.ones(9, np.int64)})
+
+    monkeypatch.setattr(app, "release_statistic", release)
+    run = simulate(tmp_path, {"clients.quorum": 2})
+    (event,) = events(run, error="ReleaseError", key="classes.shape")
+    assert total(run)["classes"].tolist() == true_counts(run, [event["client"]]).tolist()
+
+
+def test_statistic_is_refused_under_a_mechanism_that_it_does_not_list(monkeypatch, declared):
+    for name in ("argmax", "dp-sgd", "pate"):
+        with raises(PolicyError, key="privacy.mechanism", value=name):
+            check_statistics(
+                PrivacyPolicy(statistics=LISTED, mechanism={"name": name}), deployed=False
+            )
+    monkeypatch.setattr(declared, "protected_by", frozenset({"noisy-sums"}))
+    with raises(PolicyError, key="privacy.mechanism", value="none"):
+        check_statistics(PrivacyPolicy(statistics=LISTED), deployed=False)
+
+
+def test_policy_that_lists_statistics_refuses_others():
+    own = PrivacyPolicy(statistics=[{"name": "class_sums"}])
+    assert not merge_policies(own, PrivacyPolicy()).released_statistics
+    with raises(PolicyError, key="privacy.statistics", value="label_counts"):
+        merge_policies(own, PrivacyPolicy(statistics=LISTED))
+
+
+@pytest.mark.parametrize("names", [["masked"], ["label_counts"] * 2, ["unknown"]])
+def test_reserved_repeated_and_unknown_names_are_refused(tmp_path, names):
+    with pytest.raises(ScenarioError):
+        tiny(tmp_path, {"privacy": {"statistics": [{"name": name} for name in names]}})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("secure", ["false", "true"])
+def test_deployed_client_reviews_the_statistic_and_stays_in_budget(tmp_path, declared, secure):
+    client = deploy(root := tmp_path / "d", "epsilon = 3")
+    privacy = (
+        f"privacy={{epsilon=8, secure_aggregation={secure}, statistics=[{{name='label_counts'}}]}}"
+    )
+    job = submit(root, "teacher.num_features=64", privacy)
+    lines = [line for line in describe_plan(JobPlan(client, job)) if declared.reveals in line]
+    assert [line.details["kind"] for line in lines] == ["label_counts"]
+    assert total(run_job(root, job))["_stddev"] > 0
+    assert [entry["kind"] for entry in charges(client)] == ["label_counts", "class_sums"]
+    assert charges(client)[-1]["epsilon_spent"] == pytest.approx(3, abs=0.01)
