@@ -72,7 +72,8 @@ def test_two_statistics_share_the_budget_and_get_its_noise(tmp_path, secure, num
     assert total(run)["lengths"][1].std() == pytest.approx(expected, rel=0.15)  # truly all zero
     first, second = (e for e in read_ledger(run.client(0) / "ledger.jsonl") if e["event"])
     assert (first["kind"], second["kind"]) == ("label_counts", "class_sums")
-    assert first["epsilon_spent"] < 3 < 3.99 < second["epsilon_spent"] <= 4
+    assert first["epsilon_spent"] < 3
+    assert 3.99 < second["epsilon_spent"] <= 4
 
 
 def test_client_level_encoding_bounds_any_dataset(declared):

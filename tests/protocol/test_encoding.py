@@ -83,17 +83,20 @@ def corrupted(encoding: Encoding, name: str, change: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("arrays", "key"),
     [
-        (corrupted("uint8", "probs", lambda x: x[:, :-1]), "probs"),
+        (corrupted("uint8", "probs", lambda x: x[:, :-1]), "probs.shape"),
         (corrupted("uint8", "probs", lambda x: x // 2), "probs"),
         (corrupted("uint8", "probs", lambda x: np.full_like(x, 255)), "probs"),
         (corrupted("top-k", "probs", lambda x: np.full_like(x, 255)), "probs"),
-        (corrupted("top-k", "probs", lambda x: x.astype(np.float16)), "probs"),
-        (corrupted("top-k", "probs", lambda x: x[0, 0]), "probs"),
-        (corrupted("top-k", "top", lambda x: x.astype(np.int64)), "top"),
+        (corrupted("top-k", "probs", lambda x: x.astype(np.float16)), "probs.dtype"),
+        (corrupted("top-k", "probs", lambda x: x[0, 0]), "probs.shape"),
+        (corrupted("top-k", "top", lambda x: x.astype(np.int64)), "top.dtype"),
         (corrupted("top-k", "top", lambda x: x * 0), "top"),
         (corrupted("top-k", "top", lambda x: x + NUM_CLASSES), "top"),
-        (corrupted("top-k", "top", lambda x: x[:, :2]), "top"),
-        (encode(PROBS, "float32", 4) | {"top": np.zeros((NUM_SAMPLES, 4), np.uint16)}, "probs"),
+        (corrupted("top-k", "top", lambda x: x[:, :2]), "top.shape"),
+        (
+            encode(PROBS, "float32", 4) | {"top": np.zeros((NUM_SAMPLES, 4), np.uint16)},
+            "probs.dtype",
+        ),
     ],
 )
 def test_malformed_quantized_release_is_rejected(arrays: dict[str, Any], key: str) -> None:
