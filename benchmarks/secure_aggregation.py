@@ -85,7 +85,7 @@ def measure(root: Path, inputs: dict[str, Int64Array], dropped: set[str]) -> dic
         if client.config.name in dropped:
             raise ClientCrashError
         session = SecureAggregationClient.from_request(client, fields)
-        release = Release("masked", {}, public.id, "", (0, rows))
+        release = Release("masked", {}, public.id, "", (0, rows), applied_mechanism="none")
         return session.mask(release, inputs[client.config.name])
 
     class DeployedApp(ClientApp):
