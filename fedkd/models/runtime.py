@@ -1,6 +1,6 @@
 """Selection of the device and CPU threads that models use.
 
->>> from fedkd._utils.runtime import RuntimeConfig, use_runtime
+>>> from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
 >>> with use_runtime(RuntimeConfig(device="cpu", deterministic=True)):
 ...     default_device().type, num_threads()
 ('cpu', 1)
