@@ -53,6 +53,9 @@ def cache(
             for file in entries:
                 with file_lock(file.with_suffix(".lock")):
                     file.unlink(missing_ok=True)
-    typer.echo(f"{'Deleted from' if prune else 'Entries in'} {root}:{'' if rows else ' none'}")
+    heading = f"Deleted from {root}:" if prune else f"Entries in {root}:"
     if rows:
+        typer.echo(heading)
         print_table(["stage", "entries", "size", "last used"], rows, left=1)
+    else:
+        typer.echo(f"{heading} none")

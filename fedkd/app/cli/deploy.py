@@ -164,11 +164,10 @@ def up(folder: Folder) -> None:
 def status(folder: Folder, *, as_json: AsJson = False) -> None:
     """Show the status. Exit with code 3 if the service is down or not connected."""
     state = deploy.status.read_status(folder)
-    typer.echo(
-        state.model_dump_json(indent=1)
-        if as_json
-        else "\n".join(deploy.status.describe_status(state))
-    )
+    if as_json:
+        typer.echo(state.model_dump_json(indent=1))
+    else:
+        typer.echo("\n".join(deploy.status.describe_status(state)))
     raise typer.Exit(0 if state.ready else _NOT_RUNNING)
 
 

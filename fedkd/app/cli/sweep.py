@@ -37,8 +37,9 @@ def sweep(
     with disable_progress() if quiet else nullcontext():
         results = run_sweep(plan, log=log)
     print_sweep_table(results, plan.source)
-    for index in results.ranking[:1]:
-        for text in run_warnings(results.trials[index].trial.folders):
+    if results.ranking:
+        best = results.trials[results.ranking[0]]
+        for text in run_warnings(best.trial.folders):
             typer.echo(f"warning  {text}", err=True)
     for outcome in results.trials:
         if outcome.result.error:

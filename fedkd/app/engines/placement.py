@@ -72,9 +72,10 @@ def ray_request(
     wants_gpu = run.device == "cuda" or (run.device == "auto" and has_gpus)
     num_gpus = devices if wants_gpu and not is_cpu_only else 0
     defaults = {"CPU": max(devices, run.threads or 1), "GPU": num_gpus, "memory": 0}
+    by_role = run.resources.teacher if role == "teacher" else run.resources.student
     tables = {
         "run.resources": run.resources,
-        f"run.resources.{role}": getattr(run.resources, role),
+        f"run.resources.{role}": by_role,
         f"run.resources.models.{kind}": run.resources.models.get(kind),
     }
     request = {}

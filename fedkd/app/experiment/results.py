@@ -94,7 +94,7 @@ def predict_arguments(
     Args:
         run: A run directory or a saved student.
         arguments: Paths of data files and literal values, in any order.
-        method: Name of the method whose student predicts, or None for the default student.
+        method: Name of the method whose student predicts, or None for the first method.
         text: Name of the files' text column, if it differs from the student's.
 
     Returns:

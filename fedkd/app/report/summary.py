@@ -254,12 +254,13 @@ def _mean_error(seeds: Sequence[Mapping[str, Any]], kind: str, metric: str) -> f
 
 
 def _metrics_to_dict(metrics: Mapping[str, MetricStats]) -> dict[str, Any]:
-    return {
-        name: None
-        if stats.interval is None
-        else {**interval_to_dict(stats.interval), "values": list(stats.values)}
-        for name, stats in metrics.items()
-    }
+    content: dict[str, Any] = {}
+    for name, stats in metrics.items():
+        if stats.interval is None:
+            content[name] = None
+        else:
+            content[name] = {**interval_to_dict(stats.interval), "values": list(stats.values)}
+    return content
 
 
 def _difference_to_dict(difference: PairedDifference) -> dict[str, Any]:

@@ -84,6 +84,7 @@ def type_name(annotation: Any) -> str:
         return f"list of {type_name(arguments[0])}"
     if origin is dict:
         return "table"
-    return {"int": "integer", "str": "string", "bool": "true | false", "float": "number"}.get(
-        getattr(annotation, "__name__", ""), str(annotation)
-    )
+    scalars = {int: "integer", str: "string", bool: "true | false", float: "number"}
+    if isinstance(annotation, type) and annotation in scalars:
+        return scalars[annotation]
+    return str(annotation)

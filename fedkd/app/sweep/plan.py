@@ -164,11 +164,10 @@ def _select_metrics(scenarios: Sequence[Scenario], settings: SweepConfig) -> dic
             key="sweep.objective",
             hint="Set `server.max_samples` to get validation data, or use 'test/accuracy'.",
         )
-    tradeoffs = (
-        [settings.tradeoff_metric]
-        if settings.tradeoff_metric
-        else [n for n in costs if n != "seconds"]
-    )
+    if settings.tradeoff_metric:
+        tradeoffs = [settings.tradeoff_metric]
+    else:
+        tradeoffs = [name for name in costs if name != "seconds"]
     for key, name in (("objective", objective), *(("tradeoff_metric", name) for name in tradeoffs)):
         if name not in available:
             raise ScenarioError(

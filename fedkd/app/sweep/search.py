@@ -33,7 +33,7 @@ def run_search(
         settings: The scenario's ``[sweep]`` table.
         seeds: Seeds of the scenario. The first one also seeds the sampler.
         evaluate: Takes parameters by trial number and a count ``n``, and returns each trial's mean
-            objective over the first ``n`` seeds, or None if it has none.
+            objective over the first ``n`` seeds, or None if the trial failed.
         folder: Directory of Optuna's ``study.db``, which is replaced.
         maximize: Whether a higher objective is better.
     """
