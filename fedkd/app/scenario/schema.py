@@ -85,6 +85,5 @@ def type_name(annotation: Any) -> str:
     if origin is dict:
         return "table"
     scalars = {int: "integer", str: "string", bool: "true | false", float: "number"}
-    if isinstance(annotation, type) and annotation in scalars:
-        return scalars[annotation]
-    return str(annotation)
+    is_scalar = isinstance(annotation, type) and annotation in scalars
+    return scalars[annotation] if is_scalar else str(annotation)

@@ -68,7 +68,14 @@ class ClientSetup(Protocol):
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
-        """Validate the teacher, write the task's files to ``folder`` and return any warnings."""
+        """Validate the teacher, write the task's files to ``folder`` and return any warnings.
+
+        Args:
+            folder: The client's run directory for one seed.
+            config: The client's configuration for that seed.
+            private: Its training samples.
+            test: Its own test samples, which may be empty.
+        """
 
 
 class TaskType(Protocol):

@@ -135,7 +135,16 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     data: Samples,
     averaging: BaselineConfig | None = None,
 ) -> None:
-    """Train a supervised student and save its test predictions to ``baselines/<key>.npz``."""
+    """Train a supervised student and save its test predictions to ``baselines/<key>.npz``.
+
+    Args:
+        model_spec: The scenario's student model.
+        seed: Seed of the run. The model is initialized with the students' seed.
+        folder: Run directory of this seed.
+        key: Name of the baseline, in file names and progress messages.
+        data: Labeled training samples. For weight averaging, ``data.domain`` names their clients.
+        averaging: Settings of weight averaging, or None to train on all of ``data`` at once.
+    """
     num_classes = len(folder.read_manifest().class_names)
     init_seed = student_seed(seed)
     public = folder.public_inputs("transfer")

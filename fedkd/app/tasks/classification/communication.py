@@ -33,7 +33,15 @@ def prediction_bytes(
     *,
     masked: bool = False,
 ) -> int:
-    """Return the upload size of class probabilities; ``masked`` assumes secure aggregation."""
+    """Return the upload size of one client's class probabilities, in bytes.
+
+    Args:
+        release: The scenario's ``[release]`` table, which selects the encoding.
+        num_samples: Number of predicted samples.
+        num_classes: Number of classes.
+        chunk_size: Maximum number of samples per reply.
+        masked: Whether they are masked for secure aggregation, which overrides the encoding.
+    """
     total = 0
     for size, count in _chunk_sizes(num_samples, chunk_size).items():
         if masked:
@@ -78,7 +86,11 @@ def follow_up_bytes(scenario: Scenario, data: Federation, feature_dim: int | Non
 
 
 def release_bytes(arrays: Mapping[str, np.ndarray[Any, Any]]) -> int:
-    """Return the serialized size of a reply that contains ``arrays``."""
+    """Return the serialized size of a reply that contains ``arrays``.
+
+    Args:
+        arrays: The reply's arrays by name, each of shape (num_samples, ...).
+    """
     num_samples = max(len(array) for array in arrays.values())
     release = Release("probabilities", arrays, "0" * 64, "0" * 64, (0, num_samples))
     return content_bytes(release_content(release, "predict/transfer/client/0-0"))

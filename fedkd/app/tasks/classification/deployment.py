@@ -110,7 +110,17 @@ class ClassifierClientSetup:
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
-        """Validate the teacher and write the allowed queries; return any teacher warnings."""
+        """Validate the teacher and write the allowed queries; return any teacher warnings.
+
+        Args:
+            folder: The client's run directory for one seed.
+            config: The client's configuration for that seed.
+            private: Its training samples, from which a pretrained teacher draws few-shot examples.
+            test: Its own test samples, which this task does not need here.
+
+        Raises:
+            FedkdError: If the teacher is invalid or cannot predict the transfer set.
+        """
         table = config.teacher
         try:
             teacher = parse_teacher(table, "teacher")

@@ -45,7 +45,14 @@ def tune_learning_rate(score: Callable[[float], float]) -> float:
 
 
 class FedAvgTrainer:
-    """Weight averaging with one client per ``data.domain``, each holding out validation data."""
+    """Weight averaging with one client per ``data.domain``, each holding out validation data.
+
+    Args:
+        model: The model to train in place. Its current weights are the initial global weights.
+        settings: Training settings of the clients.
+        data: Labeled samples of all clients.
+        seed: Seed of the validation splits and of training.
+    """
 
     def __init__(
         self, model: Classifier, settings: TrainableModel, data: Samples, seed: int
@@ -66,6 +73,11 @@ class FedAvgTrainer:
         """Select the learning rate and round on validation data; ``test`` is only reported.
 
         The criterion is the Brier score, which is less noisy than accuracy on few samples.
+
+        Args:
+            config: Settings of the baseline.
+            test: Inputs of the test set.
+            y_test: Their labels, shape (num_samples,).
 
         Returns:
             Test probabilities, shape (num_samples, num_classes), and a history: the selected

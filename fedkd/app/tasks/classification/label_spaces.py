@@ -27,6 +27,15 @@ def build_label_spaces(
 
     Warnings about a ground cost are only kept if some method uses that cost.
 
+    Args:
+        settings: The scenario's ``[labels]`` table.
+        methods: Distillation methods, which may each name another geometry.
+        data: Source of the class names, and of any ordinal values or coordinates.
+        cache_dir: Directory that caches the embeddings of the classes, if an encoder is used.
+
+    Returns:
+        The label spaces, by the name of their geometry.
+
     Raises:
         ScenarioError: If a geometry cannot be built for the classes of ``data``.
     """

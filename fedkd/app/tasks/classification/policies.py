@@ -149,7 +149,17 @@ def seeds_per_budget(scenario: Scenario) -> int:
 def describe_privacy_cost(
     scenario: Scenario, federation: Federation, policy: PrivacyPolicy, event: PrivacyEvent | None
 ) -> Iterator[str]:
-    """Describe a privacy policy's epsilon and utility loss, given one seed's DP ``event``."""
+    """Describe a privacy policy's epsilon and utility loss, given one seed's DP ``event``.
+
+    Args:
+        scenario: The planned scenario, which sets the numbers of rounds and seeds.
+        federation: Its data, for the numbers of clients, classes and transfer samples.
+        policy: The privacy policy of one or more clients.
+        event: What one seed costs such a client, or None without differential privacy.
+
+    Yields:
+        Sentences without initial capitals or periods. There are none if ``event`` is None.
+    """
     if event is None:
         return
     mechanism, delta = get_mechanism(policy), policy.delta

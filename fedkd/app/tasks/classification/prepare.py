@@ -325,7 +325,15 @@ def check_pretrained_teacher(
 ) -> Sequence[str]:
     """Check that a pretrained teacher can predict the transfer set; return any warnings.
 
-    Few-shot examples are sampled from ``private`` with ``seed``.
+    Args:
+        teacher: The teacher's configuration.
+        transfer: The transfer set.
+        class_names: Names of the federation's classes, in order.
+        private: The client's labeled samples, from which few-shot examples are drawn.
+        seed: Seed for drawing these examples.
+        timeout: Time limit of a request in seconds, or None for no limit.
+        label_set: The client's own classes, or None if it uses the federation's.
+        cache_dir: Directory in which the teacher may cache its results.
 
     Raises:
         FedkdError: If the teacher fails or would need more than ``timeout`` seconds.

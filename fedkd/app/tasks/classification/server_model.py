@@ -36,6 +36,14 @@ def check_server_model(
 ) -> None:
     """Check that the server's own classifier can be a teacher or warm start, as configured.
 
+    Args:
+        server: The scenario's ``[server]`` table.
+        student: The student's configuration.
+        class_names: Names of the federation's classes, in order.
+        clients: Names of the clients.
+        client_evaluation: Whether the clients rebuild the student from its configuration to
+            evaluate it.
+
     Raises:
         ScenarioError: If a client has the name reserved for the server teacher.
         ModelError: If the model at ``server.model_path`` does not match the student's classes,
@@ -64,8 +72,10 @@ def check_server_model(
             code="model_type_mismatch",
             hint="Set `server.warm_start = false`.",
         )
+    if not client_evaluation:
+        return
     settings = student.model_dump(mode="json")
-    for key, value in saved.values.items() if client_evaluation else ():
+    for key, value in saved.values.items():
         if settings.get(key, value) != value:
             raise mismatch(
                 f"The model at $key has {key} = {value}, but clients would build the student for "

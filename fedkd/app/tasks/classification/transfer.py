@@ -54,7 +54,20 @@ def _augmentation_conflict(scenario: Scenario) -> str | None:
 
 
 def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: int) -> _Data:
-    """Append augmented samples to the transfer set, omitting duplicates and ``test`` samples."""
+    """Append augmented samples to the transfer set, omitting duplicates and ``test`` samples.
+
+    Args:
+        data: The datasets of one seed, with the original transfer set.
+        test: Inputs of the test set.
+        scenario: The scenario, whose ``data.transfer.num_augmented`` limits the new samples.
+        seed: Seed of the run.
+
+    Returns:
+        A copy of ``data`` with the new samples, if any, and with warnings about the transfer set.
+
+    Raises:
+        ScenarioError: If augmentation was requested, but the input type does not support it.
+    """
     inputs: Inputs = data.transfer.inputs
     count = scenario.data.transfer.num_augmented
     data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, inputs, test)))

@@ -121,7 +121,17 @@ class TopicClientSetup:
     def write(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
-        """Validate the topic model, precompute embeddings and write the allowed queries."""
+        """Validate the topic model, precompute embeddings and write the allowed queries.
+
+        Args:
+            folder: The client's run directory for one seed.
+            config: The client's configuration for that seed.
+            private: Its training documents.
+            test: Its own test documents, which may be empty.
+
+        Returns:
+            An empty sequence, since this task has no warnings to add.
+        """
         model, public = teacher_settings(self.config.model, self.config.encoder), self.public
         _check_topics(model, private.text, "private documents", "topics.num_topics")
         sets = {"private": private.text, "own-test": test.text}

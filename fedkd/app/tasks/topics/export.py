@@ -37,7 +37,13 @@ class TopicGraph(nn.Module):
             self.projection = F.pad(torch.tensor(lsa.components * lsa.idf).float().T, (0, 0, 0, 1))
 
     def forward(self, counts: Tensor, embeddings: Tensor | None = None) -> Tensor:
-        """Return log topic proportions, shape (batch_size, num_topics), or NaN for zero counts."""
+        """Return log topic proportions, shape (batch_size, num_topics), or NaN for zero counts.
+
+        Args:
+            counts: Word counts, shape (batch_size, num_words), in the order of ``words``.
+            embeddings: Document embeddings, shape (batch_size, embedding_dim). Only a model with a
+                pretrained encoder needs them, since the graph computes LSA embeddings itself.
+        """
         if self.projection is not None:
             tf = counts.new_zeros(counts.shape[0], len(self.projection))
             tf = tf.scatter_add(1, self.rows.expand_as(counts), counts)
