@@ -66,6 +66,7 @@ nav:
       - Flower strategy: flower.md
   - Reference:
       - Configuration: scenario.md
+      - Compatibility: compatibility.md
       - Paths in scenarios: paths.md
       - CLI reference: commands.md
       - Python API: api.md

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from docs import api, commands, errors, performance, scenario
+from docs import api, commands, compatibility, errors, performance, scenario
 
-GENERATORS = (api, commands, errors, performance, scenario)
+GENERATORS = (api, commands, compatibility, errors, performance, scenario)
 
 if __name__ == "__main__":
     for generator in GENERATORS:

@@ -10,6 +10,7 @@ from flwr.serverapp import Grid, ServerApp
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.scenario.load import read_scenario, scenario_from_run_config
+from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import QuorumError
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 
@@ -36,6 +37,7 @@ def main(grid: Grid, context: Context) -> None:
         scenario = read_scenario(folder.scenario)
     else:
         scenario = scenario_from_run_config(config)
+        get_task(scenario).check(scenario)
         folder = prepare_run(scenario, seed)
     # A run that was just stopped only releases the lock when it sends its next message.
     with lock_run_directory(folder.root, timeout=STOP_TIMEOUT), use_runtime(scenario.run):

@@ -105,15 +105,6 @@ class RoundsConfig(BaseConfig):
             return min(self.clients_per_round, num_clients)
         return max(1, round((self.client_fraction or 1.0) * num_clients))
 
-    def check_quorum(self, num_clients: int, quorum: int | None) -> None:
-        """Raise :class:`ScenarioError` if a round requires more replies than it samples clients."""
-        num_sampled = self.num_sampled(num_clients)
-        if quorum is not None and quorum > num_sampled:
-            message = f"$key is $value, but only {num_sampled} clients are sampled per round."
-            key = "client_fraction" if self.clients_per_round is None else "clients_per_round"
-            hint = f"Lower it, or increase `rounds.{key}`."
-            raise ScenarioError(message, key="clients.quorum", value=quorum, hint=hint)
-
     def sample_clients(self, names: Sequence[str], seed: int, round_index: int) -> frozenset[str]:
         """Sample the clients of a round, deterministically from the seed and round index."""
         order = make_rng(seed, "", round_index, "participants").permutation(len(names))

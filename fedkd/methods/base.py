@@ -119,6 +119,15 @@ class Requirements:
     min_embedding_dim: int = 1
     one_output_per_class: bool = True
 
+    @property
+    def releases(self) -> tuple[str, ...]:
+        """The kinds of release that it needs, from which conflicts with privacy are derived.
+
+        "masked" is the additive form of "probabilities", which is enough for their mean.
+        """
+        first = "masked" if self.predictions == "mean" else "probabilities"
+        return (first, *dict.fromkeys(kind for kind, _ in self.follow_ups))
+
 
 class Method(BaseConfig):
     """A distillation method. Its fields are the keys of a scenario's ``[[method]]`` table."""

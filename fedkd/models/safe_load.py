@@ -16,28 +16,12 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from fedkd._utils.files import read_json_or_none
-from fedkd.errors import ModelError, ReleaseError, ScenarioError
-from fedkd.models import MODELS, classifier
-from fedkd.models.base import TrainableModel
+from fedkd.errors import ModelError, ReleaseError
+from fedkd.models import classifier
 from fedkd.models.serialization import read_metadata, read_weights, write_weights
 
 _LOAD_ERRORS = (SafetensorError, ValueError, TypeError, KeyError, RuntimeError, OverflowError)
 _PATH_KEY = "encoder"  # differs between machines; the fingerprint identifies the encoder
-
-
-def check_portable(student: TrainableModel) -> None:
-    """Raise :class:`ScenarioError` if clients cannot rebuild the student from its weights."""
-    if not student.is_portable:
-        kinds = MODELS.classes().items()
-        names = (
-            name for name, kind in kinds if issubclass(kind, TrainableModel) and kind.is_portable
-        )
-        raise ScenarioError(
-            "$key is $value, which cannot be sent to clients for evaluation.",
-            key="student.model",
-            value=student.model,
-            hint=f"Use one of {', '.join(names)}, or set `clients.evaluate_student = false`.",
-        )
 
 
 def architecture_hash(folder: Path) -> str:

@@ -21,7 +21,7 @@ from fedkd.app.tasks.classification.fedavg import FedAvgTrainer, tune_learning_r
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types import to_inputs
-from fedkd.errors import ScenarioError
+from fedkd.errors import DeployError, ScenarioError
 from fedkd.models import parse_model
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training.optimizer import ProximalSGD
@@ -126,7 +126,7 @@ def test_run_reports_fedavg_accuracy_and_bytes(tmp_path: Path) -> None:
 )
 def test_baselines_that_cannot_run_are_refused(tables: dict, deployed: bool) -> None:
     config = scenario(**tables)
-    with raises(ScenarioError, key="baseline"):
+    with raises(DeployError if deployed else ScenarioError, key="baseline"):
         get_task(config).check(config, deployed=deployed)
 
 

@@ -6,15 +6,17 @@ from pathlib import Path
 
 import numpy as np
 
+from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.data.types import to_inputs
 from fedkd.errors import ScenarioError
 from fedkd.models import classifier
 from fedkd.models.base import TrainableModel
-from fedkd.models.safe_load import architecture_hash, check_portable, load_untrusted_weights
+from fedkd.models.safe_load import architecture_hash, load_untrusted_weights
 from fedkd.models.serialization import WEIGHTS_FILE
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training import trainer
 from tests.errors import raises
+from tests.system.small import small
 
 from .conftest import LABELS, make, sentences
 
@@ -42,8 +44,9 @@ def test_portable_student_is_rebuilt_from_config_and_weights(
     if model.is_portable:
         assert_weights_round_trip(model, sentences(40)[0], tmp_path)
     else:
+        clients = {"count": 2, "evaluate_student": True}
         with raises(ScenarioError, key="student.model", value=model.model):
-            check_portable(model)
+            check_conflicts(small(tmp_path, student={"model": model.model}, clients=clients))
 
 
 def test_mlp_student_is_rebuilt_from_config_and_weights(tmp_path: Path) -> None:

@@ -74,6 +74,23 @@ def test_secure_rounds_match_unmasked_rounds(settings, soft_labels, tmp_path):
     check_ledgers_match(compare_ledgers(folder.root))
 
 
+def test_secure_rounds_with_a_server_teacher_need_no_test_set(soft_labels, tmp_path):
+    transfer = {"from": "train", "max_samples": 60, "num_augmented": 0}
+    changes = {
+        "data": {
+            "source": "generated:moods",
+            "transfer": transfer,
+            "max_samples": 300,
+            "test_size": 0,
+        },
+        "server": {"max_samples": 60},
+        "rounds": rounds(),
+    }
+    _, expected = soft_labels(five_clients(tmp_path, **changes))
+    _, actual = soft_labels(five_clients(tmp_path, privacy=SECURE, **changes))
+    np.testing.assert_allclose(actual, expected, atol=1e-4)
+
+
 def test_capped_secure_sum_matches_capped_unmasked_run(soft_labels, tmp_path):
     plain, expected = soft_labels(five_clients(tmp_path, aggregation=CAPPED))
     sizes = [client["num_samples"] for client in read_json(plain.result)["clients"].values()]

@@ -27,9 +27,6 @@ from fedkd.federation.run_directory import RunDirectory
 
 def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
     """Raise :class:`FedkdError` if a scenario needs a simulation or does not fit the clients."""
-    for key, is_set in (("faults", scenario.faults.rate), ("plugins", scenario.plugins)):
-        if is_set:
-            raise DeployError("$key is only available in simulation.", key=key, hint="Remove it.")
     draws = scenario.topics.upload.num_posterior_samples if scenario.topics else 0
     for key, value, limit in (
         ("seeds", len(scenario.seeds), MAX_SEEDS),
@@ -45,13 +42,6 @@ def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
         hint = "Update it."
         raise DataError(message, key="clients.count", value=scenario.clients.count, hint=hint)
     scenario.check_clients(clients)
-    overrides = () if scenario.privacy is None else scenario.privacy.override
-    if indices := [c for override in overrides for c in override.clients if isinstance(c, int)]:
-        message = "$key contains the indices $value, but deployed clients are identified by name."
-        raise DeployError(message, key="privacy.override.clients", value=indices)
-    if overrides and scenario.privacy and scenario.privacy.secure_aggregation:
-        message = "$key could silence all clients but one, defeating secure aggregation."
-        raise DeployError(message, key="privacy.override", hint="Use each client's policy.toml.")
 
 
 def create_job(folder: Path, scenario: Scenario) -> Job:

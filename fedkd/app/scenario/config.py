@@ -13,6 +13,7 @@ from fedkd._utils.uploads import local_output_dir
 from fedkd._utils.validation import FolderName
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.app.scenario.baselines import BaselineConfig
+from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config_hash import config_hash, with_defaults
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.paths import unresolve_paths
@@ -172,29 +173,10 @@ class Scenario(BaseConfig):
     @model_validator(mode="after")
     def _select_mechanism(self) -> Self:
         if self.privacy and self.privacy.needs_selection and not self.topics:
-            privacy = self.privacy.select_mechanism(self.teacher.settings, self.prototype_conflicts)
+            conflicts = keys_ruling_out(features.PROTOTYPES, self)
+            privacy = self.privacy.select_mechanism(self.teacher.settings, conflicts)
             object.__setattr__(self, "privacy", privacy)
         return self
-
-    @property
-    def prototype_conflicts(self) -> list[str]:
-        """The keys that need trained teachers or individual predictions, unlike DP prototypes."""
-        rounds = self.rounds
-        methods = [METHODS.parse(m.model_dump(), f"method.{i}") for i, m in enumerate(self.method)]
-        tables = [self.aggregation.for_method(method.aggregation) for method in methods]
-        conflicts: dict[str, object] = {
-            "teacher.override": self.teacher.override,
-            "labels.override": self.labels.override,
-            "rounds": rounds and rounds.count > 1,
-            "adversary": self.adversary,
-            "server.pretrain_teachers": self.server and self.server.pretrain_teachers,
-            "aggregation.robust": any(table.robust != "none" for table in tables),
-            "aggregation.max_client_weight": any(table.max_client_weight < 1 for table in tables),
-        }
-        for index, (method, table) in enumerate(zip(methods, tables, strict=True)):
-            needs_bias = "bias" in (method.weights, table.prior_correction)
-            conflicts[f"method.{index}"] = method.requirements.follow_ups or needs_bias
-        return [key for key, is_set in conflicts.items() if is_set]
 
     def check_clients(self, names: Sequence[str]) -> None:
         """Raise :class:`ScenarioError` if an override or fault names a client not in ``names``.

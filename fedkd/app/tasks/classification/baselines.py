@@ -40,12 +40,9 @@ LOCAL_BASELINE = "local-only"
 CENTRALIZED_BASELINE = "centralized"
 
 
-def check_baselines(scenario: Scenario, *, deployed: bool) -> None:
-    """Raise :class:`ScenarioError` if the ``[[baseline]]`` tables cannot be run."""
+def check_baselines(scenario: Scenario) -> None:
+    """Raise :class:`ScenarioError` if two ``[[baseline]]`` tables have the same name."""
     names = [config.name for config in scenario.baseline]
-    if names and deployed:
-        message = "$key $value needs all private data or weights, so it only runs in a simulation."
-        raise ScenarioError(message, key="baseline", value=names[0], hint="Remove the table.")
     if len(set(names)) < len(names):
         message = "$key has duplicate names: $value. Use [sweep] to compare their settings."
         raise ScenarioError(message, key="baseline", value=names)

@@ -7,31 +7,12 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.label_sets import LabelSet
-from fedkd.errors import DataError, Notice, ScenarioError
+from fedkd.errors import DataError, Notice
 from fedkd.federation.run_directory import Manifest
-from fedkd.methods import Method, needs_bias
-
-
-def check_label_sets(scenario: Scenario, methods: Sequence[Method], *, deployed: bool) -> None:
-    """Raise :class:`ScenarioError` for settings that need all clients to share their classes."""
-    clients = [client for table in scenario.labels.override for client in table.clients]
-    conflicts = {
-        "privacy.secure_aggregation": scenario.privacy and scenario.privacy.secure_aggregation,
-        "bias": needs_bias(methods, scenario.aggregation),
-        "geomloss_compat": any(getattr(m, "solver", "") == "geomloss_compat" for m in methods),
-        **{method.key: method.requirements.follow_ups for method in methods},
-    }
-    for name in filter(conflicts.get, conflicts if clients else ()):
-        message = "$value needs the same classes on all clients. Remove it or $key."
-        raise ScenarioError(message, key="labels.override", value=name)
-    if deployed and any(isinstance(client, int) for client in clients):
-        message = "In a deployment, $key must list clients by name, got $value."
-        raise ScenarioError(message, key="labels.override", value=clients)
 
 
 def resolve_label_sets(

@@ -10,13 +10,10 @@ import numpy as np
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import release_bytes
 from fedkd.data.federation import Federation
-from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.config import (
     CLASS_SUMS,
     PrivacyConfig,
-    PrivacyPolicy,
     get_mechanism,
-    uses_prototypes,
 )
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.policy import calibrate_policy
@@ -24,21 +21,6 @@ from fedkd.federation.privacy.prototypes import SENSITIVITY, projection_dim, sig
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.releases.statistic import Query
-
-
-def check_prototypes(scenario: Scenario) -> None:
-    """Raise :class:`ScenarioError` for settings that cannot be combined with class prototypes."""
-    privacy = scenario.privacy
-    statistics = privacy.statistics if privacy else ()
-    for spec in (override.mechanism for override in privacy.override) if privacy else ():
-        if spec and uses_prototypes(
-            PrivacyPolicy(mechanism=spec, statistics=statistics)
-        ) != uses_prototypes(privacy):
-            message = "$key selects $value, but either all clients send prototypes or none."
-            raise ScenarioError(message, key="privacy.override", value=spec.name)
-    if uses_prototypes(privacy) and (keys := scenario.prototype_conflicts):
-        message = "$key needs the clients' own teachers, but class prototypes replace them."
-        raise ScenarioError(message, key=keys[0], hint="Remove it, or use record-level 'dp-sgd'.")
 
 
 def expected_snr(

@@ -11,19 +11,8 @@ from pathlib import Path
 
 from fedkd.data.server_config import SERVER, ServerConfig
 from fedkd.errors import ModelError, ScenarioError, rescope_error_key
-from fedkd.methods.base import Method
 from fedkd.models import TrainableModel, classifier
 from fedkd.models.serialization import read_metadata
-
-
-def check_server(server: ServerConfig | None, methods: Sequence[Method]) -> None:
-    """Raise :class:`ScenarioError` if ``[server]`` conflicts with the methods."""
-    if server is None:
-        return
-    for method in methods:
-        if server.warm_start and not method.requirements.one_output_per_class:
-            message = f"$key must be false, because {method.key!r} needs a different output layer."
-            raise ScenarioError(message, key="server.warm_start", value=True)
 
 
 def check_server_model(

@@ -11,7 +11,7 @@ from fedkd.app.report.formatting import pad
 from fedkd.app.report.results import load_results, read_result
 from fedkd.app.report.summary import Summary, summarize
 from fedkd.app.report.summary_text import headline, print_results
-from fedkd.app.scenario.compatibility import check_compatibility
+from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.baselines import (
     CENTRALIZED_BASELINE,
@@ -19,24 +19,15 @@ from fedkd.app.tasks.classification.baselines import (
     check_baselines,
 )
 from fedkd.app.tasks.classification.deployment import ClassifierClientSetup, server_setup
-from fedkd.app.tasks.classification.label_sets import check_label_sets
 from fedkd.app.tasks.classification.plan import plan
 from fedkd.app.tasks.classification.prepare import input_hashes, prepare
-from fedkd.app.tasks.classification.prototypes import check_prototypes
-from fedkd.app.tasks.classification.rounds import check_pretraining, check_rounds
 from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
-from fedkd.app.tasks.classification.server_model import check_server
-from fedkd.app.tasks.classification.transfer import check_transfer
-from fedkd.app.tasks.classification.unlabeled import check_without_test_set
+from fedkd.app.tasks.classification.unlabeled import check_classes
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import DeployError, ScenarioError
-from fedkd.federation.privacy.secure_aggregation.plan import plan_secure_aggregation
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods import parse_methods
 from fedkd.methods.distillation.students import TrainedClassifier
-from fedkd.models import check_model_specs, classifier, parse_model
-from fedkd.models.safe_load import check_portable
+from fedkd.models import check_model_specs, classifier
 
 
 class ClassificationTask:
@@ -57,43 +48,12 @@ class ClassificationTask:
     headline = staticmethod(headline)
 
     def check(self, scenario: Scenario, *, deployed: bool = False) -> None:
-        """Validate the methods and models without loading any data."""
-        if not scenario.data.has_test_set:
-            check_without_test_set(scenario, deployed=deployed)
-        methods = parse_methods(scenario.method)
+        """Validate the methods, the models and their combination without loading any data."""
         check_model_specs(scenario.teacher, scenario.student)
-        check_prototypes(scenario)
-        check_compatibility(methods, scenario.aggregation, scenario.privacy, scenario.adversary)
-        count = scenario.clients.count
-        plan_secure_aggregation(methods, scenario.aggregation, scenario.privacy, count)
-        check_server(scenario.server, methods)
-        check_rounds(scenario, methods)
-        check_transfer(scenario)
-        check_pretraining(scenario)
-        check_label_sets(scenario, methods, deployed=deployed)
-        check_baselines(scenario, deployed=deployed)
-        if scenario.clients.evaluate_student:
-            check_portable(parse_model(scenario.student, "student"))
-            if not methods[0].requirements.one_output_per_class:
-                raise ScenarioError(
-                    "$key requires the first method's student to have one output per class.",
-                    key="clients.evaluate_student",
-                    value=True,
-                    hint="List a method such as 'knot' first.",
-                )
-        swept = () if scenario.sweep is None else scenario.sweep.axes
-        if deployed and any(key.partition(".")[0] == "privacy" for key in swept):
-            raise DeployError(
-                "A deployment ignores $key, so the privacy settings in it would not apply.",
-                key="sweep",
-                hint="Put one value of each swept privacy key in [privacy] and remove [sweep].",
-            )
-        if deployed and scenario.adversary:
-            raise DeployError(
-                "A deployed scenario cannot set $key, because clients control their own behavior.",
-                key="adversary",
-                hint="Add [adversary] to the client.toml of each attacking client instead.",
-            )
+        check_conflicts(scenario, deployed=deployed)
+        check_baselines(scenario)
+        if deployed and not scenario.data.labeled:
+            check_classes(scenario.labels.keep or ())
 
     def has_baselines(self, scenario: Scenario, folder: RunDirectory) -> bool:
         """Return whether the result already includes the supervised baselines."""

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TypeVar
 
+from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.domain_shift import domain_auc
 from fedkd.data.federation import Federation, PublicSets
@@ -34,25 +35,6 @@ def student_samples(scenario: Scenario, num_transfer: int, num_augmented: int) -
     return StudentSamples.of(start, num_augmented, held_out=range(start, stop))
 
 
-def check_transfer(scenario: Scenario) -> None:
-    """Raise :class:`ScenarioError` if augmentation is set where it cannot work."""
-    count, conflict = scenario.data.transfer.num_augmented, _augmentation_conflict(scenario)
-    if count and conflict:
-        message = f"$key is $value, but it does not work with {conflict}. Remove it."
-        raise ScenarioError(message, key="data.transfer.num_augmented", value=count)
-
-
-def _augmentation_conflict(scenario: Scenario) -> str | None:
-    """Name the setting that rules out augmentation, if any."""
-    if scenario.rounds and scenario.rounds.count > 1 and scenario.rounds.samples_per_round:
-        return "`rounds.samples_per_round`"
-    if "predictions" in _teacher_models(scenario):
-        return "a predictions file as a teacher"
-    if any(getattr(method, "splitter", None) == "oracle" for method in scenario.method):
-        return "the 'oracle' splitter, which needs labeled transfer samples"
-    return None
-
-
 def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: int) -> _Data:
     """Append augmented samples to the transfer set, omitting duplicates and ``test`` samples.
 
@@ -71,7 +53,8 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     inputs: Inputs = data.transfer.inputs
     count = scenario.data.transfer.num_augmented
     data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, inputs, test)))
-    if count is None and _has_cheap_queries(scenario) and not _augmentation_conflict(scenario):
+    is_possible = not keys_ruling_out(features.AUGMENTATION, scenario)
+    if count is None and is_possible and _has_cheap_queries(scenario):
         count = default_num_augmented(len(inputs))
     if not count:
         return data

@@ -21,35 +21,6 @@ from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher, mo
 NUM_PROBE_TEXTS = 16
 
 
-def check_without_test_set(scenario: Scenario, *, deployed: bool) -> None:
-    """Raise :class:`ScenarioError` for settings that need a test set or labels."""
-    data = scenario.data
-    cause = "data.test_size = 0" if data.labeled else "data.labeled = false"
-    if deployed and not data.labeled:
-        check_classes(scenario.labels.keep or ())
-    unsupported: dict[str, object] = {
-        "baseline": scenario.baseline,
-        "clients.evaluate_student": scenario.clients.evaluate_student and not deployed,
-    }
-    if not data.labeled:
-        if scenario.server is not None and scenario.server.source is None:
-            message = f"With `{cause}`, the server needs its own labeled file. Set $key."
-            raise ScenarioError(message, key="server.source")
-        teachers = (scenario.teacher, *scenario.teacher.override)
-        unsupported |= {
-            "data.test_size": data.test_size not in (0, DataConfig(source="").test_size),
-            "data.transfer.source": data.transfer.source,
-            "data.transfer.from": data.transfer.from_ != "train",
-            "clients.partition": scenario.clients.partition.by != "iid",
-            "labels.rename": scenario.labels.rename,
-            # IDs index the shuffled transfer set, but would be mistaken for rows of the file.
-            "teacher.transfer_hash": any(t.settings.get("transfer_hash") for t in teachers),
-        }
-    for key, is_set in unsupported.items():
-        if is_set:
-            raise ScenarioError(f"$key is not supported with `{cause}`. Remove it.", key=key)
-
-
 def check_held_out(scenario: Scenario, num_transfer: int) -> None:
     """Raise :class:`DataError` if a run without a test set has too few samples to hold some out."""
     if scenario.data.has_test_set:

@@ -1,0 +1,58 @@
+"""One registry of the settings that cannot be combined, checked before any work is done.
+
+:mod:`.features` finds the features that a scenario uses, and says which releases each one needs.
+:mod:`.rules` derives the conflicts with privacy mechanisms and secure aggregation from the
+declarations of these releases, and lists the others. ``docs/compatibility.md`` is generated from
+both. Checks that need data or a built model belong to a task's plan instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from fedkd.app.scenario.compatibility import features
+from fedkd.app.scenario.compatibility.base import Conflict, Feature, Rule, Settings, Tables
+from fedkd.app.scenario.compatibility.rules import RULES
+from fedkd.errors import DeployError, ScenarioError
+
+__all__ = ["RULES", "check_conflicts", "features", "find_conflicts", "keys_ruling_out"]
+
+
+def find_conflicts(
+    scenario: Tables, *, deployed: bool = False, rules: Sequence[Rule] = RULES
+) -> list[Conflict]:
+    """Return every violation of ``rules``, in their order.
+
+    Raises:
+        ScenarioError: If a ``[[method]]`` table is invalid.
+    """
+    settings = Settings(scenario, deployed)
+    conflicts = {}
+    for index, rule in enumerate(rules):
+        for use in settings.uses(rule.feature):
+            for other in settings.uses(rule.other):
+                if use.overlaps(other):  # Several methods may inherit the same key.
+                    conflicts[index, use.key, other.key] = Conflict(rule, use, other)
+    return list(conflicts.values())
+
+
+def check_conflicts(scenario: Tables, *, deployed: bool = False) -> None:
+    """Report all of a scenario's conflicts at once, each with its key, value, reason and remedy.
+
+    Raises:
+        DeployError: If the scenario would be valid in a simulation, but cannot be deployed.
+        ScenarioError: If it has any other conflict.
+    """
+    conflicts = find_conflicts(scenario, deployed=deployed)
+    if conflicts:
+        can_simulate = all(conflict.rule.other is features.DEPLOYMENT for conflict in conflicts)
+        kind = DeployError if can_simulate else ScenarioError
+        raise kind.from_errors(conflict.as_error(kind) for conflict in conflicts)
+
+
+def keys_ruling_out(feature: Feature, scenario: Tables) -> list[str]:
+    """Return the keys that ``feature`` would conflict with, so that a default can avoid it."""
+    settings = Settings(scenario, deployed=False)
+    rivals = [rule.other for rule in RULES if rule.feature is feature]
+    rivals += [rule.feature for rule in RULES if rule.other is feature]
+    return [use.key for rival in rivals for use in settings.uses(rival)]

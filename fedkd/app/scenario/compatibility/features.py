@@ -1,0 +1,330 @@
+"""The features of a scenario that take part in a conflict, and the releases that they need."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import get_args
+
+from fedkd.app.scenario.compatibility import finders
+from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
+from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
+from fedkd.data.config import DataConfig
+from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.federation.releases import ARRAY_RELEASES
+from fedkd.federation.releases.base import Protection
+from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
+from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
+from fedkd.federation.releases.topics import TopicOutputs
+from fedkd.methods.subclass.query import FollowUpKind
+from fedkd.models import MODELS, TrainableModel, is_trainable
+
+_TEACHER_MODELS = ("teacher.model", "teacher.override.*.model")
+_OTHER_METHOD = "Use a method that only needs the mean probabilities, such as 'knot' or 'kd'."
+
+
+def _is_simulated(settings: Settings) -> bool:
+    return not settings.deployed
+
+
+def _has_rounds(settings: Settings) -> bool:
+    return settings.rounds is not None
+
+
+def _num_sampled(settings: Settings) -> int:
+    count = settings.scenario.clients.count
+    return settings.rounds.num_sampled(count) if settings.rounds else count
+
+
+def _is_local_only(model: str) -> bool:
+    kind = MODELS.find(model)
+    return kind is not None and issubclass(kind, TrainableModel) and not kind.is_portable
+
+
+def _protection(name: str, protection: Protection) -> Feature:
+    return Feature(name, mechanisms(lambda m: m.protection == protection, if_needed=True))
+
+
+def _method_needing(kind: str) -> Feature:
+    """Return the feature of all methods, including plugins, whose requirements list a release."""
+    return Feature(
+        f"a method that needs each teacher's {kind}",
+        methods(lambda method: kind in method.requirements.releases),
+        release=ARRAY_RELEASES[kind],
+        remedy=_OTHER_METHOD,
+        is_purpose=True,
+        accepts_prototypes=kind == Probabilities.kind,
+    )
+
+
+def _stopping_by(metric: str) -> Feature:
+    find = keys("rounds.early_stopping.metric", where=lambda v: v == metric, given=_has_rounds)
+    return Feature(
+        f"early stopping by {metric!r}",
+        find,
+        release=Probabilities if metric == "agreement" else None,
+        remedy="Choose another metric, or remove `rounds.early_stopping`.",
+    )
+
+
+# Privacy
+SECURE_AGGREGATION = Feature("secure aggregation", keys("privacy.secure_aggregation"))
+SECURE_PREDICTIONS = Feature(
+    "secure aggregation",
+    keys("privacy.secure_aggregation", given=lambda s: not uses_prototypes(s.privacy)),
+)
+SECURE_ROUNDS = Feature(
+    "secure aggregation over several rounds", keys("privacy.secure_aggregation", given=_has_rounds)
+)
+PROTOTYPES = Feature("class prototypes", finders.prototypes)
+STATISTICS = Feature("additive statistics", tables("privacy.statistics"))
+UNLISTED_MECHANISM = Feature(
+    "a mechanism that a statistic does not list", finders.unprotected_statistics
+)
+PROTECTIONS: Mapping[Protection, Feature] = {
+    "dp-training": _protection("DP training", "dp-training"),
+    "noisy-labels": _protection("a mechanism that releases noisy labels", "noisy-labels"),
+    "noisy-sums": PROTOTYPES,
+    "heuristic": _protection("a mechanism without DP", "heuristic"),
+}
+TRAINING_MECHANISM = Feature(
+    "a mechanism that trains the teacher",
+    mechanisms(lambda mechanism: mechanism.trains_teacher, if_needed=True),
+    remedy="Use a trainable teacher, or remove the mechanism.",
+)
+ENSEMBLE_MECHANISM = Feature(
+    "a mechanism that trains an ensemble",
+    mechanisms(lambda mechanism: mechanism.trains_teacher and mechanism.spends_per_release),
+    remedy="Use 'dp-sgd' instead.",
+)
+CLIENT_PROTOTYPES = Feature(
+    "class prototypes on some clients", finders.overridden_mechanisms(prototypes=True)
+)
+CLIENT_TEACHERS = Feature(
+    "another mechanism on some clients", finders.overridden_mechanisms(prototypes=False)
+)
+TEACHERS = Feature(
+    "teachers on the other clients",
+    keys("privacy.mechanism.name", given=lambda s: not uses_prototypes(s.privacy)),
+)
+BUDGET = Feature("a privacy budget", keys("privacy.epsilon"))
+UNREACHABLE_THRESHOLD = Feature("too few clients for the threshold", finders.unreachable_threshold)
+
+# Methods
+METHOD_RELEASES = tuple(map(_method_needing, (Probabilities.kind, *get_args(FollowUpKind))))
+FOLLOW_UPS = Feature(
+    "a method that needs embeddings or subclasses",
+    methods(lambda method: method.requirements.follow_ups),
+    remedy=_OTHER_METHOD,
+)
+EXTRA_OUTPUTS = Feature(
+    "a student with several outputs per class",
+    methods(lambda method: not method.requirements.one_output_per_class),
+    remedy=_OTHER_METHOD,
+)
+MAIN_EXTRA_OUTPUTS = Feature(
+    "a first student with several outputs per class",
+    lambda settings: [use for use in settings.uses(EXTRA_OUTPUTS) if use.method == 0],
+)
+PER_TEACHER_LOSS = Feature(
+    "a loss with one term per teacher",
+    methods(lambda method: method.requirements.predictions == "individual"),
+)
+UNNORMALIZED_WEIGHTS = Feature(
+    "unnormalized teacher weights",
+    methods(lambda method: not method.normalize_weights, "normalize_weights"),
+    release=Probabilities,
+    remedy="Set it to true.",
+    accepts_prototypes=True,
+)
+BIAS_WEIGHTS = Feature(
+    "weights from bias vectors",
+    methods(lambda method: method.weights == "bias", "weights"),
+    release=Bias,
+    remedy="Use `weights = 'norm'`.",
+    is_purpose=True,
+    works_locally=True,
+)
+MIXED_WEIGHTING = Feature("different weights for different methods", finders.mixed_weighting)
+GEOMLOSS_SOLVER = Feature(
+    "the 'geomloss_compat' solver",
+    methods(lambda method: method.model_dump().get("solver") == "geomloss_compat", "solver"),
+)
+ORACLE_SPLITTER = Feature(
+    "the 'oracle' splitter", keys("method.*.splitter", where=lambda value: value == "oracle")
+)
+
+# Aggregation
+BIAS_CORRECTION = Feature(
+    "prior correction from bias vectors",
+    aggregation("prior_correction", lambda value: value == "bias"),
+    release=Bias,
+    remedy="Use 'mean-prediction'.",
+)
+PRIOR_CORRECTION = Feature(
+    "prior correction",
+    lambda settings: (
+        *aggregation("prior_correction", lambda value: value != "none")(settings),
+        *aggregation("prior_strength", lambda value: value == "tuned")(settings),
+    ),
+)
+LOCAL_PRIOR_CORRECTION = Feature(
+    "a fixed prior correction before secure aggregation", finders.local_prior_correction
+)
+INSTANCE_WEIGHTS = Feature(
+    "open-set instance weights", aggregation("instance_weights", lambda value: value != "none")
+)
+ROBUST = Feature(
+    "robust aggregation",
+    aggregation("robust", lambda value: value != "none"),
+    release=Probabilities,
+)
+ROBUST_MEAN = Feature(
+    "a median or trimmed mean",
+    aggregation("robust", lambda value: value in ("median", "trimmed-mean", "geometric-median")),
+)
+WEIGHT_CAP = Feature(
+    "a cap on client weights",
+    aggregation("max_client_weight", lambda value: value < 1),
+    release=MaskedPredictions,
+)
+
+# Rounds
+ROUNDS = Feature(
+    "several rounds",
+    keys("rounds.count", given=_has_rounds),
+    release=CodistillationMetrics,
+    remedy="Set it to 1.",
+)
+SAMPLES_PER_ROUND = Feature(
+    "new samples in each round", keys("rounds.samples_per_round", given=_has_rounds)
+)
+CLIENT_SAMPLING = Feature(
+    "client sampling",
+    keys(
+        "rounds.client_fraction",
+        "rounds.clients_per_round",
+        given=lambda s: _num_sampled(s) < s.scenario.clients.count,
+    ),
+)
+LARGE_QUORUM = Feature(
+    "a quorum above the number of sampled clients",
+    keys("clients.quorum", given=lambda s: (s.scenario.clients.quorum or 0) > _num_sampled(s)),
+)
+SINGLE_TEACHER = Feature(
+    "one client per round", keys("clients.count", given=lambda s: _num_sampled(s) < 2)
+)
+PERSONALIZED_CONSENSUS = Feature(
+    "a personalized consensus",
+    keys("rounds.consensus", where=lambda value: value == "personalized", given=_has_rounds),
+    release=Probabilities,
+)
+DECLINED_CODISTILLATION = Feature(
+    "clients that decline co-distillation",
+    keys(
+        "privacy.allow_codistillation",
+        "privacy.override.*.allow_codistillation",
+        where=lambda value: value is False,
+    ),
+)
+STOP_BY_AGREEMENT = _stopping_by("agreement")
+STOP_BY_SERVER = _stopping_by("server")
+STOP_BY_COHERENCE = _stopping_by("coherence")
+
+# Clients and their teachers. Deployed clients choose their own models.
+TEACHER_OVERRIDES = Feature("per-client teachers", tables("teacher.override"), TrainingMetrics)
+UNTRAINABLE_TEACHER = Feature(
+    "a teacher that is not trained by gradient descent",
+    keys(*_TEACHER_MODELS, where=lambda model: not is_trainable(model), given=_is_simulated),
+    remedy="Use a trainable teacher.",
+)
+UNTRAINABLE_TEACHERS = Feature(
+    "teachers that are not trained by gradient descent",
+    lambda s: () if s.uses(TEACHER_OVERRIDES) else s.uses(UNTRAINABLE_TEACHER),
+)
+PREDICTIONS_FILE = Feature(
+    "a predictions file as a teacher",
+    keys(*_TEACHER_MODELS, where=lambda model: model == "predictions"),
+)
+SUBCLASS_TEACHER = Feature(
+    "a teacher with subclasses", keys("teacher.num_subclasses", "teacher.override.*.num_subclasses")
+)
+LABEL_SETS = Feature("per-client label sets", tables("labels.override"), Probabilities)
+ADVERSARIES = Feature("simulated adversaries", tables("adversary"), MaskedPredictions)
+CLIENT_EVALUATION = Feature("evaluating the student on clients", keys("clients.evaluate_student"))
+LOCAL_STUDENT = Feature(
+    "a student that cannot be sent to clients", keys("student.model", where=_is_local_only)
+)
+
+# The server's labeled data
+SERVER_TEACHER = Feature("a server teacher", keys("server.use_as_teacher"))
+WARM_START = Feature("a warm start", keys("server.warm_start"), remedy="Set it to false.")
+PRETRAINING = Feature("teacher pretraining", keys("server.pretrain_teachers"), TrainingMetrics)
+SAVED_SERVER_MODEL = Feature("a saved server model", keys("server.model_path"))
+SERVER_SPLIT = Feature("server data from the main dataset", finders.missing_server_source)
+NO_SERVER_DATA = Feature(
+    "a server without labeled data", lambda s: () if s.get("server") else [Use("", None)]
+)
+
+# Data
+AUGMENTATION = Feature("an augmented transfer set", keys("data.transfer.num_augmented"))
+BASELINES = Feature("supervised baselines", tables("baseline"))
+NO_TEST_SET = Feature("a simulation without a test set", finders.missing_test_set)
+UNLABELED = Feature("unlabeled data", keys("data.labeled", where=lambda labeled: not labeled))
+_DEFAULT_TEST_SIZE = DataConfig(source="").test_size
+_OTHER_TRANSFER_SPLIT = keys("data.transfer.from", where=lambda split: split != "train")
+LABELED_DATA_OPTIONS = Feature(
+    "options that split or relabel a dataset",
+    lambda settings: (
+        *keys("data.test_size", where=lambda size: size not in (0, _DEFAULT_TEST_SIZE))(settings),
+        *keys("data.transfer.source", "labels.rename")(settings),
+        *_OTHER_TRANSFER_SPLIT(settings),
+        *keys("clients.partition.by", where=lambda by: by != "iid")(settings),
+    ),
+)
+TRANSFER_HASH = Feature(
+    "predictions by transfer set index",
+    keys("teacher.transfer_hash", "teacher.override.*.transfer_hash"),
+)
+
+# Tasks
+CLASSIFICATION = Feature("classification", lambda s: [Use("", None)] if s.methods else ())
+TOPICS = Feature(
+    "topic models",
+    tables("topics"),
+    release=TopicOutputs,
+    remedy="Only `topics.vocabulary.epsilon` applies to topic models.",
+    is_purpose=True,
+)
+CENTRALIZED_TOPICS = Feature("centralized topic distillation", keys("topics.centralized"))
+DOMAIN_PARTITION = Feature(
+    "a partition by domain", keys("clients.partition.by", where=lambda by: by == "domain")
+)
+CLASSIFIER_OPTIONS = Feature(
+    "options for classifiers' data, labels and rounds",
+    lambda settings: (
+        *keys("data.input_type", where=lambda kind: kind != "text")(settings),
+        *keys("data.input_columns", "data.max_samples", "data.transfer.source")(settings),
+        *_OTHER_TRANSFER_SPLIT(settings),
+        *keys("labels.keep", "labels.rename")(settings),
+        *tables("server")(settings),
+        *finders.classifier_round_options(settings),
+    ),
+)
+
+# Deployment
+DEPLOYMENT = Feature("a deployment", finders.deployment)
+FAULTS = Feature("injected faults", lambda s: tables("faults")(s) if s.get("faults.rate") else ())
+PLUGINS = Feature("plugin files", keys("plugins"))
+SWEPT_PRIVACY = Feature("a sweep over privacy settings", finders.swept_privacy)
+CLIENT_INDICES = Feature(
+    "overrides by client index",
+    keys(
+        "labels.override.*.clients",
+        "privacy.override.*.clients",
+        where=lambda clients: any(isinstance(client, int) for client in clients),
+    ),
+)
+SECURE_OVERRIDES = Feature(
+    "per-client privacy settings in a secure aggregation",
+    lambda s: tables("privacy.override")(s) if s.privacy.secure_aggregation else (),
+)

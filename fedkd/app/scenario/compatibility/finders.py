@@ -1,0 +1,188 @@
+"""Functions that find the settings with which a scenario turns a feature on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
+from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyPolicy, uses_prototypes
+from fedkd.federation.privacy.mechanisms import Mechanism
+from fedkd.federation.privacy.secure_aggregation.plan import client_prior_strength
+from fedkd.federation.privacy.secure_aggregation.terms import MIN_CLIENTS, plan_tolerance
+from fedkd.federation.requests import REQUESTS
+from fedkd.methods import Method
+
+
+def keys(
+    *patterns: str,
+    where: Callable[[Any], object] = bool,
+    given: Callable[[Settings], object] = lambda _: True,
+) -> Finder:
+    """Find the keys whose value satisfies ``where``, in scenarios that satisfy ``given``."""
+
+    def find(settings: Settings) -> Iterator[Use]:
+        if given(settings):
+            uses = (use for pattern in patterns for use in settings.match(pattern))
+            yield from (use for use in uses if where(use.value))
+
+    return find
+
+
+def tables(*names: str) -> Finder:
+    """Find the tables, or lists of tables, that are present. Their contents are not shown."""
+    return lambda settings: (Use(name, "[...]") for name in names if settings.get(name))
+
+
+def methods(where: Callable[[Method], object], key: str = "name") -> Finder:
+    """Find the methods that satisfy ``where``, and blame their setting ``key``."""
+
+    def find(settings: Settings) -> Iterator[Use]:
+        for index, method in enumerate(settings.methods):
+            if where(method):
+                yield Use(f"method.{index}.{key}", method.model_dump()[key], index)
+
+    return find
+
+
+def aggregation(key: str, where: Callable[[Any], object]) -> Finder:
+    """Find an explicitly set ``[aggregation]`` option, once for each method that uses it."""
+
+    def find(settings: Settings) -> Iterator[Use]:
+        shared = settings.scenario.aggregation.model_dump(exclude_unset=True)
+        if not settings.methods and key in shared and where(shared[key]):
+            yield Use(f"aggregation.{key}", shared[key])
+        for index, method in enumerate(settings.methods):
+            own = method.aggregation.model_dump(exclude_unset=True) if method.aggregation else {}
+            table, values = (f"method.{index}.", own) if key in own else ("", shared)
+            if key in values and where(values[key]):
+                yield Use(f"{table}aggregation.{key}", values[key], index)
+
+    return find
+
+
+def mechanisms(where: Callable[[Mechanism], object], *, if_needed: bool = False) -> Finder:
+    """Find the privacy mechanisms that satisfy ``where``.
+
+    With ``if_needed``, skip those whose clients the quorum can spare. These clients refuse the
+    requests that their mechanism does not cover, and the run continues without them.
+    """
+
+    def find(settings: Settings) -> Iterator[Use]:
+        privacy, clients = settings.privacy, settings.scenario.clients
+        specs = [
+            (f"privacy.override.{index}", table.mechanism, len(table.clients))
+            for index, table in enumerate(privacy.override)
+            if table.mechanism
+        ]
+        num_default = max(0, clients.count - sum(count for *_, count in specs))
+        specs.insert(0, ("privacy", privacy.mechanism, num_default))
+        found = [(path, spec, count) for path, spec, count in specs if where(spec.resolve())]
+        num_spare = clients.count - (clients.quorum or clients.count)
+        can_spare = if_needed and settings.methods and sum(n for *_, n in found) <= num_spare
+        if not can_spare:
+            yield from (Use(f"{path}.mechanism", spec.name) for path, spec, _ in found)
+
+    return find
+
+
+def overridden_mechanisms(*, prototypes: bool) -> Finder:
+    """Find the overrides that do, or do not, select class prototypes."""
+
+    def find(settings: Settings) -> Iterator[Use]:
+        statistics = settings.privacy.statistics
+        for spec in filter(None, (table.mechanism for table in settings.privacy.override)):
+            if uses_prototypes(PrivacyPolicy(mechanism=spec, statistics=statistics)) == prototypes:
+                yield Use("privacy.override", spec.name)
+
+    return find
+
+
+def prototypes(settings: Settings) -> Iterator[Use]:
+    """Find the key that makes the clients release class sums instead of predictions."""
+    privacy = settings.privacy
+    if any(spec.name == CLASS_SUMS for spec in privacy.statistics):
+        yield Use("privacy.statistics", CLASS_SUMS)
+    elif uses_prototypes(privacy):
+        yield Use("privacy.mechanism", privacy.mechanism.name)
+
+
+def unprotected_statistics(settings: Settings) -> Iterator[Use]:
+    """Find the mechanisms that the declaration of a released statistic does not list."""
+    allowed = REQUESTS["statistic"].protected_by
+    statistics = settings.privacy.released_statistics.values()
+
+    def is_unlisted(mechanism: Mechanism) -> bool:
+        return any(mechanism.protection not in allowed & s.protected_by for s in statistics)
+
+    if settings.privacy.statistics:
+        yield from mechanisms(is_unlisted, if_needed=True)(settings)
+
+
+def deployment(settings: Settings) -> Iterator[Use]:
+    """Find whether the clients are deployed, which no key has to say."""
+    if settings.deployed:
+        yield Use("", True)
+
+
+def missing_test_set(settings: Settings) -> Iterator[Use]:
+    """Find the key that leaves a simulation without a test set."""
+    data = settings.scenario.data
+    if not (data.has_test_set or settings.deployed):
+        yield Use("data.test_size", data.test_size) if data.labeled else Use("data.labeled", False)
+
+
+def missing_server_source(settings: Settings) -> Iterator[Use]:
+    """Find a ``[server]`` table that takes its labeled data from ``data.source``."""
+    if settings.get("server") and not settings.get("server.source"):
+        yield Use("server.source", None)
+
+
+def swept_privacy(settings: Settings) -> Iterator[Use]:
+    """Find the privacy keys that ``[sweep]`` varies."""
+    axes = [*(settings.get("sweep.grid") or ()), *(settings.get("sweep.space") or ())]
+    if swept := [key for key in axes if key.partition(".")[0] == "privacy"]:
+        yield Use("sweep", swept)
+
+
+def classifier_round_options(settings: Settings) -> Iterator[Use]:
+    """Find the keys of ``[rounds]`` that only classifiers use."""
+    shared = {"count", "clients_per_round", "client_fraction", "early_stopping"}
+    for key in sorted(settings.rounds.model_fields_set - shared) if settings.rounds else ():
+        yield Use(f"rounds.{key}", settings.get(f"rounds.{key}"))
+
+
+def unreachable_threshold(settings: Settings) -> Iterator[Use]:
+    """Find the setting for which a secure sum would need more clients than there are."""
+    privacy, count = settings.privacy, settings.scenario.clients.count
+    minimum = plan_tolerance(privacy, count).min_survivors
+    if count < MIN_CLIENTS:
+        yield Use("clients.count", count)
+    elif minimum > count and minimum == privacy.min_clients:
+        yield Use("privacy.min_clients", minimum)
+    elif minimum > count:
+        yield Use("privacy.max_colluding", privacy.max_colluding)
+
+
+def mixed_weighting(settings: Settings) -> Iterator[Use]:
+    """Find the settings for which the methods would need differently weighted sums."""
+    for index, method in enumerate(settings.methods):
+        if method.weights != settings.methods[0].weights:
+            yield Use(f"method.{index}.weights", method.weights)
+    configs = [settings.scenario.aggregation.for_method(m.aggregation) for m in settings.methods]
+    values: dict[str, set[Any]] = {
+        "instance_weights": {config.instance_weights for config in configs},
+        "prior_strength": {client_prior_strength(config, settings.privacy) for config in configs},
+        "max_client_weight": {config.max_client_weight for config in configs},
+    }
+    for key, distinct in values.items():
+        if len(distinct) > 1:
+            yield Use(f"aggregation.{key}", sorted(distinct))
+
+
+def local_prior_correction(settings: Settings) -> Iterator[Use]:
+    """Find a prior correction that clients apply themselves, before secure aggregation."""
+    for method in settings.methods if settings.privacy.secure_aggregation else ():
+        config = settings.scenario.aggregation.for_method(method.aggregation)
+        if strength := client_prior_strength(config, settings.privacy):
+            yield Use("aggregation.prior_strength", strength)

@@ -1,0 +1,187 @@
+"""The pairs of features that cannot be combined, and why."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from fedkd.app.scenario.compatibility import features as f
+from fedkd.app.scenario.compatibility.base import Feature, Rule
+from fedkd.federation.releases.base import ArrayRelease
+
+
+def derive_rules(feature: Feature) -> Iterator[Rule]:
+    """Yield the conflicts that follow from the declaration of the release that a feature needs."""
+    release = feature.release
+    if release is None:
+        return
+    needed = f"the clients' {release.reveals}"
+    reasons = {}
+    for protection, mechanism in f.PROTECTIONS.items():
+        if protection in release.protected_by:
+            continue
+        if mechanism is not f.PROTOTYPES:
+            reasons[mechanism] = f"the mechanism does not protect {needed}"
+        elif not feature.accepts_prototypes:
+            reasons[mechanism] = "class sums replace the clients' teachers"
+    if issubclass(release, ArrayRelease) and not (release.additive or feature.works_locally):
+        reasons[f.SECURE_PREDICTIONS] = f"a sum cannot stand in for {needed}"
+    for privacy, reason in reasons.items():
+        if feature.is_purpose:
+            remedy = f"{feature.remedy} Otherwise, change or remove this key."
+            yield Rule(privacy, feature, reason, remedy)
+        else:
+            yield Rule(feature, privacy, reason)
+
+
+_FEATURES = (*f.METHOD_RELEASES, *(v for v in vars(f).values() if isinstance(v, Feature)))
+_DERIVED = tuple(rule for feature in _FEATURES for rule in derive_rules(feature))
+
+_CANCELS = "an unchanged teacher cancels between two sums, which exposes the others"
+_ALL_OR_NONE = "either all clients send class sums or none"
+_PRIVACY = (
+    Rule(
+        f.UNREACHABLE_THRESHOLD,
+        f.SECURE_AGGREGATION,
+        "a sum needs three clients, and enough honest ones to hide each other",
+        "Add clients, or lower `privacy.min_clients` and `privacy.max_colluding`.",
+    ),
+    Rule(
+        f.MIXED_WEIGHTING,
+        f.SECURE_PREDICTIONS,
+        "differently weighted sums can be solved for individual predictions",
+        "Use the same value for all methods.",
+    ),
+    Rule(
+        f.LOCAL_PRIOR_CORRECTION,
+        f.PROTECTIONS["noisy-labels"],
+        "the mechanism does not protect a teacher's mean prediction",
+        "Set it to 'tuned'.",
+    ),
+    Rule(f.CLIENT_SAMPLING, f.SECURE_ROUNDS, "sums over different clients can be subtracted"),
+    Rule(f.DECLINED_CODISTILLATION, f.SECURE_ROUNDS, _CANCELS),
+    Rule(f.UNTRAINABLE_TEACHER, f.SECURE_ROUNDS, _CANCELS),
+    Rule(f.TRAINING_MECHANISM, f.UNTRAINABLE_TEACHERS, "it has no training to make private"),
+    Rule(
+        f.UNLISTED_MECHANISM,
+        f.STATISTICS,
+        "one of them may not be released under this mechanism",
+        "Use 'gaussian', or remove the statistic.",
+    ),
+    Rule(f.CLIENT_TEACHERS, f.PROTOTYPES, _ALL_OR_NONE),
+    Rule(f.CLIENT_PROTOTYPES, f.TEACHERS, _ALL_OR_NONE),
+)
+
+_NO_ENSEMBLE = "only a single teacher can continue training"
+_NO_SUBCLASSES = "the additional training has no subclass labels"
+_TRAINING = (
+    Rule(
+        f.ROBUST_MEAN,
+        f.PER_TEACHER_LOSS,
+        "the loss has no mean to replace",
+        "Set `$method.aggregation.robust = 'none'`.",
+    ),
+    Rule(f.FOLLOW_UPS, f.ROUNDS, "co-distillation only exchanges class probabilities"),
+    Rule(f.EXTRA_OUTPUTS, f.ROUNDS, "such a student cannot continue from the previous round"),
+    Rule(f.ENSEMBLE_MECHANISM, f.ROUNDS, _NO_ENSEMBLE),
+    Rule(f.ENSEMBLE_MECHANISM, f.PRETRAINING, _NO_ENSEMBLE),
+    Rule(f.SUBCLASS_TEACHER, f.ROUNDS, _NO_SUBCLASSES),
+    Rule(f.SUBCLASS_TEACHER, f.PRETRAINING, _NO_SUBCLASSES),
+    Rule(f.LARGE_QUORUM, f.ROUNDS, "no round could reach it", "Lower it, or sample more clients."),
+    Rule(
+        f.SAMPLES_PER_ROUND,
+        f.SERVER_TEACHER,
+        "that teacher predicts the whole transfer set",
+        "Set `server.use_as_teacher = false`.",
+    ),
+    Rule(f.STOP_BY_AGREEMENT, f.SINGLE_TEACHER, "agreement needs two teachers"),
+    Rule(f.STOP_BY_SERVER, f.NO_SERVER_DATA, "the metric needs a [server] table"),
+    Rule(f.STOP_BY_COHERENCE, f.CLASSIFICATION, "only topics have a coherence"),
+    Rule(f.WARM_START, f.EXTRA_OUTPUTS, "the server model has another output layer"),
+    Rule(f.PRETRAINING, f.SAVED_SERVER_MODEL, "the server's data is then only for validation"),
+    Rule(
+        f.CLIENT_EVALUATION,
+        f.MAIN_EXTRA_OUTPUTS,
+        "clients build a student with one output per class",
+        "List a method such as 'knot' first.",
+    ),
+    Rule(
+        f.LOCAL_STUDENT,
+        f.CLIENT_EVALUATION,
+        "clients cannot rebuild it from its weights",
+        "Use a model such as 'bow' or 'encoder', or set `clients.evaluate_student = false`.",
+    ),
+)
+
+_SAME_CLASSES = "that needs the same classes on all clients"
+_DATA = (
+    Rule(f.LABEL_SETS, f.FOLLOW_UPS, _SAME_CLASSES),
+    Rule(f.LABEL_SETS, f.BIAS_WEIGHTS, _SAME_CLASSES),
+    Rule(f.LABEL_SETS, f.BIAS_CORRECTION, _SAME_CLASSES),
+    Rule(f.LABEL_SETS, f.GEOMLOSS_SOLVER, _SAME_CLASSES),
+    Rule(f.AUGMENTATION, f.SAMPLES_PER_ROUND, "the rounds only divide the original samples"),
+    Rule(f.AUGMENTATION, f.PREDICTIONS_FILE, "the file has no predictions for new samples"),
+    Rule(f.AUGMENTATION, f.ORACLE_SPLITTER, "augmented samples have no true subclass"),
+    Rule(f.BASELINES, f.NO_TEST_SET, "there is nothing to evaluate them on"),
+    Rule(f.CLIENT_EVALUATION, f.NO_TEST_SET, "the clients have no test data either"),
+    Rule(f.LABELED_DATA_OPTIONS, f.UNLABELED, "all of the data is the transfer set"),
+    Rule(f.TRANSFER_HASH, f.UNLABELED, "the indices would be mistaken for rows of the file"),
+    Rule(f.SERVER_SPLIT, f.UNLABELED, "the server needs labels", "Set it to a labeled file."),
+)
+
+_NO_CLASSES = "it only applies to classification"
+_TOPICS = (
+    *(
+        Rule(feature, f.TOPICS, _NO_CLASSES)
+        for feature in (
+            f.PRIOR_CORRECTION,
+            f.ROBUST,
+            f.ADVERSARIES,
+            f.LABEL_SETS,
+            f.STATISTICS,
+            f.AUGMENTATION,
+            f.BASELINES,
+            f.CLIENT_EVALUATION,
+            f.CLASSIFIER_OPTIONS,
+        )
+    ),
+    Rule(f.INSTANCE_WEIGHTS, f.TOPICS, _NO_CLASSES, "Use `weights = 'likelihood'` instead."),
+    Rule(f.STOP_BY_AGREEMENT, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
+    Rule(f.STOP_BY_SERVER, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
+    Rule(f.STOP_BY_COHERENCE, f.CENTRALIZED_TOPICS, "it would see the test documents"),
+    Rule(f.BUDGET, f.TOPICS, "no mechanism protects their predictions", f.TOPICS.remedy),
+    Rule(f.NO_TEST_SET, f.TOPICS, "they are evaluated on test documents"),
+    Rule(
+        f.DOMAIN_PARTITION,
+        f.TOPICS,
+        "their corpus has no domain column",
+        "List one file per client in `data.source`, or use `by = 'dirichlet'`.",
+    ),
+)
+
+_DEPLOYMENT = (
+    Rule(f.FAULTS, f.DEPLOYMENT, "only simulated clients fail on request"),
+    Rule(f.PLUGINS, f.DEPLOYMENT, "clients never run the coordinator's code"),
+    Rule(f.BASELINES, f.DEPLOYMENT, "they need all private data or weights"),
+    Rule(f.CENTRALIZED_TOPICS, f.DEPLOYMENT, "it needs the private documents"),
+    Rule(f.CLIENT_INDICES, f.DEPLOYMENT, "clients have no order", "List them by name."),
+    Rule(
+        f.ADVERSARIES,
+        f.DEPLOYMENT,
+        "clients control their own behavior",
+        "Add [adversary] to the client.toml of each attacking client instead.",
+    ),
+    Rule(
+        f.SWEPT_PRIVACY,
+        f.DEPLOYMENT,
+        "a job ignores the sweep, so these settings would not apply",
+        "Put one value of each key in [privacy] and remove [sweep].",
+    ),
+    Rule(
+        f.SECURE_OVERRIDES,
+        f.DEPLOYMENT,
+        "they could silence all clients but one",
+        "Use each client's policy.toml.",
+    ),
+)
+
+RULES = (*_DERIVED, *_PRIVACY, *_TRAINING, *_DATA, *_TOPICS, *_DEPLOYMENT)

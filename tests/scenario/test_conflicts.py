@@ -1,0 +1,330 @@
+"""Which features can be combined. All expectations are written by hand."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from functools import cache
+from itertools import combinations, product
+
+import pytest
+
+from fedkd.app.deploy.layout import check_deployable
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.scenario.compatibility import RULES, check_conflicts, features, find_conflicts
+from fedkd.app.scenario.compatibility.base import Feature
+from fedkd.app.scenario.compatibility.rules import derive_rules
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import DeployError, ScenarioError
+from fedkd.federation.releases.base import ArrayRelease
+from fedkd.methods import METHODS
+from tests.errors import raises
+
+MEAN_METHODS = ["knot", "kd", "cross-entropy", "ds-fl"]
+ALL_METHODS = [*MEAN_METHODS, "feddf", "fedmd", "symmetric-kl", "lelp", "embedding-distillation"]
+
+
+def knot(**settings):
+    return {"method": [{"name": "knot", **settings}]}
+
+
+def rounds(**settings):
+    return {f"rounds.{key}": value for key, value in {"count": 2, **settings}.items()}
+
+
+def first_client(**settings):
+    return [{"clients": ["a"], **settings}]
+
+
+MAIN = {
+    **{name: {"privacy.mechanism.name": name} for name in ("dp-sgd", "pate", "argmax")},
+    "prototypes": {"privacy.mechanism.name": "gaussian"},
+    "secure": {"privacy.secure_aggregation": True},
+    "rounds": rounds(),
+    "labels": {"labels.override": first_client(label_map={"x": ["y", "z"]})},
+    "median": {"aggregation.robust": "median"},
+    "cap": {"aggregation.max_client_weight": 0.3},
+    "server": {"server.source": "labeled.csv"},
+    "no-test": {"data.test_size": 0},
+    "evaluate": {"clients.evaluate_student": True},
+    "deployed": {"run.backend": "remote"},
+}
+OPTIONS = {
+    **MAIN,
+    **{name: {"method": [{"name": name}]} for name in ALL_METHODS},
+    "topics": {"topics.centralized": False, "method": [{"name": "topics"}]},
+    "centralized": {"topics.centralized": True, "method": [{"name": "topics"}]},
+    "knot-sum": knot(objective="sum"),
+    "unnormalized": {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
+    "bias-weights": knot(weights="bias"),
+    "geomloss": knot(solver="geomloss_compat"),
+    "oracle": {"method": [{"name": "lelp", "splitter": "oracle"}]},
+    "lelp-second": {"method": [{"name": "knot"}, {"name": "lelp"}]},
+    "two-weights": {"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]},
+    "two-caps": {
+        "method": [{"name": "knot"}, {"name": "kd", "aggregation": {"max_client_weight": 0.5}}]
+    },
+    "own-median": knot(aggregation={"robust": "median"}),
+    "expguard": {"aggregation.robust": "expguard"},
+    "bias-prior": {"aggregation.prior_correction": "bias"},
+    "fixed-prior": {"aggregation.prior_strength": 0.5},
+    "tuned-prior": {"aggregation.prior_strength": "tuned"},
+    "open-set": {"aggregation.instance_weights": "open-set"},
+    "one-round": rounds(count=1, clients_per_round=1, consensus="personalized"),
+    "fraction": rounds(client_fraction=0.5),
+    "one-sampled": rounds(clients_per_round=1),
+    "slices": rounds(samples_per_round=50),
+    "personalized": rounds(consensus="personalized"),
+    **{
+        f"stop-{m}": rounds(early_stopping={"metric": m})
+        for m in ("agreement", "server", "coherence")
+    },
+    "quorum": {"clients.quorum": 5},
+    "two-clients": {"clients.count": 2},
+    "min-clients": {"privacy.min_clients": 7},
+    "colluding": {"privacy.max_colluding": 0.9},
+    "exact-sums": {"privacy.statistics": [{"name": "class_sums"}]},
+    "epsilon": {"privacy.epsilon": 3},
+    "declines": {"privacy.override": first_client(allow_codistillation=False)},
+    "one-pate": {"privacy.override": first_client(mechanism={"name": "pate"})},
+    "one-prototypes": {"privacy.override": first_client(mechanism={"name": "gaussian"})},
+    "indices": {"privacy.override": [{"clients": [0], "max_queries": 9}]},
+    "own-teacher": {"teacher.override": first_client(hidden_size=4)},
+    "file-teacher": {"teacher.model": "predictions", "teacher.path": "probs.csv"},
+    "hash": {"teacher.transfer_hash": "0" * 12},
+    "subclasses": {"teacher.num_subclasses": 2},
+    "transformer": {"student.model": "transformer"},
+    "adversary": {"adversary": first_client(kind="flip")},
+    "server-split": {"server.max_samples": 50},
+    "pretraining": {"server.pretrain_teachers": True},
+    "saved-model": {"server.model_path": "model"},
+    "augmented": {"data.transfer.num_augmented": 100},
+    "baseline": {"baseline": [{"name": "fedavg"}]},
+    "unlabeled": {"data.labeled": False},
+    "dirichlet": {"clients.partition": {"by": "dirichlet", "alpha": 1}},
+    "domain": {"clients.partition": {"by": "domain"}, "data.domain_column": "domain"},
+    "max-samples": {"data.max_samples": 100},
+    "faults": {"faults.rate": 0.1},
+    "plugins": {"plugins": ["plugin.py"]},
+    "sweep": {"sweep.grid": {"privacy.epsilon": [1, 2]}},
+}
+MECHANISM, SECURE = "privacy.mechanism", "privacy.secure_aggregation"
+METHOD, METRIC = "method.0.name", "rounds.early_stopping.metric"
+# The blamed keys, once per reason. Pairs of MAIN and with methods that are not listed must work.
+EXPECTED = {
+    # Methods
+    "feddf secure": [SECURE],
+    "fedmd secure": [SECURE],
+    "symmetric-kl secure": [SECURE],
+    "symmetric-kl median": ["aggregation.robust"],
+    "knot-sum secure": [SECURE],
+    "knot-sum secure prototypes": [],
+    "knot-sum expguard": [],
+    **{f"lelp {name}": [MECHANISM] for name in ("pate", "argmax", "prototypes")},
+    "lelp secure": [SECURE],
+    "lelp rounds": [METHOD, METHOD],
+    "lelp labels": ["labels.override"],
+    "lelp server": ["server.warm_start"],
+    "lelp evaluate": ["clients.evaluate_student"],
+    "lelp-second evaluate": [],
+    "lelp one-pate": ["privacy.override.0.mechanism"],
+    "lelp one-pate quorum": [],
+    **{f"embedding-distillation {name}": [MECHANISM] for name in ("pate", "argmax", "prototypes")},
+    "embedding-distillation secure": [SECURE, SECURE],
+    "embedding-distillation rounds": [METHOD],
+    "embedding-distillation labels": ["labels.override"],
+    # Secure aggregation
+    "secure labels": ["labels.override"],
+    "secure median": ["aggregation.robust"],
+    "secure expguard": ["aggregation.robust"],
+    "secure own-median": ["method.0.aggregation.robust"],
+    "secure unnormalized": ["method.0.normalize_weights"],
+    "secure bias-weights": [],
+    "secure bias-prior": ["aggregation.prior_correction"],
+    "secure two-weights": ["method.1.weights"],
+    "secure two-caps": ["aggregation.max_client_weight"],
+    "secure two-clients": ["clients.count"],
+    "secure min-clients": ["privacy.min_clients"],
+    "secure colluding": ["privacy.max_colluding"],
+    "secure fixed-prior dp-sgd": [],
+    "secure fixed-prior pate": ["aggregation.prior_strength"],
+    "secure adversary": [],
+    "secure one-round": [],
+    "secure slices": [],
+    "secure fraction": ["rounds.client_fraction"],
+    "secure one-sampled": ["rounds.clients_per_round"],
+    "secure personalized": ["rounds.consensus"],
+    "secure stop-agreement": [METRIC],
+    "secure stop-server server": [],
+    "secure rounds declines": ["privacy.override.0.allow_codistillation"],
+    "secure rounds file-teacher": ["teacher.model"],
+    # Mechanisms
+    "pate rounds": [MECHANISM],
+    "one-pate rounds quorum": ["privacy.override.0.mechanism"],
+    "pate pretraining": [MECHANISM],
+    "pate bias-weights": [MECHANISM],
+    "pate bias-prior": ["aggregation.prior_correction"],
+    "dp-sgd bias-prior": [],
+    "dp-sgd file-teacher": [MECHANISM],
+    "prototypes rounds": ["rounds.count"],
+    "prototypes personalized": ["rounds.count", "rounds.consensus"],
+    "prototypes stop-agreement": ["rounds.count", METRIC],
+    "prototypes labels": ["labels.override"],
+    "prototypes median": ["aggregation.robust"],
+    "prototypes cap": ["aggregation.max_client_weight"],
+    "prototypes bias-weights": [MECHANISM],
+    "prototypes bias-prior": ["aggregation.prior_correction"],
+    "prototypes own-teacher": ["teacher.override"],
+    "prototypes adversary": ["adversary"],
+    "prototypes pretraining": ["server.pretrain_teachers"],
+    "prototypes one-pate": ["privacy.override"],
+    "exact-sums secure": [],
+    "exact-sums rounds": ["rounds.count"],
+    "exact-sums lelp": ["privacy.statistics"],
+    "exact-sums dp-sgd": [MECHANISM],
+    "exact-sums topics": ["privacy.statistics", "privacy.statistics"],
+    "one-prototypes": ["privacy.override"],
+    # Rounds and the server's data
+    "rounds subclasses": ["teacher.num_subclasses"],
+    "pretraining subclasses": ["teacher.num_subclasses"],
+    "pretraining saved-model": ["server.pretrain_teachers"],
+    "fraction quorum": ["clients.quorum"],
+    "slices server": ["rounds.samples_per_round"],
+    "stop-agreement": [],
+    "stop-agreement one-sampled": [METRIC],
+    "stop-server": [METRIC],
+    "stop-coherence": [METRIC],
+    "evaluate transformer": ["student.model"],
+    # Data
+    "labels bias-weights": ["labels.override"],
+    "labels bias-prior": ["labels.override"],
+    "labels geomloss": ["labels.override"],
+    **{
+        f"augmented {name}": ["data.transfer.num_augmented"]
+        for name in ("slices", "file-teacher", "oracle")
+    },
+    "no-test baseline": ["baseline"],
+    "no-test evaluate": ["clients.evaluate_student"],
+    "no-test evaluate deployed": [],
+    "unlabeled dirichlet": ["clients.partition.by"],
+    "unlabeled file-teacher hash": ["teacher.transfer_hash"],
+    "unlabeled server": [],
+    "unlabeled server-split": ["server.source"],
+    # Topic models
+    **{f"topics {name}": [MECHANISM] for name in ("dp-sgd", "pate", "argmax", "prototypes")},
+    "topics secure": [SECURE],
+    "topics epsilon": ["privacy.epsilon"],
+    "topics labels": ["labels.override"],
+    "topics median": ["aggregation.robust"],
+    "topics tuned-prior": ["aggregation.prior_strength"],
+    "topics bias-prior": ["aggregation.prior_correction"],
+    "topics open-set": ["aggregation.instance_weights"],
+    "topics adversary": ["adversary"],
+    "topics augmented": ["data.transfer.num_augmented"],
+    "topics baseline": ["baseline"],
+    "topics evaluate": ["clients.evaluate_student"],
+    "topics server": ["server"],
+    "topics max-samples": ["data.max_samples"],
+    "topics slices": ["rounds.samples_per_round"],
+    "topics no-test": ["data.test_size"],
+    "topics no-test deployed": [],
+    "topics domain": ["clients.partition.by"],
+    "topics stop-agreement": [METRIC],
+    "topics stop-server": [METRIC, METRIC],
+    "topics stop-coherence": [],
+    "centralized stop-coherence": [METRIC],
+    # Deployment
+    "deployed faults": ["faults"],
+    "deployed plugins": ["plugins"],
+    "deployed baseline": ["baseline"],
+    "deployed adversary": ["adversary"],
+    "deployed centralized": ["topics.centralized"],
+    "deployed sweep": ["sweep"],
+    "deployed indices": ["privacy.override.0.clients"],
+    "deployed declines": [],
+    "deployed declines secure": ["privacy.override"],
+}
+
+
+@cache
+def build(case):
+    values = {
+        "name": "example",
+        "data": {"source": "generated:moods"},
+        "clients": {"count": 6},
+        **knot(),
+    }
+    for path, value in (item for name in case.split() for item in OPTIONS[name].items()):
+        *parents, key = path.split(".")
+        table = values
+        for parent in parents:
+            table = table.setdefault(parent, {})
+        table[key] = deepcopy(value)
+    return parse_scenario(values)
+
+
+def blamed(case, rules=RULES):
+    conflicts = find_conflicts(build(case), deployed="deployed" in case, rules=rules)
+    return sorted(conflict.use.key for conflict in conflicts)
+
+
+def test_listed_combinations_blame_exactly_the_expected_keys():
+    assert {case: blamed(case) for case in EXPECTED} == {c: sorted(k) for c, k in EXPECTED.items()}
+
+
+def test_all_other_pairs_of_main_features_and_methods_are_accepted():
+    assert sorted(ALL_METHODS) == sorted(METHODS.built_in())
+    listed = {frozenset(case.split()) for case in EXPECTED}
+    pairs = (*combinations(MAIN, 2), *product([*ALL_METHODS, "topics"], MAIN))
+    cases = [" ".join(pair) for pair in pairs if frozenset(pair) not in listed]
+    assert len(cases) > 150
+    assert {case: keys for case in cases if (keys := blamed(case))} == {}
+
+
+def test_removing_any_rule_breaks_an_expectation():
+    cases = {}
+    for case in EXPECTED:
+        for conflict in find_conflicts(build(case), deployed="deployed" in case):
+            cases[conflict.rule] = case
+
+    def is_missed(rule):
+        others = [other for other in RULES if other is not rule]
+        return rule in cases and blamed(cases[rule], others) != sorted(EXPECTED[cases[rule]])
+
+    assert [(r.feature.name, r.other.name) for r in RULES if not is_missed(r)] == []
+
+
+def test_every_entry_point_reports_all_conflicts_before_any_work(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    scenario = build("secure median fraction pate")
+    expected = {
+        "aggregation.robust": "median",
+        "rounds.client_fraction": 0.5,
+        "privacy.mechanism": "pate",
+    }
+    for entry_point in (make_plan, run_scenario, lambda s: check_deployable(s, list("abcdef"))):
+        with raises(ScenarioError, code="conflict") as caught:
+            entry_point(scenario)
+        assert {error.key: error.value for error in caught.value.flatten()} == expected
+        assert all(error.hint for error in caught.value.flatten())
+    assert not list(tmp_path.iterdir())
+
+
+def test_check_refuses_what_a_deployment_would():
+    check_conflicts(build("faults"))
+    with raises(DeployError, key="faults"):
+        make_plan(build("faults deployed"))
+
+
+@pytest.mark.parametrize("is_additive", [False, True])
+def test_rules_follow_from_the_declaration_of_a_new_release(is_additive):
+    class Gradients(ArrayRelease):
+        reveals = "input gradients"
+        protected_by = frozenset({None, "dp-training", "heuristic"})
+        additive = is_additive
+
+    rules = derive_rules(Feature("saliency", lambda _: (), Gradients))
+    expected = {features.PROTECTIONS["noisy-labels"], features.PROTOTYPES}
+    assert {rule.other for rule in rules} == expected | (
+        set() if is_additive else {features.SECURE_PREDICTIONS}
+    )
