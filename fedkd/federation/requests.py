@@ -91,11 +91,11 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.TrainingMetrics.protected_by,
         fault_stages=("train",),
     ),
+    # The reply only counts the public samples, so it is also sent under secure aggregation.
     "codistill": RequestSpec(
         ("train.codistill",),
         releases=(replies.CodistillationMetrics,),
         protected_by=replies.CodistillationMetrics.protected_by,
-        is_individual=True,
         fault_stages=("train",),
     ),
     "predict_transfer": RequestSpec(
