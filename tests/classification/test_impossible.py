@@ -148,7 +148,7 @@ def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
     assert forecast[code]["epsilon"] == pytest.approx(total, abs=0.1)
 
 
-@pytest.mark.parametrize("mechanism", ["prototypes", "none"])
+@pytest.mark.parametrize("mechanism", ["gaussian", "none"])
 def test_single_round_conflicts_with_nothing(mechanism: str) -> None:
     privacy = {"mechanism": {"name": mechanism}, "epsilon": None if mechanism == "none" else 1}
     rounds = {"count": 1, "samples_per_round": 4, "early_stopping": {"metric": "coherence"}}

@@ -269,7 +269,7 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
                 "topics": {"centralized": True},
                 "clients": {"count": 1},
             },
-            "rounds.early_stopping",
+            "rounds.early_stopping.metric",
         ),
         (
             {"rounds": {"clients_per_round": 1}, "clients": {"count": 3, "quorum": 2}},
