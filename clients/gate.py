@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,9 +21,8 @@ from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     as_gaussian,
     compute_epsilon,
-    threshold_delta,
 )
-from fedkd.federation.privacy.budget import LOCK_FILE, Budget, open_budget
+from fedkd.federation.privacy.budget import LOCK_FILE, Budget, open_budget, word_release_cost
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_unit
 from fedkd.federation.privacy.keystream import NoiseStream
@@ -46,8 +45,6 @@ from fedkd.federation.requests import REQUESTS, RequestKind
 
 from .client import RELEASES_DIR, Client
 from .declarations import check_answers, check_arrays, check_scalars
-
-_RELATIVE_TOLERANCE = 1e-9
 
 
 @dataclass(frozen=True)
@@ -400,41 +397,3 @@ def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> 
         return mechanism.apply(probs, stream)
     protected = mechanism.apply(np.where(missing[:, None], 1 / probs.shape[1], probs), stream)
     return protected if mechanism.unit else np.where(missing[:, None], 0.0, protected)
-
-
-def word_release_cost(
-    cost: PrivacyCost,
-    previous_events: Iterable[PrivacyEvent],
-    policy: PrivacyPolicy | None,
-    *,
-    repeated: bool,
-) -> PrivacyCost:
-    """Fill in the cumulative epsilon and delta of a topic model's vocabulary release.
-
-    Only other vocabulary releases count toward the totals, and a ``repeated`` release is free.
-
-    Raises:
-        BudgetError: If the totals exceed the policy's ``vocabulary_epsilon`` or ``delta``.
-    """
-    event = PrivacyEvent.from_dict(dict(cost.event or {}))
-    spent = [other for other in previous_events if other.name == event.name]
-    spent += [] if repeated else [event]
-    delta = threshold_delta(spent)
-    epsilon = compute_epsilon(spent, delta)
-    if policy is not None and policy.vocabulary_epsilon is not None:
-        for name, after, limit in (
-            ("vocabulary_epsilon", epsilon, policy.vocabulary_epsilon),
-            ("delta", delta, policy.delta),
-        ):
-            if after > limit * (1 + _RELATIVE_TOLERANCE):
-                raise BudgetError(
-                    f"Vocabulary releases would spend {after:.4g} in total, but $key is $value.",
-                    key=name,
-                    value=limit,
-                )
-    return replace(
-        cost,
-        delta=delta,
-        event=None if repeated else cost.event,
-        epsilon_spent=epsilon,
-    )

@@ -41,6 +41,12 @@ def store_array_chunk(
 ) -> dict[int, GenericArray]:
     """Store a chunk of per-sample values from the server, and return all chunks by start index.
 
+    Args:
+        folder: Directory of the chunks.
+        values: The chunk, shape (num_rows, ...).
+        start: Index of its first sample.
+        row_range: Half-open range of the samples that chunks may cover.
+
     Raises:
         ReleaseError: If the chunk is outside ``row_range`` or partially overlaps a stored chunk.
             Overlapping chunks would let the server fill the disk.

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import numpy as np
 
-from clients.gate import word_release_cost
 from fedkd import errors
 from fedkd.app.audit.claimed_epsilon import EpsilonBounds
 from fedkd.app.audit.run import AuditResult, check_no_violations
@@ -22,6 +21,7 @@ from fedkd.app.deploy.settings import read_client_settings
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.federation.privacy.budget import word_release_cost
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.laplace_threshold import WordNoise
 from fedkd.federation.privacy.ledger import read_ledger

@@ -39,6 +39,12 @@ def discover_clients(
 
     A pretrained teacher whose training set size is unknown gets the median of the others.
 
+    Args:
+        dispatcher: Sends the requests.
+        names: Names of the expected clients.
+        quorum: Minimum number of clients that must reply.
+        label_id: Fingerprint of the class names.
+
     Raises:
         QuorumError: If fewer than ``quorum`` clients connect and send a valid description.
     """
@@ -128,13 +134,36 @@ def collect_chunks(
         require_quorum(stage, delivered, quorum)
 
 
+def collect_whole(
+    dispatcher: RequestDispatcher, store: ReleaseStore, requests: Sequence[Request], title: str
+) -> list[str]:
+    """Request a release that fits in one message, and return the clients that have delivered it.
+
+    Args:
+        dispatcher: Sends the requests.
+        store: Validates and stores the release, as its only chunk.
+        requests: One request per client. Those whose reply is already stored are skipped.
+        title: Progress label.
+    """
+    (chunk,) = store.chunks
+    dispatcher.request_chunk(store, chunk, requests, title)
+    return [request.client for request in requests if store.received_chunks(request.client)]
+
+
 def collect_replies(
     dispatcher: RequestDispatcher,
     requests: Sequence[Request],
     parse: Callable[[RecordDict], Parsed],
     title: str,
 ) -> dict[str, Parsed]:
-    """Return the parsed replies, sorted by client. ``parse`` rejects a reply by raising."""
+    """Return the parsed replies, sorted by client. ``parse`` rejects a reply by raising.
+
+    Args:
+        dispatcher: Sends the requests.
+        requests: One request per client.
+        parse: Validates and converts a reply.
+        title: Progress label.
+    """
     replies: dict[str, Parsed] = {}
 
     def accept(request: Request, content: RecordDict) -> None:
@@ -149,7 +178,14 @@ def offer_consensus(
     parse: Callable[[RecordDict], Metrics],
     title: str,
 ) -> tuple[dict[str, Metrics], list[str]]:
-    """Ask clients to co-distill their teachers; return metrics and the clients that declined."""
+    """Ask clients to co-distill their teachers; return metrics and the clients that declined.
+
+    Args:
+        dispatcher: Sends the requests.
+        requests: One request per client.
+        parse: Validates the metrics of a client that accepted.
+        title: Progress label.
+    """
 
     def metrics_or_reason(content: RecordDict) -> Metrics | Failure:
         fields = {

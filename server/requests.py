@@ -160,7 +160,14 @@ class RequestDispatcher:
     def request_chunk(
         self, store: ReleaseStore, row_range: RowRange, requests: Sequence[Request], title: str
     ) -> None:
-        """Request a chunk from the clients that have not delivered it; store valid replies."""
+        """Request a chunk from the clients that have not delivered it; store valid replies.
+
+        Args:
+            store: Validates and stores the chunk.
+            row_range: Half-open range of the chunk's samples.
+            requests: One request per client.
+            title: Progress label.
+        """
 
         def accept(request: Request, content: RecordDict) -> Callable[[], None]:
             release = parse_release(content, request.request_id)

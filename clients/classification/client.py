@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import read_json, read_json_or_none, write_json
+from fedkd._utils.files import read_json, write_json
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
@@ -22,7 +22,7 @@ from fedkd.data.label_sets import LabelSet
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
+from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE, read_allowed_queries
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.federation.protocol.messages import Fields, Metrics
 from fedkd.federation.protocol.release import Release, RowRange
@@ -30,7 +30,6 @@ from fedkd.federation.releases.predictions import Bias, Probabilities
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import (
-    ALLOWED_QUERIES_FILE,
     FOLLOW_UP_KINDS,
     FollowUpQuery,
     describe_query,
@@ -223,7 +222,7 @@ class ClassifierClient:
         if kind not in FOLLOW_UP_KINDS:
             raise ReleaseError("Unknown kind of teacher output $value.", key="kind", value=kind)
         if self.client.config.deployed:
-            allowed = read_json_or_none(self.client.folder / ALLOWED_QUERIES_FILE) or []
+            allowed = read_allowed_queries(self.client.folder)
             if {"kind": kind, **split.to_fields()} not in allowed:
                 raise ReleaseError(f"The client never approved this {kind} request.", key="query")
         membership = read_consensus(self.client.folder, name)

@@ -10,12 +10,10 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float16Array, Float64Array
-from fedkd._utils.files import read_json_or_none
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.client_config import ClientConfig, read_allowed_queries
 from fedkd.federation.protocol.messages import Fields
 from fedkd.methods.subclass.query import (
-    ALLOWED_QUERIES_FILE,
     FollowUpQuery,
     answer_query,
     decode_membership,
@@ -34,6 +32,12 @@ def compute_follow_up(
     teacher: Classifier, inputs: Sequence[Any], query: FollowUpQuery, config: ClientConfig
 ) -> Float64Array:
     """Compute a teacher's LELP pseudo-subclass probabilities or embeddings for the server.
+
+    Args:
+        teacher: The trained teacher.
+        inputs: Samples of the transfer set.
+        query: The kind of output, its settings and the consensus soft labels.
+        config: The client's settings, for its name and seed.
 
     Returns:
         Subclass probabilities of shape (num_samples, num_classes, num_subclasses), or embeddings
@@ -56,7 +60,7 @@ def store_consensus(client: Client, fields: Fields) -> int:
     folder = _consensus_folder(client.folder, str(fields["name"]))
     if client.config.deployed:
         kind, _, _ = folder.name.partition("-")
-        allowed = read_json_or_none(client.folder / ALLOWED_QUERIES_FILE) or ()
+        allowed = read_allowed_queries(client.folder)
         limit = MAX_CONSENSUS_VERSIONS * sum(query["kind"] == kind for query in allowed)
         if len({folder, *folder.parent.glob(f"{kind}-*")}) > limit:
             raise PolicyError(

@@ -16,11 +16,11 @@ from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.laplace_threshold import NAME, UNIT, WordNoise
 from fedkd.federation.privacy.policy import check_topic_policy
+from fedkd.federation.protocol.client_config import read_allowed_queries
 from fedkd.federation.protocol.messages import Fields, Metrics
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.topics.client_config import (
-    ALLOWED_QUERIES_FILE,
     TopicClientConfig,
     read_topic_client_config,
 )
@@ -240,7 +240,7 @@ class TopicClient:
         """Return the topic model's corpus-level statistics and per-document outputs (cached)."""
         folder, query = self._round_folder(fields), _read_query(fields)
         if self.client.config.deployed:
-            allowed = read_json(self.client.folder / ALLOWED_QUERIES_FILE)["queries"]
+            allowed = read_allowed_queries(self.client.folder)
             if query.model_dump() not in allowed:
                 raise ReleaseError("The approved scenario forbids this topic output.", key="query")
         files = [folder / f"{part}-{query.name}.npz" for part in ("summary", "rows")]

@@ -54,6 +54,13 @@ def evaluate_on_clients(
     """Send a saved student to the clients and, if ``report_metrics``, collect their metrics.
 
     Client failures at this stage never abort the run.
+
+    Args:
+        dispatcher: Sends the requests.
+        student: Directory of the saved student.
+        clients: Names of the clients to ask.
+        label_id: Fingerprint of the class names.
+        report_metrics: Whether to ask for the metrics, which otherwise stay on the clients.
     """
     if not dispatcher.nodes:  # a resumed run may not have contacted any client yet
         try:

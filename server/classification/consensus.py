@@ -77,6 +77,12 @@ def send_consensus(
     """Ask clients to train on the consensus; return those that are ready for the next round.
 
     A client that declines still participates with its unchanged teacher, and the ledger records it.
+
+    Args:
+        dispatcher: Sends the requests.
+        consensus: The previous round's soft labels.
+        public: The transfer set.
+        clients: Names of the clients to ask.
     """
     active, refusing = list(clients), set[str]()
     first, last = consensus.row_range

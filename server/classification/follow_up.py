@@ -22,6 +22,13 @@ def request_follow_ups(
 ) -> None:
     """Request and store the teacher embeddings or LELP pseudo-subclass probabilities needed.
 
+    Args:
+        dispatcher: Sends the requests.
+        predictions: The store of the transfer set predictions, next to which replies are saved.
+        queries: The outputs that the methods need.
+        clients: Names of the clients to ask.
+        quorum: Minimum number of clients that must reply.
+
     Raises:
         QuorumError: If too few clients deliver a chunk. Resuming requests only the missing chunks.
     """

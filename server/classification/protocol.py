@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import log
 from typing import Self
 
 from flwr.app import RecordDict
 
-from fedkd._utils.files import write_array
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, ReleaseError
-from fedkd.federation.protocol.messages import Metrics, parse_metrics, parse_release
+from fedkd.federation.protocol.messages import Metrics, Scalar, parse_metrics
 from fedkd.federation.protocol.predictions import TeacherPredictions
-from fedkd.federation.releases.predictions import Bias
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.calibration import PROB_FLOOR
 
@@ -23,6 +21,7 @@ from ..protocol import (
     accept_metrics,
     collect_chunks,
     collect_replies,
+    collect_whole,
     discover_clients,
 )
 from ..requests import Request, RequestDispatcher, require_quorum
@@ -95,7 +94,14 @@ class ClientReplies:
         sizes: dict[str, int],
         teacher_metrics: dict[str, Metrics],
     ) -> Self:
-        """Load the stored predictions of the clients in ``sizes``."""
+        """Load the stored predictions of the clients in ``sizes``.
+
+        Args:
+            transfer: Store of the transfer set predictions.
+            test: Store of the test set predictions.
+            sizes: Training set sizes by client.
+            teacher_metrics: Local test metrics by client.
+        """
         return cls(
             transfer.load_predictions(sizes), test.load_predictions(sizes), teacher_metrics, sizes
         )
@@ -164,20 +170,9 @@ def _collect_bias(
     dispatcher: RequestDispatcher, store: PredictionStore, clients: Sequence[str], count: int
 ) -> list[str]:
     """Request class-bias estimates from ``count`` random inputs; return who sent them."""
-
-    def accept(request: Request, content: RecordDict) -> Callable[[], None]:
-        release = parse_release(content, request.request_id)
-        store.check_bias(release, count)
-        return lambda: write_array(store.bias_file(request.client), release.arrays["bias"])
-
-    limit = Bias(num_classes=store.num_classes).max_reply_bytes(count)
-    requests = [
-        Request(client, "query.bias", f"bias/{client}", {"transfer_id": store.public.id}, limit)
-        for client in clients
-        if not store.bias_file(client).is_file()
-    ]
-    dispatcher.send(requests, accept, "bias vectors")
-    return [client for client in clients if store.bias_file(client).is_file()]
+    fields: dict[str, Scalar] = {"transfer_id": store.public.id}
+    requests = [Request(client, "query.bias", f"bias/{client}", fields) for client in clients]
+    return collect_whole(dispatcher, store.bias_store(count), requests, "bias vectors")
 
 
 def parse_local_metrics(content: RecordDict) -> Metrics:

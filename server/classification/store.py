@@ -86,13 +86,9 @@ class PredictionStore(ClassificationStore):
         mask_file = self.folder / client / MASK_FILE
         return int((~np.load(mask_file, allow_pickle=False)).sum()) if mask_file.is_file() else 0
 
-    def check_bias(self, release: Release, count: int) -> None:
-        """Validate a client's class-bias estimate from ``count`` random inputs."""
-        Bias(num_classes=self.num_classes).check(release, self.public.id, self.label_id, (0, count))
-
-    def bias_file(self, client: str) -> Path:
-        """Return the path of a client's class-bias estimate."""
-        return self.folder / client / "bias.npy"
+    def bias_store(self, num_inputs: int) -> BiasStore:
+        """Return the store for the clients' bias vectors on ``num_inputs`` random inputs."""
+        return BiasStore(self.folder, self.public, self.label_id, self.num_classes, num_inputs)
 
     def load_predictions(self, sizes: Mapping[str, int]) -> TeacherPredictions:
         """Return a read-only view of the clients in ``sizes`` that delivered at least one chunk."""
@@ -122,6 +118,31 @@ class PredictionStore(ClassificationStore):
             class_counts=read("class_prior", self.num_classes),
             mask=None if present.all() else present,
         )
+
+
+@dataclass(frozen=True)
+class BiasStore(ClassificationStore):
+    """Store for each client's bias vector, ``<client>/bias.npy`` of shape (num_classes,)."""
+
+    num_inputs: int
+
+    @property
+    def log_name(self) -> str:
+        """Name of the per-client log of received chunks."""
+        return "received-bias.jsonl"
+
+    @property
+    def chunks(self) -> tuple[RowRange, ...]:
+        """The single range of all random inputs."""
+        return ((0, self.num_inputs),)
+
+    def declaration(self, client: str) -> ArrayRelease:
+        """Return the declaration of a bias vector."""
+        return Bias(num_classes=self.num_classes)
+
+    def write(self, client: str, release: Release, row_range: RowRange) -> None:
+        """Write a client's bias vector."""
+        write_array(self.folder / client / "bias.npy", release.arrays["bias"])
 
 
 @dataclass(frozen=True)

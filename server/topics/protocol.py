@@ -19,10 +19,10 @@ from fedkd.topics.config import TopicUploadConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery
 
-from ..protocol import collect_chunks, collect_replies, offer_consensus
+from ..protocol import collect_chunks, collect_replies, collect_whole, offer_consensus
 from ..requests import Request, RequestDispatcher, require_quorum
-from ..store import PublicSet
-from .store import TopicReleaseStore, predictions_name
+from ..store import FileStore, PublicSet
+from .store import predictions_name
 
 
 @dataclass(frozen=True)
@@ -48,20 +48,19 @@ class TopicProtocol:
 
     def collect_word_counts(self, clients: Sequence[str]) -> dict[str, dict[str, int]]:
         """Collect each client's words and their document frequencies."""
-        store = TopicReleaseStore(
+        no_rows = (0, 0)  # Word counts do not refer to any public documents.
+        store = FileStore(
             self.predictions_dir,
             self.public,
             self.label_id,
-            files={(0, 0): "words"},  # Word counts do not refer to any public documents.
+            files={no_rows: "words"},
             declarations=dict.fromkeys(clients, WordCounts()),
         )
         fields: dict[str, Scalar] = {"transfer_id": self.public.id}
-        (chunk,) = store.chunks
         requests = [Request(c, "query.vocabulary", f"vocabulary/{c}", fields) for c in clients]
-        self.dispatcher.request_chunk(store, chunk, requests, "collecting word counts")
         counts = {}
-        for client in filter(store.received_chunks, clients):
-            arrays = read_arrays(store.path(client, chunk))
+        for client in collect_whole(self.dispatcher, store, requests, "collecting word counts"):
+            arrays = read_arrays(store.path(client, no_rows))
             frequencies = map(int, arrays["frequencies"].tolist())
             counts[client] = dict(zip(unpack_words(arrays["words"]), frequencies, strict=True))
         require_quorum("vocabulary", len(counts), self.quorum)
@@ -80,6 +79,12 @@ class TopicProtocol:
         self, clients: Sequence[str], vocabulary: Vocabulary, round_index: int, beta: str
     ) -> tuple[dict[str, dict[str, float]], list[str]]:
         """Ask clients to train teachers initialized from the encoded student topics ``beta``.
+
+        Args:
+            clients: Names of the clients to ask.
+            vocabulary: The shared vocabulary.
+            round_index: Zero-based index of the round.
+            beta: Encoded topic-word weights of shape (num_topics, vocab_size).
 
         Returns:
             Training metrics by client, and the clients that refused (recorded in the ledger).
@@ -100,6 +105,12 @@ class TopicProtocol:
 
         ``trained`` maps clients to their training metrics. Stored predictions of a teacher from an
         earlier round are reused.
+
+        Args:
+            trained: Training metrics by client.
+            vocabulary: The shared vocabulary.
+            query: Type and temperature of the word distributions.
+            upload: Their encoding.
         """
         complete = set[str]()
         for round_index in sorted({int(metrics["round"]) for metrics in trained.values()}):
@@ -131,7 +142,7 @@ class TopicProtocol:
             "soft_label": query.soft_label,
         }
         full_range = self.public.row_range
-        open_store = partial(TopicReleaseStore, self.predictions_dir, self.public, vocabulary.id)
+        open_store = partial(FileStore, self.predictions_dir, self.public, vocabulary.id)
         summaries = open_store(
             files={full_range: f"{name}-summary"},
             declarations={client: TopicSummary(**spec.sizes) for client, spec in specs.items()},
@@ -140,7 +151,7 @@ class TopicProtocol:
         requests = [
             Request(c, "query.topics", f"topics/{name}/{c}/summary", summary) for c in specs
         ]
-        self.dispatcher.request_chunk(summaries, full_range, requests, "collecting topics")
+        collect_whole(self.dispatcher, summaries, requests, "collecting topics")
         clients = self._clients_with_summary(summaries, specs)
         store = open_store(
             files={chunk: f"{name}-{chunk[0]:09d}" for chunk in self.public.chunks},
@@ -152,7 +163,7 @@ class TopicProtocol:
         return {client for client in clients if not store.missing_chunks(client)}
 
     def _clients_with_summary(
-        self, summaries: TopicReleaseStore, specs: Mapping[str, TopicOutputs]
+        self, summaries: FileStore, specs: Mapping[str, TopicOutputs]
     ) -> list[str]:
         """Return the clients whose stored topic model summary has the topic count they report.
 

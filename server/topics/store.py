@@ -1,4 +1,4 @@
-"""On-disk storage of the clients' word counts, topic summaries and predictions."""
+"""Read the stored topic summaries and predictions of the clients."""
 
 from __future__ import annotations
 
@@ -10,49 +10,14 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray, Int64Array
-from fedkd._utils.files import read_arrays, write_arrays
+from fedkd._utils.files import read_arrays
 from fedkd.federation.privacy.ledger import hash_release
-from fedkd.federation.protocol.release import Release, RowRange
-from fedkd.federation.releases.base import ArrayRelease
+from fedkd.federation.protocol.release import Release
 from fedkd.federation.topics.predictions import decode_word_probs
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicMethod, TopicQuery
 
-from ..store import PublicSet, ReleaseStore
-
-
-@dataclass(frozen=True)
-class TopicReleaseStore(ReleaseStore):
-    """Storage for clients' topic model outputs, with one ``.npz`` file per received chunk.
-
-    Attributes:
-        files: File name, without suffix, of each expected chunk.
-        declarations: The kind of release and its sizes, by client.
-    """
-
-    files: Mapping[RowRange, str]
-    declarations: Mapping[str, ArrayRelease]
-
-    @property
-    def chunks(self) -> tuple[RowRange, ...]:
-        """Index ranges of the public documents that each client must send predictions for."""
-        return tuple(self.files)
-
-    def received_chunks(self, client: str) -> set[RowRange]:
-        """Return the index ranges of the chunks already saved for a client."""
-        return {chunk for chunk in self.files if self.path(client, chunk).is_file()}
-
-    def declaration(self, client: str) -> ArrayRelease:
-        """Return the declaration that fits a client's topic model."""
-        return self.declarations[client]
-
-    def write(self, client: str, release: Release, row_range: RowRange) -> None:
-        """Save the arrays received from a client in the server's directory for that client."""
-        write_arrays(self.path(client, row_range), release.arrays)
-
-    def path(self, client: str, row_range: RowRange) -> Path:
-        """Return the path of the ``.npz`` file for one chunk of a client's outputs."""
-        return self.folder / client / f"{self.files[row_range]}.npz"
+from ..store import PublicSet
 
 
 @dataclass(frozen=True)

@@ -14,13 +14,14 @@ from fedkd._utils.files import read_arrays, read_json
 from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
-from fedkd.errors import PolicyError, QuorumError, ScenarioError
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import FedkdError, PolicyError, QuorumError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import check_statistics, merge_policies
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.statistic import Query
-from tests.cache.tiny import complete, tiny
+from tests.cache.tiny import TOPICS, complete, tiny
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.test_distributed_dp import charges, deploy
 from tests.errors import events, raises
@@ -74,6 +75,13 @@ def test_two_statistics_share_the_budget_and_get_its_noise(tmp_path, secure, num
     assert (first["kind"], second["kind"]) == ("label_counts", "class_sums")
     assert first["epsilon_spent"] < 3
     assert 3.99 < second["epsilon_spent"] <= 4
+
+
+def test_check_describes_the_statistic_and_topic_models_refuse_it(tmp_path, declared):
+    settings = {"plugins": [PLUGIN], "privacy": {"statistics": LISTED}}
+    assert any(declared.reveals in text for _, text in make_plan(tiny(tmp_path, settings)).releases)
+    with raises(FedkdError, key="privacy.statistics"):
+        make_plan(tiny(tmp_path, settings, TOPICS))
 
 
 def test_client_level_encoding_bounds_any_dataset(declared):

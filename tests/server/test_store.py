@@ -109,9 +109,8 @@ def test_teacher_class_bias_estimates_are_validated_and_loaded_in_client_order(t
         accept(store, client, probabilities(CHUNKS[0]))
         bias = release("bias", (0, 50), bias=PROBS[ord(client) - ord("a")])
         with raises(ReleaseError, key="row_range"):
-            store.check_bias(bias, 60)
-        store.check_bias(bias, 50)
-        np.save(store.bias_file(client), bias.arrays["bias"])
+            store.bias_store(60).check(client, bias, (0, 60))
+        accept(store.bias_store(50), client, bias)
     np.testing.assert_array_equal(store.load_predictions({"a": 1, "b": 1}).bias, PROBS[:2])
 
 

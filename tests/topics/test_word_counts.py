@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from clients.client import Client, load_client
-from clients.gate import word_release_cost
 from clients.topics.client import load_topic_client
 from fedkd._utils.files import read_arrays, read_json, read_rows
 from fedkd.app.experiment.prepare import prepare_run
@@ -20,6 +19,7 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.budget import word_release_cost
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.privacy.keystream import NoiseKey

@@ -31,7 +31,12 @@ from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_versi
 from fedkd.config import BaseConfig
 from fedkd.data.types.storage import read_keys
 from fedkd.errors import BudgetError, LedgerError
-from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon, count_events
+from fedkd.federation.privacy.accountant import (
+    PrivacyEvent,
+    compute_epsilon,
+    count_events,
+    threshold_delta,
+)
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.guarantee import UNPROTECTED, get_privacy_unit
 from fedkd.federation.privacy.keystream import KEY_FILE, load_noise_secret
@@ -46,10 +51,12 @@ from fedkd.federation.privacy.ledger import (
     open_ledger,
 )
 from fedkd.federation.protocol.receipts import EntrySigner
+from fedkd.federation.protocol.release import PrivacyCost
 
 SPENT_FILE = "spent.json"
 SEEN_FILE = "seen.json"
 LOCK_FILE = "budget.lock"
+_RELATIVE_TOLERANCE = 1e-9
 _HASH_DIR = "rows"
 _MAX_ENTRIES = 2**40  # Stops a malicious server from exhausting the entry numbers.
 _NEW_BUDGET_COMMAND = "`fedkd deploy new-budget DIR --reason ...`"
@@ -154,6 +161,50 @@ def open_budget(root: Path, run: str | None) -> Budget:
     return budget
 
 
+def word_release_cost(
+    cost: PrivacyCost,
+    previous_events: Iterable[PrivacyEvent],
+    policy: PrivacyPolicy | None,
+    *,
+    repeated: bool,
+) -> PrivacyCost:
+    """Fill in the cumulative epsilon and delta of a topic model's vocabulary release.
+
+    Only other vocabulary releases count toward the totals, and a ``repeated`` release is free.
+
+    Args:
+        cost: The release's own cost, with its thresholding event.
+        previous_events: The events in the client's ledger.
+        policy: The client's privacy policy, or None for no limits.
+        repeated: Whether the client already sent the same words with the same noise.
+
+    Raises:
+        BudgetError: If the totals exceed the policy's ``vocabulary_epsilon`` or ``delta``.
+    """
+    event = PrivacyEvent.from_dict(dict(cost.event or {}))
+    spent = [other for other in previous_events if other.name == event.name]
+    spent += [] if repeated else [event]
+    delta = threshold_delta(spent)
+    epsilon = compute_epsilon(spent, delta)
+    if policy is not None and policy.vocabulary_epsilon is not None:
+        for name, after, limit in (
+            ("vocabulary_epsilon", epsilon, policy.vocabulary_epsilon),
+            ("delta", delta, policy.delta),
+        ):
+            if after > limit * (1 + _RELATIVE_TOLERANCE):
+                raise BudgetError(
+                    f"Vocabulary releases would spend {after:.4g} in total, but $key is $value.",
+                    key=name,
+                    value=limit,
+                )
+    return replace(
+        cost,
+        delta=delta,
+        event=None if repeated else cost.event,
+        epsilon_spent=epsilon,
+    )
+
+
 def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
     """Summarize a deployed client's budget usage and policy limits for its operator."""
     ledger, seen = open_budget(root, "").ledger, read_json_or_none(root / SEEN_FILE)
@@ -188,6 +239,12 @@ def start_new_budget(root: Path, client: str, reason: str, inputs: Iterable[Any]
 
     Usage resets to zero only if the texts verifiably overlap with no earlier budget. Otherwise all
     usage found in ``spent.json`` and the readable ledger entries carries over.
+
+    Args:
+        root: The client's state directory.
+        client: Name of the client.
+        reason: The operator's explanation, for the ledger.
+        inputs: The client's private samples.
 
     Returns:
         Whether usage was reset to zero.

@@ -109,6 +109,8 @@ def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
             "distribution and, if it overfits, allow membership inference. Metrics on local test "
             "sets are sent without noise."
         )
+    if None in units and privacy is not None and privacy.statistics:
+        lines.append("Exact statistics over a few samples can reveal those samples.")
     if units == {None}:
         return tuple(lines)
     lines += [

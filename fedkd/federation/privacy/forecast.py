@@ -64,6 +64,12 @@ def expected_vote_accuracy(
 
     The estimate uses synthetic one-hot predictions, so it has no privacy cost. Uncertain or
     disagreeing teachers score lower. Chance level is ``1 / num_classes``.
+
+    Args:
+        mechanism: A calibrated mechanism that perturbs predictions.
+        num_clients: Number of teachers in the ensemble.
+        num_samples: Number of predictions to simulate.
+        num_classes: Number of classes.
     """
     num_samples = max(1, min(num_samples, _MAX_DRAWS // (num_clients * num_classes)))
     y_true = np.arange(num_samples) % num_classes
@@ -77,6 +83,13 @@ def plan_spending(
     policy: PrivacyPolicy, ledger: Ledger, *, num_queries: int, num_trainings: int, num_classes: int
 ) -> tuple[Mechanism, float | None]:
     """Calibrate a policy's mechanism so that new work fits into the remaining privacy budget.
+
+    Args:
+        policy: The client's privacy policy.
+        ledger: The client's ledger, with the budget spent so far.
+        num_queries: Number of new noisy predictions or statistics.
+        num_trainings: Number of new training runs, or 0 if all releases are replayed.
+        num_classes: Number of classes.
 
     Returns:
         The mechanism, and the total epsilon after the work, or None if it cannot be forecast.

@@ -109,7 +109,14 @@ _ENTRY = TypeAdapter(LedgerEntry)
 
 
 def release_entry(client: str, request: str, release: Release, size: int) -> LedgerEntry:
-    """Build the ledger entry for a release whose serialized reply is ``size`` bytes long."""
+    """Build the ledger entry for a release whose serialized reply is ``size`` bytes long.
+
+    Args:
+        client: Name of the client.
+        request: ID of the request.
+        release: The release as sent, with its privacy cost.
+        size: Size of the serialized reply in bytes.
+    """
     arrays = {
         name: {"shape": list(array.shape), "dtype": array.dtype.name}
         for name, array in release.arrays.items()
@@ -126,7 +133,15 @@ def release_entry(client: str, request: str, release: Release, size: int) -> Led
 def metrics_entry(
     client: str, request: str, kind: str, names: list[str], content: bytes
 ) -> LedgerEntry:
-    """Build the ledger entry for a metrics reply, which has no noise and no privacy guarantee."""
+    """Build the ledger entry for a metrics reply, which has no noise and no privacy guarantee.
+
+    Args:
+        client: Name of the client.
+        request: ID of the request.
+        kind: Kind of the request.
+        names: Names of the reply's fields.
+        content: The serialized reply.
+    """
     return _with_description(
         {
             "client": client,
@@ -146,7 +161,14 @@ def metrics_entry(
 
 
 def new_budget_entry(client: str, reason: str, totals: Totals, number: int) -> LedgerEntry:
-    """Build the ledger entry that starts a new privacy budget with ``totals`` already spent."""
+    """Build the ledger entry that starts a new privacy budget with ``totals`` already spent.
+
+    Args:
+        client: Name of the client.
+        reason: The operator's explanation, for the ledger.
+        totals: Usage that carries over.
+        number: Number of the entry, which may skip lost ones.
+    """
     entry = metrics_entry(client, f"budget/{number}", "budget", [], b"")
     text = {"processing": reason, "description": f"new privacy budget: {reason}"}
     opening = {"run": "", "opening_totals": totals, "number": number}

@@ -36,6 +36,12 @@ def signal_to_noise(
     """Return the mean class size divided by ``noise``, the noise multiplier of the total.
 
     With ``num_clients``, the ratio is for client-level DP, which scales each client to norm 1.
+
+    Args:
+        num_samples: Total number of private samples.
+        num_classes: Number of classes.
+        noise: Noise multiplier of the total. Without noise, the ratio is infinite.
+        num_clients: Number of clients under client-level DP, or else None.
     """
     if not noise:
         return math.inf

@@ -87,7 +87,14 @@ def max_quantization_error(num_classes: int) -> float:
 
 
 def describe_encoding(mechanism: str, encoding: Encoding, top_k: int, num_classes: int) -> str:
-    """Extend a privacy mechanism's description with the quantization of predictions, if any."""
+    """Extend a privacy mechanism's description with the quantization of predictions, if any.
+
+    Args:
+        mechanism: The processing so far, or "none".
+        encoding: Wire format of the probabilities.
+        top_k: Number of classes per sample in the top-k encoding.
+        num_classes: Number of classes.
+    """
     if encoding not in _DESCRIPTIONS:
         return mechanism
     loss = _DESCRIPTIONS[encoding].format(top=top_k, error=max_quantization_error(num_classes))

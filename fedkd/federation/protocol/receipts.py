@@ -93,7 +93,14 @@ class ClientRegistry:
     state_path: Path
 
     def verify(self, client: str, fields: EntryFields, receipt: Receipt, run: str) -> None:
-        """Raise ``ReleaseError`` unless ``client`` signed this ledger entry for this run."""
+        """Raise ``ReleaseError`` unless ``client`` signed this ledger entry for this run.
+
+        Args:
+            client: Name of the client.
+            fields: The fields of the entry that both ledgers share.
+            receipt: The client's signature, with the entry's number and hash.
+            run: Configuration and seed.
+        """
         check_field("receipt.run", receipt.run, run)
         if client in self.keys and verify_receipt(self.keys[client], fields, receipt):
             return

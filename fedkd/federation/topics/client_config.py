@@ -17,8 +17,6 @@ from fedkd.topics.config import (
     VocabularyConfig,
 )
 
-ALLOWED_QUERIES_FILE = "allowed-queries.json"  # Queries that a deployed client accepts.
-
 
 class TopicClientConfig(BaseConfig):
     """A client's local topic model configuration, which the server cannot change."""

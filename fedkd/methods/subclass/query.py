@@ -21,7 +21,6 @@ from fedkd.losses.subclass.assignment import (
 
 FollowUpKind = Literal["subclasses", "embeddings"]
 FOLLOW_UP_KINDS: tuple[FollowUpKind, ...] = ("subclasses", "embeddings")
-ALLOWED_QUERIES_FILE = "allowed-queries.json"  # a deployed client's allowlist, from its scenario
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import write_json
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
@@ -37,14 +36,17 @@ from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
-from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
+from fedkd.federation.protocol.client_config import (
+    LABELED_FILE,
+    ClientConfig,
+    write_allowed_queries,
+)
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
-from fedkd.methods.subclass.query import ALLOWED_QUERIES_FILE
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.models.coverage import measure_text_loss
 from fedkd.models.teachers.base import PretrainedTeacher
@@ -145,7 +147,7 @@ class ClassifierClientSetup:
         if self.public.labeled:
             file = folder / config.public_dir / LABELED_FILE
             write_dataset(file, self.public.labeled, label=self.public.labels)
-        write_json(folder / ALLOWED_QUERIES_FILE, self._follow_ups)
+        write_allowed_queries(folder, self._follow_ups)
         losses = measure_text_loss("teacher", teacher, private.text, self.public.transfer.as_text())
         return [*notes, *(note for note in losses if note.code)]
 

@@ -34,7 +34,11 @@ from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
-from fedkd.federation.privacy.description import describe_guarantee, disclaimers
+from fedkd.federation.privacy.description import (
+    describe_guarantee,
+    describe_statistics,
+    disclaimers,
+)
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
 )
@@ -273,6 +277,9 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
     yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of metrics"
+    if scenario.privacy is not None:
+        for name, text in describe_statistics(scenario.privacy, secure=masked).items():
+            yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
     if masked:
         yield (
             "",

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.files import write_json, write_rows
+from fedkd._utils.files import write_rows
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.topics.prepare import (
     baseline_warnings,
@@ -27,12 +27,12 @@ from fedkd.errors import DataError, Notice
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_topic_policy, restrict_requests
-from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.client_config import ClientConfig, write_allowed_queries
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.topics.client_config import ALLOWED_QUERIES_FILE, topic_client_config
+from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.topics.config import TopicModelConfig, TopicsConfig
 from fedkd.topics.data.corpus import build_corpus, build_vectorizer, is_pretokenized
@@ -139,7 +139,7 @@ class TopicClientSetup:
         _embed(model, (folder / config.teacher_dir).resolve(), sets)
         self.config.write(folder)
         queries = distinct_queries(parse_topic_methods(self.scenario.method))
-        write_json(folder / ALLOWED_QUERIES_FILE, {"queries": [q.model_dump() for q in queries]})
+        write_allowed_queries(folder, [query.model_dump() for query in queries])
         return ()
 
 

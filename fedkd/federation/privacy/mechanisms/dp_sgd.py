@@ -77,7 +77,14 @@ class DPSGD(Mechanism):
     def fit_teacher(
         self, setup: TeacherSetup, inputs: Sequence[Any], label: Int64Array, public: Sequence[str]
     ) -> bool:
-        """Train and save the teacher with DP-SGD, fitting its features on public texts only."""
+        """Train and save the teacher with DP-SGD, fitting its features on public texts only.
+
+        Args:
+            setup: Model settings, privacy budget and output directory.
+            inputs: The client's private samples.
+            label: Their class indices, shape (num_samples,).
+            public: Samples of the transfer set.
+        """
         from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # imports Opacus
 
         event = self.training_event(setup)

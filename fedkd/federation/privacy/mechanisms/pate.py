@@ -58,7 +58,14 @@ class PATE(OutputPerturbation):
     def fit_teacher(
         self, setup: TeacherSetup, inputs: Sequence[Any], label: Int64Array, public: Sequence[str]
     ) -> bool:
-        """Train and save one PATE teacher per data shard. Those without data stay untrained."""
+        """Train and save one PATE teacher per data shard. Those without data stay untrained.
+
+        Args:
+            setup: Model settings, privacy budget and output directory.
+            inputs: The client's private samples.
+            label: Their class indices, shape (num_samples,).
+            public: Samples of the transfer set.
+        """
         model = parse_model(setup.model, "teacher")
         shard_ids = assign_shards(inputs, self.num_teachers, setup.seed)
         for index in range(self.num_teachers):

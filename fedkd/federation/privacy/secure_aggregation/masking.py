@@ -51,7 +51,14 @@ def public_key(private: bytes) -> str:
 def derive_shared_keys(
     client: str, private: bytes, peers: Mapping[str, str], context: str
 ) -> dict[str, str]:
-    """Derive a key with each peer from its public key (X25519 with HKDF-SHA256), all in hex."""
+    """Derive a key with each peer from its public key (X25519 with HKDF-SHA256), all in hex.
+
+    Args:
+        client: Name of the client.
+        private: Its private key.
+        peers: Public keys by peer name.
+        context: Digest of the terms, to which the keys are bound.
+    """
     own, keys = X25519PrivateKey.from_private_bytes(private), {}
     for peer, public in peers.items():
         try:
@@ -71,12 +78,26 @@ def commitment(secret: bytes) -> str:
 
 
 def encrypt(key: str, plaintext: bytes, sender: str, step: str) -> str:
-    """Encrypt and authenticate a message to a peer. With AES-SIV, retries are identical."""
+    """Encrypt and authenticate a message to a peer. With AES-SIV, retries are identical.
+
+    Args:
+        key: The key shared with the peer, in hex.
+        plaintext: The message.
+        sender: Name of the sending client.
+        step: Protocol step, to which the message is bound.
+    """
     return AESSIV(bytes.fromhex(key)).encrypt(plaintext, [sender.encode(), step.encode()]).hex()
 
 
 def decrypt(key: str, ciphertext: str, sender: str, step: str) -> bytes:
-    """Decrypt a peer's message, raising :class:`ReleaseError` if authentication fails."""
+    """Decrypt a peer's message, raising :class:`ReleaseError` if authentication fails.
+
+    Args:
+        key: The key shared with the peer, in hex.
+        ciphertext: The result of :func:`encrypt`.
+        sender: Name of the sending client.
+        step: Protocol step, to which the message is bound.
+    """
     try:
         cipher = AESSIV(bytes.fromhex(key))
         return cipher.decrypt(bytes.fromhex(ciphertext), [sender.encode(), step.encode()])
