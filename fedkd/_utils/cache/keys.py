@@ -27,6 +27,8 @@ from fedkd._utils.runtime import current_runtime, default_device
 
 _LIBRARIES = ("torch", "numpy", "scipy", "scikit_learn", "numba", "opacus", "onnxruntime")
 _HF_LIBRARIES = ("transformers", "tokenizers", "sentence_transformers", "peft")
+_IMAGE_LIBRARIES = ("pillow", "timm", "torchvision")
+_PACKAGE = BUNDLED_DIR.parent
 
 
 class Digestible(ABC):
@@ -55,18 +57,24 @@ def fields_except(value: Any, *ignored: str) -> dict[str, Any]:
     return {name: getattr(value, name) for name in names if name not in ignored}
 
 
-def environment_key() -> str:
-    """Hash what every stage depends on: fedkd's source code, its libraries and the hardware."""
+def environment_key(sources: tuple[str, ...] | None = None) -> str:
+    """Hash what every result depends on: fedkd's source code, its libraries and the hardware.
+
+    Args:
+        sources: The only files that the result depends on, relative to the ``fedkd`` package.
+            By default, it depends on all of fedkd and both apps.
+    """
     numerics = current_runtime().numerics
     hardware = numerics.deterministic and (default_device().type, platform.machine())
-    return digest([code_hash(), _library_versions(), numerics, hardware, patching_plugins()])
+    code = code_hash() if sources is None else [_first_hash(_PACKAGE / name) for name in sources]
+    return digest([code, _library_versions(), numerics, hardware, patching_plugins()])
 
 
 @cache
 def code_hash() -> str:
     """Return the SHA-256 hash of the source files of fedkd and both apps."""
     hasher = hashlib.sha256()
-    for package in (BUNDLED_DIR.parent, bundled_path("clients"), bundled_path("server")):
+    for package in (_PACKAGE, bundled_path("clients"), bundled_path("server")):
         for file in sorted(package.rglob("*.py")):
             name = file.relative_to(package.parent).as_posix()
             if not name.startswith(f"fedkd/{BUNDLED_DIR.name}/"):
@@ -78,7 +86,8 @@ def code_hash() -> str:
 @cache
 def _library_versions() -> list[str]:
     found = {file.stem for entry in sys.path for file in Path(entry).glob("*.dist-info")}
-    return sorted(name for name in found if name.partition("-")[0] in _LIBRARIES + _HF_LIBRARIES)
+    relevant = _LIBRARIES + _HF_LIBRARIES + _IMAGE_LIBRARIES
+    return sorted(name for name in found if name.partition("-")[0] in relevant)
 
 
 def _describe(value: Any) -> object:  # noqa: PLR0911  # one return per type

@@ -33,6 +33,7 @@ EVAL_BATCH_SIZE = 64
 BATCH_TOKENS = {"cpu": 256, "cuda": 1024, "mps": 1024}
 MAX_LABEL_TOKENS = 128
 MODEL2VEC = "model2vec"
+_SOURCES = ("models/hf/sentence_encoder.py", "models/hf/loading.py", "models/hf/tokenization.py")
 
 
 @dataclass(frozen=True)
@@ -93,7 +94,7 @@ class SentenceEncoder:
         threads = current_runtime().numerics.threads  # like the device, they affect rounding
         key = hashlib.sha256(f"{self.fingerprint} {self._device} {threads}".encode()).hexdigest()
         return cached_embeddings(
-            cache_dir, key, texts, self.embedding_dim, self.embed_batch_invariant
+            cache_dir, key, texts, self.embedding_dim, self.embed_batch_invariant, sources=_SOURCES
         )
 
     def embed_batch_invariant(self, texts: Sequence[str]) -> Float32Array:

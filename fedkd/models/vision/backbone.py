@@ -34,6 +34,7 @@ from fedkd.models.runtime import use_hardware
 from fedkd.models.vision.classifier import ImageClassifier
 
 EVAL_BATCH_SIZE = 16
+_SOURCES = ("models/vision/backbone.py", "models/hf/loading.py", "data/types/image.py")
 
 
 class BackboneModel(TrainableModel):
@@ -195,7 +196,9 @@ class FrozenClassifier(FeatureClassifier):
         if self.cache_dir is None:
             return compute(keys)
         identity = backbone.fingerprint, backbone.shape, device.type
-        return cached_embeddings(self.cache_dir, identity, keys, backbone.dim, compute)
+        return cached_embeddings(
+            self.cache_dir, identity, keys, backbone.dim, compute, sources=_SOURCES
+        )
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification of the backbone and head."""

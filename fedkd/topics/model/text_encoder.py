@@ -110,7 +110,15 @@ def embed_documents(
         return _l2_normalize(load_sentence_encoder(encoder).encode(texts, cache_dir))
     fit = texts if fit_inputs is None else fit_inputs
     lsa = cache(lambda: fit_text_encoder(encoder, fit))
-    vectors = cached_embeddings(cache_dir, [encoder, fit], texts, dim, lambda t: lsa().embed(t))
+    sources = (
+        "topics/model/text_encoder.py",
+        "topics/model/lsa.py",
+        "topics/data/vocabulary.py",
+        "models/bow/tfidf.py",
+    )
+    vectors = cached_embeddings(
+        cache_dir, [encoder, fit], texts, dim, lambda t: lsa().embed(t), sources=sources
+    )
     return vectors.astype(np.float16)
 
 

@@ -1,0 +1,68 @@
+"""Tests of the per-text cache: keys, bulk reads and concurrent workers."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+from fedkd._utils.cache import keys, texts
+from fedkd._utils.cache.texts import cached_embeddings, cached_results, read_results
+
+
+def test_embeddings_depend_on_their_own_sources_and_libraries_only(tmp_path, monkeypatch):
+    calls = []
+
+    def count_calls(encoder="a"):
+        def embed(batch):
+            calls.append(batch)
+            return np.ones((len(batch), 2))
+
+        cached_embeddings(tmp_path, encoder, ["text"], 2, embed, sources=("errors.py",))
+        return len(calls)
+
+    assert count_calls() == 1
+    monkeypatch.setattr(keys, "code_hash", lambda: "upgraded")
+    assert count_calls() == 1
+    assert count_calls(encoder="b") == 2
+    original = keys._first_hash
+    monkeypatch.setattr(keys, "_first_hash", lambda f: f.name == "errors.py" or original(f))
+    assert count_calls() == 3
+    monkeypatch.setattr(keys, "_library_versions", lambda: ["upgraded"])
+    assert count_calls() == 4
+
+
+def test_reads_span_several_queries(tmp_path):
+    expected = {str(number): str(number).encode() for number in range(2500)}
+    file = tmp_path / "rows.sqlite"
+    cached_results(file, list(expected), lambda batch: map(str.encode, batch), 1000)
+    assert read_results(file, ["unknown", *expected]) == expected
+
+
+@pytest.mark.parametrize("shared", ["", "xyz"])
+def test_workers_compute_at_the_same_time_and_each_text_once(shared, tmp_path):
+    everyone_computing = threading.Barrier(4, timeout=30)
+    computed = []
+
+    def compute(batch):
+        computed.extend(batch)
+        everyone_computing.wait()
+        return map(str.encode, batch)
+
+    def work(own):
+        return cached_results(tmp_path / "rows.sqlite", list(shared + own), compute, 10)
+
+    with ThreadPoolExecutor(4) as pool:
+        results = list(pool.map(work, "abcd"))
+    assert results == [{text: text.encode() for text in shared + own} for own in "abcd"]
+    assert Counter(computed) == Counter("abcd" + shared)
+    assert [file.name for file in tmp_path.iterdir()] == ["rows.sqlite"]
+
+
+def test_texts_claimed_by_a_dead_worker_are_computed(tmp_path):
+    (abandoned := tmp_path / "rows.dead.lock").write_text(texts._hash("a").hex())
+    assert cached_results(tmp_path / "rows.sqlite", ["a"], lambda _: [b"1"], 1) == {"a": b"1"}
+    assert not abandoned.exists()
