@@ -54,6 +54,12 @@ class ReaderConfig(BaseConfig):
     input_columns: tuple[str, ...] = Field(
         (), description="Columns that make up a sample, in order. The default depends on the type."
     )
+    schema_: str | None = Field(
+        None,
+        alias="schema",
+        description="JSON file with the public Table Schema: each column's type, range or "
+        "categories and missing-value codes, or the format of images. `fedkd init` drafts one.",
+    )
     text_column: str = Field("text", description="Name of the text column.")
     label_column: str = Field("label", description="Name of the label column.")
     delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
@@ -62,6 +68,11 @@ class ReaderConfig(BaseConfig):
     on_bad_rows: Literal["error", "drop"] = Field(
         "error",
         description="Whether malformed, empty or unlabeled rows raise an error or are dropped.",
+    )
+    on_bad_cells: Literal["error", "repair"] | None = Field(
+        None,
+        description="Whether table cells that violate the schema raise an error, or are clipped "
+        "to their range or count as missing. The default is 'repair' with differential privacy.",
     )
     context_turns: Annotated[int, Field(ge=0)] = Field(
         0, description="Number of previous dialogue turns appended to each text, most recent first."

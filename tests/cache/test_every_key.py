@@ -118,6 +118,7 @@ VALUES: dict[str, Any] = {
 VALUES = {"*mechanism.name": "argmax", "method.0.name": "kd", "baseline.0.name": "fedavg"} | VALUES
 EXEMPT = {
     "no stage reads them": "sweep.* run.resources.* run.*put_dir run.backend run.num_workers",
+    "tested with tables": "data.schema data.on_bad_cells",
     "tested with their input files": "plugins *.model *.model_path labels.matrix labels.encoder",
     "no teacher depends on them": "privacy.statistics.*",
     "tested with an endpoint": "data.labeled",

@@ -17,7 +17,8 @@ Table = dict[str, Any]
 PathKind = Literal["file", "dataset", "model"]  # datasets and models can also be given by name
 _MODELS = ("student", "teacher", "teacher.override.*")
 _PATH_KEYS: dict[PathKind, list[str]] = {
-    "file": ["plugins.*", "labels.matrix", "server.model_path", *(f"{m}.path" for m in _MODELS)],
+    "file": ["plugins.*", "data.schema", "labels.matrix", "server.model_path"]
+    + [f"{model}.path" for model in _MODELS],
     "dataset": ["data.source", "data.source.*", "data.transfer.source", "server.source"],
     "model": ["labels.encoder", "topics.encoder"]
     + [key for model in _MODELS for key in (f"{model}.name", f"topics.{model}.encoder")],

@@ -90,7 +90,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
             commits |= source.commit()
     models = (scenario.student, scenario.teacher, *scenario.teacher.override)
     locations = [model.settings.get(key) for model in models for key in ("name", "path")]
-    names = [labels.matrix, labels.encoder, *locations, saved]
+    names = [scenario.data.schema_, labels.matrix, labels.encoder, *locations, saved]
     for function in filter(None, (model.settings.get("function") for model in models)):
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())

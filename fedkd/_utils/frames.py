@@ -1,0 +1,34 @@
+"""The one conversion of pandas, polars and Arrow tables. It imports none of them by itself."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from typing import Any
+
+
+def to_pandas(table: Any) -> Any:
+    """Convert a polars or Arrow table to a pandas DataFrame, and return anything else unchanged."""
+    library = type(table).__module__.partition(".")[0]
+    if library == "polars" and hasattr(table, "collect"):  # a LazyFrame
+        table = table.collect()
+    if library in ("polars", "pyarrow") and hasattr(table, "columns"):
+        return import_module("pyarrow").table(table).to_pandas()
+    return table
+
+
+def is_dataframe(value: Any) -> bool:
+    """Return whether ``value`` is a pandas or polars DataFrame or an Arrow table."""
+    kinds = {"pandas": ["DataFrame"], "polars": ["DataFrame", "LazyFrame"]}
+    kinds["pyarrow"] = ["Table", "RecordBatch"]
+    return any(
+        isinstance(value, getattr(sys.modules.get(library), name, ()))
+        for library, names in kinds.items()
+        for name in names
+    )
+
+
+def to_columns(table: Any) -> dict[str, Any]:
+    """Return the cells of a DataFrame, an Arrow table or a mapping by column name."""
+    columns = to_pandas(table).items()
+    return {str(name): list(cells) if hasattr(cells, "iloc") else cells for name, cells in columns}

@@ -1,0 +1,29 @@
+"""The public data schema: each column's type, range or categories, and missing-value codes.
+
+A schema is a Frictionless Table Schema (https://datapackage.org/standard/table-schema/) with a few
+extra properties; see ``docs/schema.md``.
+
+Example:
+    >>> schema = draft_schema([{"age": [23, 35, 47, 88, -999, -999]}])
+    >>> schema["age"].bounds, schema["age"].missing_values
+    ((20.0, 90.0), ('', '-999'))
+    >>> columns, findings = apply_schema(schema, {"age": ["41", "130"]}, repair=True)
+    >>> columns["age"].tolist(), findings[0].kind
+    ([41.0, 90.0], 'out_of_range')
+"""
+
+from fedkd.data.schema.draft import draft_column, draft_schema
+from fedkd.data.schema.model import Column, Constraints, DataSchema, ImageSchema
+from fedkd.data.schema.validation import Finding, apply_schema, report_findings
+
+__all__ = [
+    "Column",
+    "Constraints",
+    "DataSchema",
+    "Finding",
+    "ImageSchema",
+    "apply_schema",
+    "draft_column",
+    "draft_schema",
+    "report_findings",
+]

@@ -1,0 +1,91 @@
+"""Parsers for single table cells. No cell affects how another one is read."""
+
+from __future__ import annotations
+
+import math
+import re
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
+
+from fedkd._utils.text import to_number
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+WORD_PATTERN = r"[^\W_]+"
+_WORDS = {"true": 1.0, "false": 0.0} | dict.fromkeys(("?", ".", "n/a"), math.nan)
+_AMOUNT = re.compile(r"([-+]?)\s*([^\d\s.,+-]*)\s*([-+]?)(\d(?:[\d.,'\s]*\d)?|[.,]\d+)\s*(\D*)")
+_MAX_AMOUNT_LENGTH = 64
+
+
+def parse_number(text: str) -> float | None:
+    """Read a plain number or a boolean. Return NaN if it is missing, and None for other text."""
+    with suppress(ValueError):  # Python's float would read the category "18_24" as 1824.
+        return None if "_" in text else to_number(text)
+    return _WORDS.get(text.lower())
+
+
+def number_name(number: float) -> str:
+    """Name a number in a categorical column, however a file spelled it."""
+    return "" if math.isnan(number) else repr(number).removesuffix(".0")
+
+
+def category_name(text: str) -> str:
+    """Normalize a category, so that "01" and "1.0" are "1", and "NA" is ""."""
+    number = parse_number(text)
+    return text if number is None else number_name(number)
+
+
+def split_amount(text: str) -> tuple[str, str] | None:
+    """Split an amount into its signed digits and its unit, or return None if it is not one.
+
+    Example:
+        >>> split_amount("98.5 %"), split_amount("($1,200)")
+        (('98.5', '%'), ('-1,200', '$'))
+    """
+    if text.startswith("(") and text.endswith(")"):  # a negative amount in accounting
+        text = f"-{text[1:-1]}"
+    match = len(text) <= _MAX_AMOUNT_LENGTH and _AMOUNT.fullmatch(text.replace("\u2212", "-"))
+    if not match:
+        return None
+    sign, prefix, inner_sign, digits, suffix = match.groups()
+    return sign + inner_sign + digits, prefix + suffix
+
+
+def parse_digits(text: str, decimal: str, group: str) -> float | None:
+    """Read a number with the given separators, or return None if they are misplaced."""
+    whole, _, fraction = re.sub(r"\s", " ", text).partition(decimal)
+    if group and group in whole:
+        separator = re.escape(group)
+        # Groups of two digits occur in India, as in 12,34,567.
+        if not re.fullmatch(
+            rf"[-+]?[1-9]\d{{0,2}}({separator}\d{{2,3}})*{separator}\d{{3}}", whole
+        ):
+            return None
+        whole = whole.replace(group, "")
+    with suppress(ValueError):
+        return None if "_" in text else float(f"{whole}.{fraction}" if fraction else whole)
+    return None
+
+
+def parse_date(cell: object, pattern: str = "default") -> float | None:
+    """Convert a date to days since 1970 (UTC), or return None if it is not one.
+
+    Args:
+        cell: A date object, or text in ISO 8601 or in ``pattern``.
+        pattern: A ``strptime`` pattern, or "default" for ISO 8601 alone.
+    """
+    text = str(cell).strip()
+    moment = None
+    if "%" in pattern and not isinstance(cell, date):
+        with suppress(ValueError, re.error):
+            moment = datetime.strptime(text, pattern)
+    if moment is None and text[4:5] == "-":  # Python would also accept the number 20240131.
+        with suppress(ValueError):
+            moment = datetime.fromisoformat(text)
+    if moment is None:
+        return None
+    return (moment.replace(tzinfo=moment.tzinfo or UTC) - EPOCH) / timedelta(days=1)
+
+
+def to_datetime(days: float) -> datetime:
+    """Invert :func:`parse_date`, giving a time in UTC."""
+    return EPOCH + timedelta(days=days)

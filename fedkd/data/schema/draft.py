@@ -1,0 +1,261 @@
+"""A first version of a schema, computed from tables for a person to review."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.frames import to_columns
+from fedkd.data.schema.cells import (
+    WORD_PATTERN,
+    category_name,
+    number_name,
+    parse_date,
+    parse_number,
+    split_amount,
+    to_datetime,
+)
+from fedkd.data.schema.model import Column, Constraints, DataSchema
+from fedkd.data.schema.validation import apply_schema, read_number
+
+MIN_COUNT = 5  # Rarer categories and words could identify someone.
+MAX_CATEGORIES = 100  # per column
+MAX_WORDS = 200  # per column
+MAX_INTEGER_CODES = 8  # More distinct integers are a quantity, unless the name says otherwise.
+MIN_PARSED_FRACTION = 0.95  # of a column's distinct values; the others are then invalid
+MIN_TEXT_WORDS = 4  # on average, in a column of free text
+MISSING_WORDS = frozenset(
+    {"unknown", "unk", "missing", "none", "-", "--", "nd", "not available", "not recorded"}
+)
+DRAFT_DESCRIPTION = (
+    "Drafted from private files. Review it before you share it: differential privacy does not "
+    "cover its ranges, categories and words."
+)
+_MISSING_CODES = [
+    sign * int(digit * length) for sign in (-1, 1) for digit in "987" for length in range(2, 8)
+]
+_SMALL_MISSING_CODES = (-9, -1)
+_CODE_NAME = re.compile(r"(?<![a-z])(zip|postcode|zipcode|code|type|category|region)$")
+_UNIT = re.compile(r"[A-Z]{0,2}[$€£¥₹₩]|[%‰]|°[CF]?|[A-Za-zµ]{1,4}(/[A-Za-z]{1,3})?")
+_SEPARATORS = ((".", ""), (".", ","), (",", ""), (",", "."), (",", " "), (".", " "), (".", "'"))
+_DAYS = ("%m/%d/%Y", "%d/%m/%Y", "%d.%m.%Y", "%d-%m-%Y", "%m-%d-%Y", "%Y/%m/%d", "%Y-%m")
+_DAYS_SHORT = ("%m/%d/%y", "%d/%m/%y", "%d-%b-%y")
+_DAYS_NAMED = ("%d %b %Y", "%d-%b-%Y", "%d%b%Y", "%b %d, %Y", "%d %B %Y", "%B %d, %Y")
+_TIMES = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
+_DATE_FORMATS = ["default"] + [d + t for d in (*_DAYS, *_DAYS_SHORT, *_DAYS_NAMED) for t in _TIMES]
+_NUM_PROBES = 5  # cells on which a format is tried before the whole column
+
+
+def draft_schema(tables: Iterable[Any], columns: Sequence[str] | None = None) -> DataSchema:
+    """Draft a schema that the given tables satisfy, apart from stray text among numbers.
+
+    Ranges are rounded outward, and categories and words in fewer than five rows are left out. That
+    is no privacy guarantee, so the result is marked as drafted.
+
+    Args:
+        tables: One table per site: pandas or polars DataFrames, Arrow tables or mappings from
+            names to cells. Their columns may differ.
+        columns: The columns to describe. By default, those of any table.
+
+    Example:
+        >>> schema = draft_schema([{"paid": ["$1,250.00", "$80.50"], "on": ["31/01/2024", ""]}])
+        >>> schema["paid"].bounds, schema["on"].format
+        ((0.0, 1500.0), '%d/%m/%Y')
+    """
+    parts = list(map(to_columns, tables))
+    names = dict.fromkeys(name for part in parts for name in part) if columns is None else columns
+    fields = [draft_column(n, [c for part in parts for c in part.get(n, ())]) for n in names]
+    return DataSchema(description=DRAFT_DESCRIPTION, origin="drafted", fields=tuple(fields))
+
+
+def draft_column(name: str, cells: Sequence[Any]) -> Column:
+    """Describe one column: its type, and its rounded range, frequent categories or words."""
+    column = infer_type(name, cells)
+    values = apply_schema(DataSchema(fields=(column,)), {name: cells})[0][name]
+    update: dict[str, Any]
+    if column.kind == "text":
+        update = {"vocabulary": tuple(frequent_words(values, MIN_COUNT))}
+    elif column.kind == "category":
+        update = _describe_categories(Counter(filter(None, values)))
+    elif not len(values := values[~np.isnan(values)]):
+        update = {}
+    elif column.kind == "date":
+        update = _describe_dates(values, column)
+    else:
+        update = _describe_numbers(values, name)
+    return column.model_copy(update=update)
+
+
+def infer_type(name: str, cells: Sequence[Any]) -> Column:
+    """Find a column's type, notation and missing-value codes, but no range or categories."""
+    distinct = {str(cell).strip(): cell for cell in cells}
+    present = {text: cell for text, cell in sorted(distinct.items()) if category_name(text)}
+    words = [text for text in present if text.lower() in MISSING_WORDS]
+    values = [cell for text, cell in present.items() if text not in words]
+    column = _infer_number(name, values) or _infer_date(name, values)
+    if column is None or (words and not values):
+        return Column(name=name, free_text=is_free_text([str(cell) for cell in cells]))
+    codes = []
+    if column.kind == "number":
+        numbers = apply_schema(DataSchema(fields=(column,)), {name: cells})[0][name]
+        codes = find_missing_codes(numbers)
+    if words or codes:
+        return column.model_copy(update={"missing_values": ("", *words, *codes)})
+    return column
+
+
+def find_missing_codes(numbers: Float64Array) -> list[str]:
+    """Return repeated values such as -999 that lie far from all others.
+
+    Args:
+        numbers: One column, shape (num_rows,). Values that are not finite are ignored.
+    """
+    values, counts = np.unique(numbers[np.isfinite(numbers)], return_counts=True)
+    is_candidate = np.isin(values, [*_MISSING_CODES, *_SMALL_MISSING_CODES]) & (counts > 1)
+    rest = values[~is_candidate]
+    if len(rest) < 2:
+        return []
+    codes = []
+    for value in values[is_candidate].tolist():
+        gap = max(rest[0] - value, value - rest[-1])
+        is_only_negative = value < 0 <= rest[0]
+        if value in _SMALL_MISSING_CODES:  # These are also ordinary values, so ask for more.
+            is_code = is_only_negative and len(rest) > 10 and gap > 5 * np.median(np.diff(rest))
+        else:
+            is_code = is_only_negative or gap > rest[-1] - rest[0]
+        if is_code:
+            codes.append(number_name(value))
+    return codes
+
+
+def is_free_text(cells: Iterable[str]) -> bool:
+    """Return whether cells are mostly distinct and have several words each."""
+    texts = [text for text in cells if category_name(text.strip())]
+    distinct = set(texts)
+    if len(distinct) <= min(len(texts) / 2, MAX_CATEGORIES):
+        return False
+    return sum(len(text.split()) for text in distinct) >= MIN_TEXT_WORDS * len(distinct)
+
+
+def frequent_words(texts: Iterable[str], min_count: int) -> list[str]:
+    """Return the lowercase words that occur in the most texts, and in at least ``min_count``."""
+    counts = Counter(word for text in texts for word in set(re.findall(WORD_PATTERN, text.lower())))
+    return _most_common(counts, min_count, MAX_WORDS)
+
+
+def _most_common(counts: Mapping[str, int], min_count: int, limit: int) -> list[str]:
+    """Select by count, but list alphabetically, since the order would reveal the counts."""
+    frequent = [value for value, count in counts.items() if count >= min_count]
+    return sorted(sorted(frequent, key=lambda value: (-counts[value], value))[:limit])
+
+
+def _infer_number(name: str, cells: Sequence[Any]) -> Column | None:
+    column = Column(name=name, type="number")
+    if all("," not in text and parse_number(text) is not None for text in map(str, cells)):
+        return column
+    amounts = list(filter(None, (split_amount(str(cell).strip()) for cell in cells)))
+    units = Counter(unit for _, unit in amounts if unit)
+    if units:
+        ((unit, count),) = units.most_common(1)
+        # Letters in front of digits make an identifier, such as "A12".
+        is_prefix = unit.isalpha() and any(str(cell).startswith(unit) for cell in cells)
+        is_code = unit.isalpha() and (is_prefix or len(cells) <= MAX_INTEGER_CODES)
+        if _UNIT.fullmatch(unit) and not is_code and 2 * count > len(cells):
+            column = column.model_copy(update={"bare_number": False, "unit": unit})
+    if not _reads_most(len(amounts), cells) and not _reads_most(_num_read(column, cells), cells):
+        return None
+    notations = [{"decimal_char": decimal, "group_char": group} for decimal, group in _SEPARATORS]
+    return _best_reader([column.model_copy(update=update) for update in notations], cells)
+
+
+def _infer_date(name: str, cells: Sequence[Any]) -> Column | None:
+    probes = cells[:: max(1, len(cells) // _NUM_PROBES)]
+    probes = [cell for cell in probes if re.search(r"\d.*\d", str(cell)[:40])]
+    has_time = any(":" in str(cell) for cell in cells)
+    candidates = [
+        Column(name=name, type="datetime" if has_time else "date", format=pattern)
+        for pattern in _DATE_FORMATS
+        if any(parse_date(cell, pattern) is not None for cell in probes[:_NUM_PROBES])
+    ]
+    best = _best_reader(candidates, cells)
+    if best and best.format.startswith(("%m/%d", "%d-%m")):
+        swapped = best.format[3:5] + best.format[2] + best.format[:2] + best.format[5:]
+        if _num_read(best.model_copy(update={"format": swapped}), cells) == _num_read(best, cells):
+            return best.model_copy(update={"description": f"The format could also be {swapped}."})
+    return best
+
+
+def _best_reader(candidates: Iterable[Column], cells: Sequence[Any]) -> Column | None:
+    """Return the first candidate that reads the most cells, if it reads nearly all."""
+    best = None
+    best_count = -1
+    for column in candidates:
+        count = _num_read(column, cells)
+        if count > best_count:
+            best, best_count = column, count
+        if count == len(cells):
+            break
+    return best if _reads_most(best_count, cells) else None
+
+
+def _num_read(column: Column, cells: Sequence[Any]) -> int:
+    return sum(read_number(column, cell) is not None for cell in cells)
+
+
+def _reads_most(count: int, cells: Sequence[Any]) -> bool:
+    return count >= MIN_PARSED_FRACTION * len(cells)
+
+
+def _describe_categories(counts: Mapping[str, int], *, integers: bool = False) -> dict[str, Any]:
+    names = _most_common(counts, MIN_COUNT, MAX_CATEGORIES)
+    values = tuple(sorted(map(int, names)) if integers else names)
+    if values and len(values) == len(counts):
+        return {"constraints": Constraints(enum=values)}
+    return {"frequent_values": values}
+
+
+def _describe_numbers(values: Float64Array, name: str) -> dict[str, Any]:
+    is_integer = bool((values % 1 == 0).all() and np.abs(values).max() < 2**53)
+    update: dict[str, Any] = {"type": "integer" if is_integer else "number"}
+    distinct, counts = np.unique(values, return_counts=True)
+    if is_integer and len(distinct) > 2:
+        is_few = len(distinct) <= MAX_INTEGER_CODES and counts.min() >= MIN_COUNT
+        is_named = _CODE_NAME.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
+        if is_few or is_named:
+            codes = dict(zip(map(number_name, distinct.tolist()), counts.tolist(), strict=True))
+            return update | _describe_categories(codes, integers=True)
+    low, high = _round_outward(distinct[0], distinct[-1], is_integer=is_integer)
+    update["constraints"] = Constraints(minimum=low, maximum=high)
+    bottom, median, top = np.quantile(values, [0.05, 0.5, 0.95]).tolist()
+    if len(distinct) > MAX_INTEGER_CODES:
+        update["skewed"] = median - low < 0.1 * (high - low)
+        if 0 < 3 * (top - bottom) < high - low:
+            update["typical_range"] = _round_outward(bottom, top, is_integer=is_integer)
+    return update
+
+
+def _round_outward(low: float, high: float, *, is_integer: bool) -> tuple[float, float]:
+    """Widen a range to multiples of a round step, of which it spans between two and ten."""
+    span = min(high - low, 1e300) or abs(high) or 1.0
+    exponent = math.floor(math.log10(max(span, 1e-300)))
+    step = 10.0**exponent / (2 if span < 3 * 10.0**exponent else 1)
+    step = max(step, 1) if is_integer else step
+    bottom = min(round(math.floor(low / step) * step, 1 - exponent), float(low))
+    top = max(round(math.ceil(high / step) * step, 1 - exponent), float(high))
+    return (int(bottom), int(top)) if is_integer else (bottom, top)
+
+
+def _describe_dates(days: Float64Array, column: Column) -> dict[str, Any]:
+    """Widen the range of dates to whole years."""
+    first = to_datetime(days.min()).replace(month=1, day=1, hour=0, minute=0, second=0)
+    last = to_datetime(days.max()).replace(month=12, day=31, hour=23, minute=59, second=59)
+    iso = "%Y-%m-%d" if column.type == "date" else "%Y-%m-%dT%H:%M:%SZ"
+    pattern = iso if column.format == "default" else column.format
+    low, high = first.strftime(pattern), last.strftime(pattern)
+    return {"constraints": Constraints(minimum=low, maximum=high)}

@@ -1,0 +1,310 @@
+"""The schema's typed representation, and its Frictionless Table Schema JSON."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic.alias_generators import to_camel
+
+from fedkd.data.schema.cells import parse_date, parse_number
+from fedkd.errors import DataError, closest
+
+Kind = Literal["number", "date", "category", "text"]
+Bound = int | float | str
+Value = bool | int | float | str
+_HINT = "See docs/schema.md for the supported properties."
+
+
+class _Descriptor(BaseModel):
+    """A JSON object with camel case keys. Unknown keys are refused, since they may be typos."""
+
+    model_config = ConfigDict(
+        extra="forbid",
+        frozen=True,
+        alias_generator=to_camel,
+        populate_by_name=True,
+        allow_inf_nan=False,
+        defer_build=True,
+    )
+    annotations: ClassVar[tuple[str, ...]] = ()  # standard properties without an effect on inputs
+
+    @model_validator(mode="before")
+    @classmethod
+    def _simplify(cls, values: Any) -> Any:
+        """Skip annotations and namespaced properties, and unwrap ``{"value", "label"}`` items."""
+        if not isinstance(values, Mapping):
+            return values
+        kept = {k: v for k, v in values.items() if k not in cls.annotations and ":" not in k}
+        for key in kept.keys() & {"categories", "missingValues"}:
+            if isinstance(kept[key], list):
+                items = [v.get("value") if isinstance(v, dict) else v for v in kept[key]]
+                kept[key] = list(map(str, items)) if key == "missingValues" else items
+        return kept
+
+
+class Constraints(_Descriptor):
+    """The valid values of a column.
+
+    Attributes:
+        required: Whether missing values are invalid.
+        minimum: Smallest valid number or date.
+        maximum: Largest valid number or date.
+        enum: All valid values. It makes a column categorical, even one of integers.
+    """
+
+    annotations = ("unique",)
+
+    required: bool = False
+    minimum: Bound | None = None
+    maximum: Bound | None = None
+    enum: Annotated[tuple[Value, ...], Field(min_length=1)] | None = None
+
+
+class Column(_Descriptor):
+    """One field of a Table Schema. The attributes from ``unit`` on are fedkd's extensions.
+
+    Attributes:
+        name: The column's header.
+        type: The type of its cells.
+        format: For dates, a ``strptime`` pattern. ISO 8601 is always accepted.
+        title: A readable name.
+        description: What the column means.
+        constraints: Its range or categories.
+        categories: Table Schema 2's alternative to ``constraints.enum``.
+        missing_values: Cells that mean "missing", instead of those of the whole schema.
+        bare_number: False if numbers have a symbol or unit around them, as in "$5" or "5%".
+        decimal_char: The decimal separator.
+        group_char: The thousands separator.
+        true_values: Spellings of true in a boolean column.
+        false_values: Spellings of false.
+        unit: The unit of measurement. If set, no other unit may accompany a number.
+        skewed: Whether most values are near the minimum, as with incomes.
+        typical_range: The range of about 90% of the values, if the valid range is much wider.
+        frequent_values: The known categories of a column in which other values are valid too.
+        free_text: Whether the cells are sentences rather than categories.
+        vocabulary: The lowercase words that models look for in free text.
+    """
+
+    annotations = ("example", "rdfType", "categoriesOrdered")
+
+    name: str
+    type: Literal["string", "number", "integer", "year", "boolean", "date", "datetime"] = "string"
+    format: str = "default"
+    title: str = ""
+    description: str = ""
+    constraints: Constraints = Field(default_factory=Constraints)
+    categories: Annotated[tuple[Value, ...], Field(min_length=1)] | None = None
+    missing_values: tuple[str, ...] | None = None
+    bare_number: bool = True
+    decimal_char: Literal[".", ","] = "."
+    group_char: Literal["", ",", ".", " ", "'"] = ""
+    true_values: tuple[str, ...] = ()
+    false_values: tuple[str, ...] = ()
+    unit: str = ""
+    skewed: bool = False
+    typical_range: tuple[Bound, Bound] | None = None
+    frequent_values: tuple[Value, ...] | None = None
+    free_text: bool = False
+    vocabulary: tuple[str, ...] | None = None
+
+    @property
+    def kind(self) -> Kind:
+        """How models read the column. Booleans are numbers, and dates are days since 1970."""
+        if self.free_text:
+            return "text"
+        if self.type in ("date", "datetime"):
+            return "date"
+        is_coded = self.levels is not None and self.type != "boolean"
+        return "category" if self.type == "string" or is_coded else "number"
+
+    @property
+    def is_numeric(self) -> bool:
+        """Whether parsed cells are floats rather than strings."""
+        return self.kind in ("number", "date")
+
+    @property
+    def levels(self) -> tuple[str, ...] | None:
+        """The declared categories as strings, or None if there is no list."""
+        values = self.constraints.enum or self.categories or self.frequent_values
+        return None if values is None else tuple(dict.fromkeys(map(str, values)))
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether values outside :attr:`levels` are invalid."""
+        return bool(self.constraints.enum or self.categories)
+
+    @property
+    def bounds(self) -> tuple[float, float]:
+        """The valid range as floats, infinite where it is not declared."""
+        if self.type == "boolean":
+            return 0.0, 1.0
+        low, high = self.constraints.minimum, self.constraints.maximum
+        return (
+            -math.inf if low is None else self._to_float(low),
+            math.inf if high is None else self._to_float(high),
+        )
+
+    @property
+    def typical_bounds(self) -> tuple[float, float] | None:
+        """:attr:`typical_range` as floats."""
+        if self.typical_range is None:
+            return None
+        return self._to_float(self.typical_range[0]), self._to_float(self.typical_range[1])
+
+    def _to_float(self, bound: Bound) -> float:
+        text = str(bound)
+        value = parse_date(text, self.format) if self.kind == "date" else parse_number(text)
+        if value is None or not math.isfinite(value):
+            raise ValueError(f"the bound {bound!r} is not a valid {self.type}")
+        return value
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> Self:
+        if self.free_text and self.type != "string":
+            raise ValueError("freeText needs the type 'string'")
+        if self.decimal_char == self.group_char:
+            raise ValueError("decimalChar and groupChar must differ")
+        if self.kind == "date" and self.format != "default" and "%" not in self.format:
+            raise ValueError("the format of a date must be a pattern such as '%d/%m/%Y'")
+        if self.type == "string" and self.bounds != (-math.inf, math.inf):
+            raise ValueError("a range needs a numeric or date type")
+        for low, high in filter(None, (self.bounds, self.typical_bounds)):
+            if low > high:
+                raise ValueError("the minimum exceeds the maximum")
+        return self
+
+
+class ImageSchema(_Descriptor):
+    """The images that all parties agree to provide.
+
+    Attributes:
+        size: Height and width in pixels.
+        channels: 1 for grayscale or 3 for color.
+        pixel_range: The stored values of black and white, such as (0, 4095) for 12-bit images.
+    """
+
+    size: tuple[Annotated[int, Field(ge=1)], Annotated[int, Field(ge=1)]] | None = None
+    channels: Literal[1, 3] | None = None
+    pixel_range: tuple[float, float] | None = None
+
+    @model_validator(mode="after")
+    def _check_range(self) -> Self:
+        if self.pixel_range and self.pixel_range[0] >= self.pixel_range[1]:
+            raise ValueError("pixelRange must be increasing")
+        return self
+
+
+class DataSchema(_Descriptor):
+    """A public description of the data, which every party can check its own files against.
+
+    Attributes:
+        title: A readable name.
+        description: What the data is.
+        origin: "declared" if it was written without looking at private data, "drafted" if it was
+            computed from private files, so that differential privacy does not cover it, or
+            "inferred" for the bare column types of a run without a schema.
+        fields: The columns of a table.
+        missing_values: Cells that mean "missing", besides markers such as "NA" and "?".
+        image: The format of images.
+
+    Example:
+        >>> schema = DataSchema.from_dict({"fields": [{"name": "age", "type": "integer"}]})
+        >>> schema.names, schema["age"].kind
+        (('age',), 'number')
+    """
+
+    annotations = ("$schema", "name", "primaryKey", "foreignKeys", "uniqueKeys", "fieldsMatch")
+
+    title: str = ""
+    description: str = ""
+    origin: Literal["declared", "drafted", "inferred"] = "declared"
+    fields: tuple[Column, ...] = ()
+    missing_values: tuple[str, ...] = ("",)
+    image: ImageSchema | None = None
+
+    @model_validator(mode="after")
+    def _check_names(self) -> Self:
+        if repeated := [name for name, count in Counter(self.names).items() if count > 1]:
+            raise ValueError(f"the field {repeated[0]!r} occurs more than once")
+        return self
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The column names, in order."""
+        return tuple(column.name for column in self.fields)
+
+    @property
+    def is_drafted(self) -> bool:
+        """Whether the schema derives from private files."""
+        return self.origin == "drafted"
+
+    def __getitem__(self, name: str) -> Column:
+        return {column.name: column for column in self.fields}[name]
+
+    def select(self, names: Iterable[str]) -> Self:
+        """Keep the given columns, in that order, or raise ``DataError`` for an undeclared one."""
+        columns = {column.name: column for column in self.fields}
+        names = list(names)
+        for name in names:
+            if name not in columns:
+                raise DataError(
+                    "The input column $value is not a field of $key.",
+                    key="data.schema",
+                    value=name,
+                    suggestion=closest(name, columns),
+                    hint="Declare it, or remove it from `data.input_columns`.",
+                )
+        return self.model_copy(update={"fields": tuple(columns[name] for name in names)})
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the Table Schema descriptor, without default values."""
+        values = self.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+        pairs = zip(self.fields, values.pop("fields", ()), strict=True)
+        return values | {"fields": [{"name": c.name, "type": c.type} | rest for c, rest in pairs]}
+
+    @classmethod
+    def from_dict(cls, descriptor: Any, file: str | None = None) -> Self:
+        """Validate a descriptor, or raise a ``DataError`` that names ``file`` and the property."""
+        try:
+            return cls.model_validate(descriptor)
+        except ValidationError as error:
+            first = error.errors()[0]
+            path = list(first["loc"])
+            if path[:1] == ["fields"] and path[1:] and isinstance(descriptor["fields"], list):
+                field = descriptor["fields"][path[1]]
+                path[:2] = [field.get("name", path[1]) if isinstance(field, dict) else path[1]]
+            reason = first["msg"].removeprefix("Value error, ")
+            reason = "unsupported property" if first["type"] == "extra_forbidden" else reason
+            message = f"$key is invalid at $value: {reason}."
+            where = ".".join(map(str, path)) or "the top level"
+            raise DataError(
+                message, key="data.schema", value=where, file=file, hint=_HINT
+            ) from error
+
+    @classmethod
+    def read(cls, path: str | Path) -> Self:
+        """Read a JSON file, or raise ``DataError`` if it is missing or invalid."""
+        try:
+            descriptor = json.loads(Path(path).expanduser().read_bytes())
+        except (OSError, ValueError) as error:
+            message = f"$key is $value, which is not a readable JSON file ({error})."
+            raise DataError(message, key="data.schema", value=str(path), hint=_HINT) from error
+        return cls.from_dict(descriptor, str(path))
+
+    def write(self, path: str | Path) -> None:
+        """Write a JSON file with one line per column, which is easy to review."""
+        values = self.to_dict()
+        fields = ",\n".join(f"    {_to_json(field)}" for field in values.pop("fields"))
+        lines = [f"  {_to_json(key)}: {_to_json(value)}," for key, value in values.items()]
+        text = "\n".join(["{", *lines, '  "fields": [', fields, "  ]", "}\n"])
+        Path(path).write_text(text, encoding="utf-8")
+
+
+def _to_json(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,278 @@
+"""Application of a schema to a table: parsed columns, and findings about their cells."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray
+from fedkd._utils.frames import to_columns
+from fedkd.data.schema.cells import (
+    category_name,
+    number_name,
+    parse_date,
+    parse_digits,
+    parse_number,
+    split_amount,
+)
+from fedkd.data.schema.model import Column, DataSchema
+from fedkd.errors import DataError, Notice
+
+FindingKind = Literal[
+    "absent",
+    "extra",
+    "missing_code",
+    "other_category",
+    "invalid",
+    "out_of_range",
+    "fractional",
+    "unknown_category",
+    "required",
+]
+MAX_EXAMPLES = 3
+# For each violation: what a repair does, and how to change the schema instead.
+_VIOLATIONS = {
+    "invalid": ("They count as missing.", "list them in the column's `missingValues`"),
+    "out_of_range": ("They were clipped.", "check their unit, widen the column's range"),
+    "fractional": ("They were rounded.", "change the column's type to 'number'"),
+    "unknown_category": ("They count as missing.", "add them to the column's `enum`"),
+    "required": ("They count as missing.", "remove the column's `required` constraint"),
+}
+
+
+@dataclass(frozen=True)
+class Finding:
+    """Cells of one column that violate the schema or are not read literally.
+
+    Findings describe private data, so they must never leave a client.
+
+    Attributes:
+        column: The column's name.
+        kind: What was found. The violations are "invalid" (not of the column's type),
+            "out_of_range", "fractional", "unknown_category" and "required". Valid are an "absent"
+            or "extra" column, a "missing_code", and an "other_category" beside the frequent ones.
+        count: Number of affected rows.
+        examples: Some of the distinct cells.
+        expected: What the schema asks for, such as "0 to 120".
+    """
+
+    column: str
+    kind: FindingKind
+    count: int
+    examples: tuple[str, ...] = ()
+    expected: str = ""
+
+    @property
+    def is_violation(self) -> bool:
+        """Whether the schema forbids these cells."""
+        return self.kind in _VIOLATIONS
+
+    def describe(self, origin: str) -> str:
+        """Return a sentence about this finding in the file or argument called ``origin``."""
+        if self.kind == "absent":
+            return f"{origin} lacks the column {self.column!r}, so it is missing in every row."
+        if self.kind == "extra":
+            return f"The column {self.column!r} of {origin} is not an input, so it is ignored."
+        problem = {
+            "missing_code": "with a code that counts as missing",
+            "other_category": "outside its frequent categories, which models cannot tell apart",
+            "invalid": f"that cannot be read as {self.expected}",
+            "out_of_range": f"outside the range {self.expected}",
+            "fractional": "with decimals instead of an integer",
+            "unknown_category": f"outside the categories {self.expected}",
+            "required": "missing, although it is required",
+        }[self.kind]
+        values = f"{self.count} value{'' if self.count == 1 else 's'}"
+        examples = f" ({', '.join(map(repr, self.examples))})" if self.examples else ""
+        return f"The column {self.column!r} of {origin} has {values} {problem}{examples}."
+
+
+def apply_schema(
+    schema: DataSchema, table: Any, *, repair: bool = False
+) -> tuple[dict[str, AnyArray], list[Finding]]:
+    """Parse a table's cells as the schema declares, without raising for any value.
+
+    Each cell is read on its own, so neighboring tables give neighboring results, as differential
+    privacy requires.
+
+    Args:
+        schema: The columns to read.
+        table: A pandas or polars DataFrame, an Arrow table or a mapping from names to cells. A
+            float array in a date column holds days since 1970, as in the result.
+        repair: Whether to clip numbers to their range, round integers and make unknown categories
+            missing. Cells that are not of their column's type become missing in any case.
+
+    Returns:
+        An array of shape (num_rows,) for each column of the schema, and the findings. Numbers and
+        dates (days since 1970) are float64, NaN if missing. Other cells are strings, "" if missing.
+    """
+    cells = to_columns(table)
+    num_rows = len(next(iter(cells.values()), ()))
+    names = set(schema.names)
+    findings = [Finding(name, "extra", num_rows) for name in cells if name not in names]
+    arrays = {}
+    for column in schema.fields:
+        own = column.missing_values
+        codes = schema.missing_values if own is None else own
+        is_absent = column.name not in cells
+        values = [""] * num_rows if is_absent else cells[column.name]
+        findings += [Finding(column.name, "absent", num_rows)] if is_absent else []
+        arrays[column.name], found = _read_column(column, values, codes, repair=repair)
+        findings += found
+    return arrays, findings
+
+
+def report_findings(findings: Iterable[Finding], origin: str, *, repaired: bool) -> list[Notice]:
+    """Turn the findings of :func:`apply_schema` into warnings with the code ``schema_<kind>``.
+
+    Args:
+        findings: The findings of one table.
+        origin: Name of its file or argument.
+        repaired: Whether violations were repaired, and are therefore only warnings.
+
+    Raises:
+        DataError: If there are violations that were not repaired. It lists all of them.
+    """
+    notices = []
+    errors = []
+    for finding in findings:
+        text = finding.describe(origin)
+        code = f"schema_{finding.kind}"
+        outcome, remedy = _VIOLATIONS.get(finding.kind, ("", ""))
+        if finding.is_violation and not repaired:
+            hint = f"Correct them, {remedy} in the schema, or set `data.on_bad_cells = 'repair'`."
+            error = DataError(text, key="data.schema", value=finding.column, code=code, hint=hint)
+            errors.append(error)
+        details = {"column": finding.column, "count": finding.count, "file": origin}
+        notices.append(Notice(f"{text} {outcome}".strip(), code=code, **details))
+    if errors:
+        raise DataError.from_errors(errors)
+    return notices
+
+
+def read_number(column: Column, cell: object) -> float | None:
+    """Read a cell of a numeric or date column. Return NaN if missing, and None if invalid."""
+    text = str(cell).strip()
+    plain = parse_number(text)
+    if plain is not None and math.isnan(plain):
+        return plain
+    if column.kind == "date":
+        return parse_date(text.removesuffix(".0") if plain else cell, column.format)
+    if column.type == "boolean":
+        spellings = dict.fromkeys(column.true_values, 1.0) | dict.fromkeys(column.false_values, 0.0)
+        return spellings.get(text, plain if plain in (0, 1) else None)
+    return _read_notation(column, text) if isinstance(cell, str) else plain
+
+
+def _read_notation(column: Column, text: str) -> float | None:
+    """Read a number with the column's unit and separators."""
+    if not column.bare_number and (amount := split_amount(text)):
+        text, unit = amount
+        if unit and column.unit and unit != column.unit:
+            return None
+    if column.group_char or column.decimal_char != ".":
+        return parse_digits(text, column.decimal_char, column.group_char)
+    return parse_number(text)
+
+
+def _read_column(
+    column: Column, cells: Any, codes: Sequence[str], *, repair: bool
+) -> tuple[AnyArray, list[Finding]]:
+    """Parse one column, and collect the rows of each kind of finding."""
+    read = _read_numbers if column.is_numeric else _read_strings
+    values, masks = read(column, cells, set(codes) - {""}, repair=repair)
+    if column.constraints.required:
+        is_missing = np.isnan(values) if column.is_numeric else values == ""
+        masks["required"] = is_missing & ~masks.get("invalid", masks.get("unknown_category", False))
+    findings = []
+    for kind, mask in masks.items():
+        if len(rows := np.flatnonzero(mask)):
+            examples = dict.fromkeys(str(cells[row])[:40] for row in rows[:100].tolist())
+            shown = () if kind == "required" else tuple(examples)[:MAX_EXAMPLES]
+            findings.append(Finding(column.name, kind, len(rows), shown, _expected(column, kind)))
+    return values, findings
+
+
+def _read_numbers(
+    column: Column, cells: Any, codes: set[str], *, repair: bool
+) -> tuple[AnyArray, dict[FindingKind, AnyArray]]:
+    kinds = "f" if column.kind == "date" else "biuf"
+    if isinstance(cells, np.ndarray) and cells.dtype.kind in kinds:
+        values = cells.astype(np.float64)
+        is_code = np.zeros(len(values), bool)
+    else:
+        parsed = _map_distinct(lambda cell: read_number(column, cell), cells)
+        values = np.array([math.inf if value is None else value for value in parsed], np.float64)
+        is_code = np.array([bool(codes) and str(cell).strip() in codes for cell in cells], bool)
+    numeric_codes = (read_number(column, code) for code in codes)
+    is_code |= np.isin(values, [code for code in numeric_codes if code is not None])
+    is_invalid = np.isinf(values) & ~is_code
+    values[is_code | is_invalid] = np.nan
+    low, high = column.bounds
+    is_outside = (values < low) | (values > high)
+    is_fractional = (values % 1 > 0) & (column.type in ("integer", "year"))
+    if repair:
+        values = np.where(is_fractional, values.round(), values).clip(low, high)
+    return values, {
+        "missing_code": is_code,
+        "invalid": is_invalid,
+        "out_of_range": is_outside,
+        "fractional": is_fractional & ~is_outside,
+    }
+
+
+def _read_strings(
+    column: Column, cells: Any, codes: set[str], *, repair: bool
+) -> tuple[AnyArray, dict[FindingKind, AnyArray]]:
+    levels = set(column.levels or ())
+    spellings = {category_name(level): level for level in column.levels or ()} | {"": ""}
+    code_names = set(map(category_name, codes)) - {""}
+
+    def read(cell: object) -> str | None:
+        text = str(cell).strip()
+        if text in levels and isinstance(cell, str):  # even "NA", if it is a declared category
+            return text
+        name = category_name(text)
+        return None if name in code_names else spellings.get(name, name)
+
+    names = _map_distinct(read, cells)
+    values = np.array([name or "" for name in names], object)
+    masks: dict[FindingKind, AnyArray] = {
+        "missing_code": np.array([name is None for name in names], bool)
+    }
+    if column.levels is not None and column.kind == "category":
+        is_unknown = np.array([bool(name) and name not in levels for name in names], bool)
+        masks["unknown_category" if column.is_closed else "other_category"] = is_unknown
+        if repair and column.is_closed:
+            values[is_unknown] = ""
+    return values, masks
+
+
+def _map_distinct(read: Callable[[object], Any], cells: Iterable[object]) -> list[Any]:
+    """Apply ``read`` to each cell, but only once to equal ones."""
+    results: dict[tuple[type, str], Any] = {}
+    values = []
+    for cell in cells:
+        key = type(cell), str(cell)
+        if key not in results:
+            results[key] = read(cell)
+        values.append(results[key])
+    return values
+
+
+def _expected(column: Column, kind: FindingKind) -> str:
+    if kind == "unknown_category":
+        levels = column.levels or ()
+        return ", ".join(map(repr, levels[:10])) + (", …" if levels[10:] else "")
+    if kind == "out_of_range":
+        declared = column.constraints.minimum, column.constraints.maximum
+        pairs = zip(declared, column.bounds, strict=True)
+        return " to ".join(number_name(value) if b is None else str(b) for b, value in pairs)
+    if column.kind == "date":
+        return f"a date like {'%Y-%m-%d' if column.format == 'default' else column.format}"
+    unit = f" in {column.unit}" if column.unit else ""
+    return "true or false" if column.type == "boolean" else f"a number{unit}"
