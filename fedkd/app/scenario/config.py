@@ -230,6 +230,11 @@ class Scenario(BaseConfig):
         return config
 
     @property
+    def effective_rounds(self) -> RoundsConfig:
+        """The ``[rounds]`` table, or a single round if the scenario has none."""
+        return self.rounds or RoundsConfig(count=1)
+
+    @property
     def needs_instance_weights(self) -> bool:
         """Whether any method uses instance weights and the privacy settings may allow them."""
         if self.privacy and not (self.privacy.override or self.privacy.permits_instance_weights):

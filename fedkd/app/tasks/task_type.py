@@ -18,64 +18,15 @@ from fedkd.app.report.summary import Summary
 from fedkd.app.report.terminal.plan import Plan
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.execution import ExecutionConfig
-from fedkd.data.federation import Federation, PublicSets
-from fedkd.data.samples import Samples
+from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
+from fedkd.data.federation import Federation
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError
-from fedkd.federation.client_settings import ClientSettings, PrivateFile
-from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.protocol.client_config import ClientConfig, check_transfer_size
+from fedkd.federation.client_settings import ClientSettings
+from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import PublicData
-from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.student import Student
-
-
-class ServerSetup(Protocol):
-    """Task-specific setup of a deployed server for one seed of a job."""
-
-    @property
-    def public(self) -> PublicSets:
-        """The public datasets, with any labels."""
-
-    def public_data(self) -> PublicData:
-        """Return the public inputs that the job delivers to the clients."""
-
-    def prepare(self, folder: RunDirectory) -> Sequence[str]:
-        """Validate the student, precompute the server's inputs and return any warnings."""
-
-
-class ClientSetup(Protocol):
-    """Task-specific setup of a deployed client for one seed of a job."""
-
-    @property
-    def num_queries(self) -> int:
-        """Number of predictions that per-prediction DP noise must cover."""
-
-    @property
-    def teacher_inputs(self) -> object:
-        """JSON values outside of the client's configuration that the teacher depends on."""
-
-    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
-        """Load a private dataset and data quality warnings, or raise ``DataError``."""
-
-    def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Restrict a policy to the job's requests, or raise ``PolicyError`` if it cannot apply."""
-
-    def describe_releases(self) -> Mapping[RequestKind, str]:
-        """Describe the arrays that each kind of request returns. "" means that it returns none."""
-
-    def write(
-        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
-    ) -> Sequence[str]:
-        """Validate the teacher, write the task's files to ``folder`` and return any warnings.
-
-        Args:
-            folder: The client's run directory for one seed.
-            config: The client's configuration for that seed.
-            private: Its training samples.
-            test: Its own test samples, which may be empty.
-        """
 
 
 class TaskType(Protocol):

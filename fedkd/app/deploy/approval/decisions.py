@@ -32,7 +32,6 @@ from fedkd.federation.protocol.client_config import (
     write_agreement,
 )
 from fedkd.federation.protocol.job import JOB_FILE, Job
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.models import is_pretrained, parse_teacher
 
 logger = logging.getLogger(__name__)
@@ -168,7 +167,7 @@ def _check_routine(plan: JobPlan) -> None:
     for model in set(plan.models).difference(*latest.values()):
         message = "The job loads the model $value, which needs explicit approval once."
         raise PolicyError(message, value=model, code="new_model")
-    rounds, seeds = plan.scenario.rounds or RoundsConfig(count=1), len(plan.seeds)
+    rounds, seeds = plan.scenario.effective_rounds, len(plan.seeds)
     epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
     steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)
     if epochs > MAX_ROUTINE_EPOCHS or steps > MAX_ROUTINE_STEPS:

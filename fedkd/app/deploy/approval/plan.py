@@ -32,7 +32,8 @@ from fedkd.app.experiment.prepare import build_client_config, needs_ground_cost
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
-from fedkd.app.tasks.task_type import ClientSetup, get_task
+from fedkd.app.tasks.deployment import ClientSetup
+from fedkd.app.tasks.task_type import get_task
 from fedkd.data.samples import Samples
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import fingerprint, write_dataset
@@ -118,7 +119,7 @@ class JobPlan:
             self.policy,
             open_budget(self.state, "").ledger,
             num_queries=sum(seed.setup.num_queries for seed in new),
-            num_trainings=len(new) * (scenario.rounds or RoundsConfig(count=1)).num_trainings,
+            num_trainings=len(new) * scenario.effective_rounds.num_trainings,
             num_classes=len(self.seeds[0].config.class_names),
         )
 

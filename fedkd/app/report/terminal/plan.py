@@ -6,10 +6,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from textwrap import fill
 
+import numpy as np
+
 from fedkd._utils.text import sanitize
 from fedkd.app.report.formatting import format_bytes, shorten
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import Scenario
+from fedkd.data.federation import ClientDataset
 from fedkd.federation.rounds import RoundsConfig
 
 MAX_CLASSES = 20
@@ -36,6 +39,28 @@ class PlannedClient:
     num_test: int
     label_counts: tuple[int, ...]
     sent_bytes: int
+
+    @classmethod
+    def of(
+        cls, client: ClientDataset, num_classes: int, *, teacher: str, sent_bytes: int
+    ) -> PlannedClient:
+        """Summarize a simulated client's data.
+
+        Args:
+            client: The client's training and test sets.
+            num_classes: Number of classes in the federation.
+            teacher: Description of the client's teacher model.
+            sent_bytes: Upper bound on the size of its predictions.
+        """
+        counts = np.bincount(client.train.label, minlength=num_classes)
+        return cls(
+            name=client.name,
+            teacher=teacher,
+            num_samples=len(client.train),
+            num_test=len(client.test),
+            label_counts=tuple(counts.tolist()),
+            sent_bytes=sent_bytes,
+        )
 
 
 @dataclass(frozen=True)

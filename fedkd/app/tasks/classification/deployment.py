@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -24,6 +25,7 @@ from fedkd.app.tasks.classification.unlabeled import (
     load_server_data,
     load_transfer_set,
 )
+from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
 from fedkd.data.corpus import load_corpus
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
@@ -34,14 +36,9 @@ from fedkd.data.transfer import split_transfer_set
 from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, ScenarioError
-from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
-from fedkd.federation.protocol.client_config import (
-    LABELED_FILE,
-    ClientConfig,
-    write_allowed_queries,
-)
-from fedkd.federation.protocol.job import PublicData
+from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.requests import RequestKind
@@ -52,13 +49,8 @@ from fedkd.models.coverage import measure_text_loss
 from fedkd.models.teachers.base import PretrainedTeacher
 
 
-@dataclass(frozen=True)
-class ClassifierClientSetup:
-    """Implementation of :class:`fedkd.app.tasks.task_type.ClientSetup` for classification."""
-
-    scenario: Scenario
-    settings: ClientSettings
-    public: PublicData
+class ClassifierClientSetup(ClientSetup):
+    """Setup of a deployed client with a classifier as its teacher."""
 
     @property
     def teacher_inputs(self) -> object:
@@ -69,6 +61,15 @@ class ClassifierClientSetup:
     def num_queries(self) -> int:
         """Number of predictions to budget for."""
         return count_queries(self.scenario, len(self.public.transfer))
+
+    @property
+    def allowed_queries(self) -> list[dict[str, object]]:
+        """The follow-up queries for embeddings or LELP pseudo-subclasses."""
+        return [
+            {"kind": kind, **split.to_fields()}
+            for method in parse_methods(self.scenario.method)
+            for kind, split in method.requirements.follow_ups
+        ]
 
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read a client's labeled data. The job only determines how the classes are numbered."""
@@ -97,7 +98,7 @@ class ClassifierClientSetup:
             return {}
         transfer = f"({len(self.public.transfer)} transfer samples)"
         num_test = len(self.public.test)
-        kinds = sorted({str(query["kind"]) for query in self._follow_ups})
+        kinds = sorted({str(query["kind"]) for query in self.allowed_queries})
         outputs = " and ".join(ARRAY_RELEASES[kind].reveals for kind in kinds)
         return {
             "predict_transfer": f"{Probabilities.reveals} {transfer}",
@@ -109,20 +110,10 @@ class ClassifierClientSetup:
             "follow_up": f"{outputs} {transfer}",
         }
 
-    def write(
+    def _prepare_teacher(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
-        """Validate the teacher and write the allowed queries; return any teacher warnings.
-
-        Args:
-            folder: The client's run directory for one seed.
-            config: The client's configuration for that seed.
-            private: Its training samples, from which a pretrained teacher draws few-shot examples.
-            test: Its own test samples, which this task does not need here.
-
-        Raises:
-            FedkdError: If the teacher is invalid or cannot predict the transfer set.
-        """
+        """Validate the teacher and write any labeled data for pretraining."""
         table = config.teacher
         try:
             teacher = parse_teacher(table, "teacher")
@@ -147,42 +138,29 @@ class ClassifierClientSetup:
         if self.public.labeled:
             file = folder / config.public_dir / LABELED_FILE
             write_dataset(file, self.public.labeled, label=self.public.labels)
-        write_allowed_queries(folder, self._follow_ups)
         losses = measure_text_loss("teacher", teacher, private.text, self.public.transfer.as_text())
         return [*notes, *(note for note in losses if note.code)]
 
-    @property
-    def _follow_ups(self) -> list[dict[str, object]]:
-        queries = (
-            q for m in parse_methods(self.scenario.method) for q in m.requirements.follow_ups
-        )
-        return [{"kind": kind, **split.to_fields()} for kind, split in queries]
-
 
 @dataclass(frozen=True)
-class ClassifierServerSetup:
-    """Implementation of :class:`fedkd.app.tasks.task_type.ServerSetup` for classification."""
+class ClassifierServerSetup(ServerSetup):
+    """Setup of a deployed classification server, which may have ``labeled`` data of its own."""
 
-    scenario: Scenario
-    public: PublicSets
     labeled: ServerDataset | None = None
 
-    def public_data(self) -> PublicData:
-        """Return the class names, ground cost and unlabeled texts for the clients."""
+    def _task_data(self) -> Mapping[str, Any]:
+        """Return the ground cost, the label sets and any labeled data for pretraining."""
         public, labels, server = self.public, self.scenario.labels, self.scenario.server
         cost = build_label_spaces(labels, (), public)[labels.geometry].cost
         train = self.labeled.train if self.labeled and server and server.pretrain_teachers else None
         named = [str(client) for table in labels.override for client in table.clients]
-        return PublicData(
-            class_names=public.class_names,
-            transfer=public.transfer.inputs,
-            test=public.test.inputs,
-            num_augmented=public.num_augmented,
-            ground_cost=() if np.array_equal(cost, 1 - np.eye(len(cost))) else cost.tolist(),
-            label_sets=resolve_label_sets(labels, public, named),
-            labeled=train.inputs if train else Texts(),
-            labels=train.label.tolist() if train else (),
-        )
+        is_uniform = np.array_equal(cost, 1 - np.eye(len(cost)))
+        return {
+            "ground_cost": () if is_uniform else cost.tolist(),
+            "label_sets": resolve_label_sets(labels, public, named),
+            "labeled": train.inputs if train else Texts(),
+            "labels": train.label.tolist() if train else (),
+        }
 
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Validate the student, cache the label spaces and write the server's labeled data."""

@@ -42,7 +42,6 @@ from fedkd.federation.privacy.description import (
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
 )
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
@@ -78,7 +77,7 @@ def plan(scenario: Scenario) -> Plan:
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
     num_transfer = len(federation.transfer)
     num_original = num_transfer - federation.num_augmented
-    rounds = scenario.rounds or RoundsConfig(count=1)
+    rounds = scenario.effective_rounds
     num_test = sum(len(client.test) for client in federation.clients)
     predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
     num_classes, run = len(federation.class_names), scenario.run
@@ -258,13 +257,10 @@ def _plan_clients(
 ) -> Iterator[PlannedClient]:
     teachers = parse_teachers(scenario.teacher, [client.name for client in federation.clients])
     for client, teacher in zip(federation.clients, teachers, strict=True):
-        counts = np.bincount(client.train.label, minlength=len(federation.class_names))
-        yield PlannedClient(
-            name=client.name,
+        yield PlannedClient.of(
+            client,
+            len(federation.class_names),
             teacher=teacher.model,
-            num_samples=len(client.train),
-            num_test=len(client.test),
-            label_counts=tuple(counts.tolist()),
             sent_bytes=base_bytes + follow_up_bytes(scenario, federation, teacher.feature_dim),
         )
 
@@ -286,7 +282,7 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
             "With secure aggregation, the server only learns the sum of the releases, "
             "not those of a single client, unless most clients collude with it.",
         )
-    rounds = scenario.rounds or RoundsConfig(count=1)
+    rounds = scenario.effective_rounds
     if rounds.count > 1:
         sampling = describe_client_sampling(rounds, scenario.clients.count)
         yield (

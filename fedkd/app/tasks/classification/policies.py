@@ -37,7 +37,6 @@ from fedkd.federation.privacy.policy import (
     scenario_error_paths,
 )
 from fedkd.federation.requests import RequestKind
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import Method, needs_bias, parse_methods
 
 
@@ -72,7 +71,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         count_queries(scenario, len(federation.transfer)),
         len(federation.class_names),
     )
-    rounds = scenario.rounds or RoundsConfig(count=1)
+    rounds = scenario.effective_rounds
     for index, client in enumerate(federation.clients):
         policy = scenario.privacy.for_client(index, client.name)
         error_scope = partial(scenario_error_paths, scenario.privacy, index, client.name)
@@ -137,7 +136,7 @@ def count_queries(scenario: Scenario, num_transfer: int) -> int:
     """Count the predictions that a client sends per seed, or the statistics that replace them."""
     if scenario.privacy is not None and uses_prototypes(scenario.privacy):
         return len(scenario.privacy.released_statistics)
-    rounds = scenario.rounds or RoundsConfig(count=1)
+    rounds = scenario.effective_rounds
     return rounds.count * rounds.num_queries(num_transfer)
 
 
@@ -164,7 +163,7 @@ def describe_privacy_cost(
         return
     mechanism, delta = get_mechanism(policy), policy.delta
     num_samples, num_classes = len(federation.transfer), len(federation.class_names)
-    rounds = scenario.rounds or RoundsConfig(count=1)
+    rounds = scenario.effective_rounds
     num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
     cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
     per_seed = compute_epsilon([event], delta)
@@ -267,7 +266,7 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     chunk_size = scenario.run.chunk_size
     num_classes = len(federation.class_names)
-    rounds = scenario.rounds or RoundsConfig(count=1)
+    rounds = scenario.effective_rounds
     per_round = rounds.num_queries(num_transfer)
     size = rounds.count * prediction_bytes(
         scenario.release, per_round, num_classes, chunk_size, masked=masked

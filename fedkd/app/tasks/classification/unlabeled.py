@@ -14,7 +14,6 @@ from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset, split_server_data
 from fedkd.data.transfer import TransferSplit, held_out_start, unique_indices
 from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.models import ModelConfig, parse_teachers
 from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher, model_errors
 
@@ -27,7 +26,7 @@ def check_held_out(scenario: Scenario, num_transfer: int) -> None:
         return
     held_out_start(num_transfer)
     try:
-        held_out_start((scenario.rounds or RoundsConfig(count=1)).num_queries(num_transfer))
+        held_out_start(scenario.effective_rounds.num_queries(num_transfer))
     except DataError as error:
         message = "$key is $value, too few to hold out a fifth of them in place of a test set."
         key = "rounds.samples_per_round"

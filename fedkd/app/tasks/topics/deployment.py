@@ -6,11 +6,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from fedkd._utils.files import write_rows
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
 from fedkd.app.tasks.topics.prepare import (
     baseline_warnings,
     corpus_class_names,
@@ -27,7 +29,7 @@ from fedkd.errors import DataError, Notice
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_topic_policy, restrict_requests
-from fedkd.federation.protocol.client_config import ClientConfig, write_allowed_queries
+from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.requests import RequestKind
@@ -50,19 +52,32 @@ from fedkd.topics.model.text_encoder import check_encoder
 _REQUESTS: tuple[RequestKind, ...] = ("describe", "train", "predict_transfer", "evaluate")
 
 
-class TopicClientSetup:
-    """Implementation of :class:`fedkd.app.tasks.task_type.ClientSetup` for topic models."""
-
-    num_queries = 0  # No privacy mechanism applies to topic predictions.
+class TopicClientSetup(ClientSetup):
+    """Setup of a deployed client with a topic model as its teacher."""
 
     def __init__(self, scenario: Scenario, settings: ClientSettings, public: PublicData) -> None:
-        self.scenario, self.settings, self.public = scenario, settings, public
+        super().__init__(scenario, settings, public)
         topics = scenario.topics or TopicsConfig()
         self.config = topic_client_config(topics, settings.topics or TopicModelConfig())
         analyzer = build_vectorizer(topics.preprocessing).build_analyzer()
         self.tokenize = str.split if public.pretokenized else analyzer
-        preprocessing = public.pretokenized or topics.preprocessing.model_dump()
-        self.teacher_inputs = self.config.model_dump(), preprocessing
+        self._preprocessing = public.pretokenized or topics.preprocessing.model_dump()
+
+    @property
+    def num_queries(self) -> int:
+        """Zero, since no privacy mechanism applies to topic predictions."""
+        return 0
+
+    @property
+    def teacher_inputs(self) -> object:
+        """The settings of the topic model and of tokenization."""
+        return self.config.model_dump(), self._preprocessing
+
+    @property
+    def allowed_queries(self) -> list[dict[str, object]]:
+        """The distinct settings with which the methods request soft labels."""
+        queries = distinct_queries(parse_topic_methods(self.scenario.method))
+        return [query.model_dump() for query in queries]
 
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read and tokenize a client's documents, and return them with any warnings.
@@ -105,7 +120,7 @@ class TopicClientSetup:
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Validate a client's privacy policy and restrict it to the requests this run needs."""
         check_topic_policy(policy)
-        has_rounds = self.scenario.rounds is not None and self.scenario.rounds.count > 1
+        has_rounds = self.scenario.effective_rounds.count > 1
         return restrict_requests(policy, (*_REQUESTS, "codistill") if has_rounds else _REQUESTS)
 
     def describe_releases(self) -> Mapping[RequestKind, str]:
@@ -118,47 +133,27 @@ class TopicClientSetup:
         train = "training metrics and which of the server's words occur in any private document"
         return {"predict_transfer": text, "train": train}
 
-    def write(
+    def _prepare_teacher(
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
-        """Validate the topic model, precompute embeddings and write the allowed queries.
-
-        Args:
-            folder: The client's run directory for one seed.
-            config: The client's configuration for that seed.
-            private: Its training documents.
-            test: Its own test documents, which may be empty.
-
-        Returns:
-            An empty sequence, since this task has no warnings to add.
-        """
+        """Validate the topic model, precompute its embeddings and write its settings."""
         model, public = teacher_settings(self.config.model, self.config.encoder), self.public
         _check_topics(model, private.text, "private documents", "topics.num_topics")
         sets = {"private": private.text, "own-test": test.text}
         sets |= {"transfer": tuple(public.transfer), "test": tuple(public.test)}
         _embed(model, (folder / config.teacher_dir).resolve(), sets)
         self.config.write(folder)
-        queries = distinct_queries(parse_topic_methods(self.scenario.method))
-        write_allowed_queries(folder, [query.model_dump() for query in queries])
         return ()
 
 
 @dataclass(frozen=True)
-class TopicServerSetup:
-    """Implementation of :class:`fedkd.app.tasks.task_type.ServerSetup` for topic models."""
+class TopicServerSetup(ServerSetup):
+    """Setup of a deployed topic modeling server."""
 
-    topics: TopicsConfig
-    public: PublicSets
     pretokenized: bool
 
-    def public_data(self) -> PublicData:
-        """Return the public documents for the clients."""
-        return PublicData(
-            class_names=self.public.class_names,
-            transfer=self.public.transfer.text,
-            test=self.public.test.text,
-            pretokenized=self.pretokenized,
-        )
+    def _task_data(self) -> Mapping[str, Any]:
+        return {"pretokenized": self.pretokenized}
 
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
         """Validate the student, precompute embeddings and write the evaluation data.
@@ -166,13 +161,14 @@ class TopicServerSetup:
         Coherence is computed on the transfer and test documents, since the server has no others.
         """
         transfer, test = self.public.transfer, self.public.test
-        student = student_settings(self.topics.student, self.topics.encoder)
+        topics = self.scenario.topics or TopicsConfig()
+        student = student_settings(topics.student, topics.encoder)
         _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
         _embed(student, folder.public, {"transfer": transfer.text, "test": test.text})
         documents = [*transfer.text, *test.text]
         write_rows(folder.root / "reference.jsonl", {"text": documents})
         losses = check_encoder(student.encoder, transfer.text)
-        return [*baseline_warnings(self.topics), *(note for note in losses if note.code)]
+        return [*baseline_warnings(topics), *(note for note in losses if note.code)]
 
 
 def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[str]]) -> None:
@@ -183,7 +179,6 @@ def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[
 
 def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
     """Load the public corpus and sample the transfer and test documents."""
-    topics = scenario.topics or TopicsConfig()
     corpus = read_corpus(scenario, seed)
     split, dataset = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
     public = PublicSets(
@@ -194,7 +189,7 @@ def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
         test=dataset.select(split.test),
         warnings=(*corpus.warnings, *split.warnings),
     )
-    return TopicServerSetup(topics, public, is_pretokenized(scenario.data.source))
+    return TopicServerSetup(scenario, public, is_pretokenized(scenario.data.source))
 
 
 def _check_topics(model: TopicModelSettings, texts: Sequence[str], noun: str, key: str) -> None:

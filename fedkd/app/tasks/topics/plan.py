@@ -61,7 +61,7 @@ def plan(scenario: Scenario) -> Plan:
     topics, count = scenario.topics or TopicsConfig(), scenario.clients.count
     seed, *other_seeds = scenario.seeds
     methods = parse_topic_methods(scenario.method)
-    queries, rounds = len(distinct_queries(methods)), scenario.rounds or RoundsConfig(count=1)
+    queries, rounds = len(distinct_queries(methods)), scenario.effective_rounds
     run = scenario.run
     engine = plan_placement(scenario)
     corpus, documents = _load_corpus(scenario, seed)
@@ -186,13 +186,10 @@ def _plan_clients(
     top_k = topics.upload.effective_top_k
     for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
         release = TopicOutputs.of(len(corpus.vocabulary), teacher.num_topics, top_k)
-        counts = np.bincount(client.train.label, minlength=len(federation.class_names))
-        yield PlannedClient(
-            name=client.name,
+        yield PlannedClient.of(
+            client,
+            len(federation.class_names),
             teacher=_describe_model(teacher),
-            num_samples=len(client.train),
-            num_test=len(client.test),
-            label_counts=tuple(counts.tolist()),
             sent_bytes=queries * len(federation.transfer) * release.payload_bytes(1),
         )
 

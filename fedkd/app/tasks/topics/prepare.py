@@ -223,7 +223,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
     if scenario.privacy is None:
         return {}
     policies, requests = {}, dict.fromkeys(_BASE_REQUESTS, "every scenario")
-    rounds = 1 if scenario.rounds is None else scenario.rounds.count
+    rounds = scenario.effective_rounds.count
     if rounds > 1:
         requests["codistill"] = "[rounds]"
     queries = len(distinct_queries(parse_topic_methods(scenario.method)))

@@ -1,0 +1,116 @@
+"""Deployment setup that classification and topic modeling share, for one seed of a job."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.federation import PublicSets
+from fedkd.data.samples import Samples
+from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.protocol.client_config import ClientConfig, write_allowed_queries
+from fedkd.federation.protocol.job import PublicData
+from fedkd.federation.requests import RequestKind
+from fedkd.federation.run_directory import RunDirectory
+
+
+@dataclass(frozen=True)
+class ServerSetup(ABC):
+    """Setup of a deployed server. Each task adds its own public data and files.
+
+    Attributes:
+        scenario: The scenario to deploy.
+        public: The public datasets, with any labels.
+    """
+
+    scenario: Scenario
+    public: PublicSets
+
+    def public_data(self) -> PublicData:
+        """Return what the job delivers to the clients. Transfer and test labels stay here."""
+        return PublicData(
+            class_names=self.public.class_names,
+            transfer=self.public.transfer.inputs,
+            test=self.public.test.inputs,
+            num_augmented=self.public.num_augmented,
+            **self._task_data(),
+        )
+
+    @abstractmethod
+    def prepare(self, folder: RunDirectory) -> Sequence[str]:
+        """Validate the student, precompute the server's inputs and return any warnings."""
+
+    @abstractmethod
+    def _task_data(self) -> Mapping[str, Any]:
+        """Return the fields of :class:`PublicData` that only this task uses."""
+
+
+class ClientSetup(ABC):
+    """Setup of a deployed client. Each task reads its own data and declares its own queries.
+
+    Args:
+        scenario: The job's validated scenario.
+        settings: The client's own ``client.toml``.
+        public: The public inputs that the job delivers for this seed.
+    """
+
+    def __init__(self, scenario: Scenario, settings: ClientSettings, public: PublicData) -> None:
+        self.scenario = scenario
+        self.settings = settings
+        self.public = public
+
+    @property
+    @abstractmethod
+    def num_queries(self) -> int:
+        """Number of predictions that per-prediction DP noise must cover."""
+
+    @property
+    @abstractmethod
+    def teacher_inputs(self) -> object:
+        """JSON values outside of the client's configuration that the teacher depends on."""
+
+    @property
+    @abstractmethod
+    def allowed_queries(self) -> list[dict[str, object]]:
+        """Parameters of the queries that the job's methods need. The client refuses all others."""
+
+    @abstractmethod
+    def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
+        """Load a private dataset and data quality warnings, or raise ``DataError``."""
+
+    @abstractmethod
+    def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
+        """Restrict a policy to the job's requests, or raise ``PolicyError`` if it cannot apply."""
+
+    @abstractmethod
+    def describe_releases(self) -> Mapping[RequestKind, str]:
+        """Describe the arrays that each kind of request returns. "" means that it returns none."""
+
+    def write(
+        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
+    ) -> Sequence[str]:
+        """Validate the teacher, write its inputs and the allowed queries, and return any warnings.
+
+        Args:
+            folder: The client's run directory for one seed.
+            config: The client's configuration for that seed.
+            private: Its training samples.
+            test: Its own test samples, which may be empty.
+
+        Raises:
+            FedkdError: If the teacher is invalid or cannot predict the transfer set.
+        """
+        warnings = self._prepare_teacher(folder, config, private, test)
+        write_allowed_queries(folder, self.allowed_queries)
+        return warnings
+
+    @abstractmethod
+    def _prepare_teacher(
+        self, folder: Path, config: ClientConfig, private: Samples, test: Samples
+    ) -> Sequence[str]:
+        """Do the task's part of :meth:`write`, with the same arguments."""
