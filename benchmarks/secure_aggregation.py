@@ -32,8 +32,8 @@ from fedkd.app.engines.inline import InlineGrid
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import ClientConfig, write_agreement
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.job import JOB_FILE
-from fedkd.federation.protocol.messages import Fields
 from fedkd.federation.protocol.receipts import ClientRegistry
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory

@@ -21,12 +21,9 @@ from fedkd._utils.runtime import use_runtime
 from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
 from fedkd.federation.protocol.client_config import check_agreement
+from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Fields
 from fedkd.federation.protocol.messages import (
-    REFUSED,
-    REFUSED_CODE,
-    REFUSED_KEY,
     ROUND,
-    Fields,
     description_content,
     metrics_content,
     parse_request,

@@ -30,7 +30,7 @@ from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import check_accepts, read_policy
 from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
-from fedkd.federation.protocol.messages import Scalar
+from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name

@@ -12,7 +12,8 @@ from fedkd._utils.seeds import make_rng
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.faults import FaultKind
 from fedkd.federation.protocol.client_config import ClientConfig
-from fedkd.federation.protocol.messages import ARRAYS, METADATA, Fields
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import ARRAYS, METADATA
 from fedkd.federation.requests import FaultStage
 
 from .client import Client

@@ -31,8 +31,8 @@ from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.policy import check_policy, read_policy
 from fedkd.federation.protocol.client_config import FORECAST_FILE
 from fedkd.federation.protocol.encoding import describe_encoding, encode, prediction_mask
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import (
-    Fields,
     get_metric_names,
     metrics_content,
     parse_metrics,

@@ -24,8 +24,8 @@ from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.secure_aggregation import masking
 from fedkd.federation.privacy.secure_aggregation.shamir import split_secret
 from fedkd.federation.privacy.secure_aggregation.terms import Committee, Terms
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.job import JOB_FILE
-from fedkd.federation.protocol.messages import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
 

@@ -14,7 +14,7 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.policy import check_statistics
-from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query, Statistic
 

@@ -11,16 +11,8 @@ from flwr.app import RecordDict
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.errors import Notice, ReleaseError
-from fedkd.federation.protocol.messages import (
-    REFUSED,
-    REFUSED_CODE,
-    REFUSED_KEY,
-    Failure,
-    Metrics,
-    Scalar,
-    parse_description,
-    parse_metrics,
-)
+from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Scalar
+from fedkd.federation.protocol.messages import Failure, Metrics, parse_description, parse_metrics
 from fedkd.federation.protocol.release import check_field
 from fedkd.federation.run_directory import RunDirectory
 

@@ -35,11 +35,11 @@ from fedkd.federation.privacy.ledger import (
     open_ledger,
     release_entry,
 )
+from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import (
     METADATA,
     ROUND,
     Failure,
-    Scalar,
     check_reply,
     get_metric_names,
     parse_description,

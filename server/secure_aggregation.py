@@ -33,7 +33,8 @@ from fedkd.federation.privacy.secure_aggregation.terms import (
     plan_tolerance,
     session_name,
 )
-from fedkd.federation.protocol.messages import Fields, parse_description
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import parse_description
 from fedkd.federation.protocol.release import (
     Release,
     RowRange,

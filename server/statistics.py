@@ -13,7 +13,8 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.protocol.messages import Scalar, parse_release
+from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query, Statistic
 

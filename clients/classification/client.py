@@ -24,7 +24,8 @@ from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE, read_allowed_queries
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
-from fedkd.federation.protocol.messages import Fields, Metrics
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases.predictions import Bias, Probabilities
 from fedkd.federation.run_directory import ROUNDS_DIR
@@ -39,8 +40,9 @@ from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import README_FILE
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
 from fedkd.models.training.subclass_distillation import subclass_training_loss
 

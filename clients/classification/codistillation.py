@@ -20,7 +20,7 @@ from fedkd.aggregation.label_sets import merge_groups
 from fedkd.errors import ModelError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest
-from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods.subclass.query import decode_membership
 from fedkd.models import Classifier, TrainableModel, classifier, is_trainable, parse_model

@@ -12,7 +12,7 @@ import numpy as np
 from fedkd._utils.arrays import Float16Array, Float64Array
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.protocol.client_config import ClientConfig, read_allowed_queries
-from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.fields import Fields
 from fedkd.methods.subclass.query import (
     FollowUpQuery,
     answer_query,

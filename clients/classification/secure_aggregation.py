@@ -22,7 +22,7 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import (
 )
 from fedkd.federation.privacy.secure_aggregation.terms import session_name
 from fedkd.federation.protocol.encoding import decode
-from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import MaskedPredictions
 

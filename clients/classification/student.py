@@ -18,7 +18,8 @@ from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, PolicyError, ReleaseError
 from fedkd.federation.privacy.policy import check_accepts
-from fedkd.federation.protocol.messages import Fields, Metrics
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.safe_load import architecture_hash, load_untrusted_weights

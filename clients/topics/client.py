@@ -17,7 +17,8 @@ from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.laplace_threshold import NAME, UNIT, WordNoise
 from fedkd.federation.privacy.policy import check_topic_policy
 from fedkd.federation.protocol.client_config import read_allowed_queries
-from fedkd.federation.protocol.messages import Fields, Metrics
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.topics.client_config import (

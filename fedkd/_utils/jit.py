@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from numba import njit
-
 
 def jit_compile(function: Callable[..., Any], *, fastmath: bool = False) -> Callable[..., Any]:
     """JIT-compile a function on its first call, with NumPy semantics for division by zero.
@@ -18,6 +16,8 @@ def jit_compile(function: Callable[..., Any], *, fastmath: bool = False) -> Call
         function: The kernel. Explicit loops are much faster in Numba than array expressions.
         fastmath: Allow reordering of floating-point operations.
     """
+    from numba import njit  # noqa: PLC0415  # slow to import
+
     compiled: Callable[..., Any]
     options: dict[str, Any] = {"nogil": True, "error_model": "numpy", "fastmath": fastmath}
     try:

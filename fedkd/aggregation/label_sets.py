@@ -7,7 +7,7 @@ equal entries form one class of the teacher, and -1 marks a class that it does n
 from __future__ import annotations
 
 import numpy as np
-from scipy.sparse import csr_array
+import scipy
 
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray, Int64Array
@@ -62,11 +62,12 @@ def maximize_likelihood(probs: AnyArray, weights: AnyArray, groups: Int64Array) 
     from the evenly split mixture, which settles whatever the likelihood leaves undetermined.
     """
     label_sets, inverse = np.unique(groups, axis=0, return_inverse=True)
-    matrices, known = [membership(row) for row in label_sets], csr_array(1.0 * (label_sets >= 0))
+    matrices = [membership(row) for row in label_sets]
+    known = scipy.sparse.csr_array(1.0 * (label_sets >= 0))
     weighted = probs * weights[..., None].astype(np.float64)
     masses = [weighted[inverse == i].sum(axis=0) @ m + _TINY for i, m in enumerate(matrices)]
     mass, total = np.hstack(masses), np.stack([m.sum(axis=1) for m in masses], axis=1)
-    matrix = csr_array(np.hstack(matrices))
+    matrix = scipy.sparse.csr_array(np.hstack(matrices))
     q, active = mass / matrix.sum(axis=0) @ matrix.T, np.arange(len(mass))
     for _ in range(MAX_ITERATIONS):
         old = q[active]

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 import numpy as np
-import torch
 
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.aggregation.chunks import (
@@ -39,6 +38,8 @@ def geometric_mean(predictions: Ensemble, weighting: WeightingScheme = "size") -
 
 def weighted_geometric_mean(weights: AnyArray, teachers: Iterable[AnyArray]) -> AnyArray:
     """Return the normalized geometric mean of teacher probabilities, overwriting ``teachers``."""
+    import torch  # noqa: PLC0415  # not needed for settings
+
     logs = (np.log(probs, out=probs) for probs in teachers)
     return torch.softmax(torch.from_numpy(weighted_sum(weights, logs)), dim=1).numpy()
 

@@ -44,13 +44,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, replace
-from typing import Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 import numpy as np
-import torch
 from pydantic import Field
-from torch import Tensor
-from torch.nn import functional
 
 from fedkd._utils.arrays import Float32Array, FloatArray
 from fedkd.aggregation.chunks import iter_chunks
@@ -61,8 +58,12 @@ from fedkd.config import BaseConfig
 from fedkd.errors import ArgumentError
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.transport.ground_cost import Geometry, LabelSpace
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
 
 WEIGHTS_DESCRIPTION = (
     "Weighting of the teachers' predictions: equal (`uniform`), by training set size (`size`), "
@@ -91,6 +92,8 @@ class Targets:
 
     def to(self, device: torch.device) -> Self:
         """Return a copy with all tensor fields moved to ``device``."""
+        import torch  # noqa: PLC0415  # not needed for settings
+
         values: dict[str, Any] = {f.name: getattr(self, f.name) for f in fields(self)}
         for name, value in values.items():
             values[name] = value.to(device) if isinstance(value, torch.Tensor) else value
@@ -229,10 +232,12 @@ def follow_up_queries(
 
 def checked_targets(method: Method, predictions: Ensemble, space: LabelSpace) -> Targets:
     """Build and validate distillation targets. Unnormalized teacher weights are allowed."""
+    import torch  # noqa: PLC0415  # not needed for settings
+
     targets = method.build_targets(predictions, space)
     probs = getattr(targets, "probs", None)
     shape = (predictions.num_samples, predictions.num_classes)
-    if not (isinstance(probs, Tensor) and probs.shape == shape and probs.min() >= 0):
+    if not (isinstance(probs, torch.Tensor) and probs.shape == shape and probs.min() >= 0):
         message = f"$key $value must return `Targets` with a probability tensor of shape {shape}."
         raise ArgumentError(message, key="method", value=method.key)
     return targets
@@ -240,11 +245,15 @@ def checked_targets(method: Method, predictions: Ensemble, space: LabelSpace) ->
 
 def concat_chunks(chunks: Iterable[FloatArray]) -> Tensor:
     """Concatenate arrays along the first axis into one float32 tensor."""
+    import torch  # noqa: PLC0415  # not needed for settings
+
     return torch.from_numpy(np.concatenate([chunk.astype(np.float32) for chunk in chunks]))
 
 
 def cross_entropy(logits: Tensor, probs: Tensor) -> Tensor:
     """Return the mean cross-entropy to the soft labels ``probs``, or 0 for an empty batch."""
+    import torch  # noqa: PLC0415  # not needed for settings
+
     if not len(logits):
         return logits.sum()
-    return functional.cross_entropy(logits, probs.to(logits.dtype))
+    return torch.nn.functional.cross_entropy(logits, probs.to(logits.dtype))

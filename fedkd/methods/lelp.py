@@ -34,7 +34,7 @@ from fedkd.methods.subclass.targets import (
     split_embeddings,
     tempered_subclasses,
 )
-from fedkd.models.subclass_head import OutputLayout
+from fedkd.models.output_layout import OutputLayout
 from fedkd.transport.ground_cost import LabelSpace
 
 SUBCLASS_WEIGHT_GRID = (1.0, 0.3, 0.1, 0.0)

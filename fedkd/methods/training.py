@@ -26,8 +26,9 @@ from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.inputs import ModelInputs, Subset
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import HISTORY_FILE
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.calibration import fold_temperature
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import (

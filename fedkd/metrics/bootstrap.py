@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from scipy import sparse
+import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.calibration import NUM_BINS, PROB_FLOOR
@@ -83,7 +83,7 @@ class BayesianBootstrap:
         shape = (max(int(group.max()) + 1, len(self.cost)), count)
         entries = np.ones(count) if values is None else values
         sums: Float64Array = (
-            sparse.csr_array((entries, (group, np.arange(count))), shape) @ self.weights
+            scipy.sparse.csr_array((entries, (group, np.arange(count))), shape) @ self.weights
         )
         return sums
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
-from scipy import special
+import scipy
 
 CONFIDENCE_LEVEL = 0.95
 NORMAL_QUANTILE = 1.959963984540054  # at (1 + CONFIDENCE_LEVEL) / 2
@@ -71,10 +71,12 @@ class PairedDifference:
         seeds = self.interval.num_seeds
         if not self.interval.half_width:
             return 1.0
-        quantile = special.stdtrit(seeds - 1, (1 + CONFIDENCE_LEVEL) / 2)
-        p = 2 * special.stdtr(seeds - 1, -quantile * mean / self.interval.half_width)
+        quantile = scipy.special.stdtrit(seeds - 1, (1 + CONFIDENCE_LEVEL) / 2)
+        p = 2 * scipy.special.stdtr(seeds - 1, -quantile * mean / self.interval.half_width)
         if self.interval.bootstrap_error:
-            p = max(p, 2 * special.ndtr(-NORMAL_QUANTILE * mean / self.interval.bootstrap_error))
+            p = max(
+                p, 2 * scipy.special.ndtr(-NORMAL_QUANTILE * mean / self.interval.bootstrap_error)
+            )
         return float(p)
 
 
@@ -86,7 +88,7 @@ def confidence_interval(values: Sequence[float]) -> Interval:
         return Interval(mean, None, 1)
     error = float(np.std(np.asarray(values, np.float64), ddof=1)) / math.sqrt(count)
     return Interval(
-        mean, float(special.stdtrit(count - 1, (1 + CONFIDENCE_LEVEL) / 2)) * error, count
+        mean, float(scipy.special.stdtrit(count - 1, (1 + CONFIDENCE_LEVEL) / 2)) * error, count
     )
 
 

@@ -62,16 +62,18 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol, runtime_checkable
 
 from pydantic import Field
-from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.config import BaseConfig, Fraction, PositiveInt
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError
 from fedkd.models.inputs import ModelInputs
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
 
 Epochs = Annotated[int, Field(ge=1, description="Maximum number of training epochs.")]
 LearningRate = Annotated[float, Field(gt=0, description="Learning rate of the AdamW optimizer.")]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array, Int64Array
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 BATCHES_PER_BUCKET = 32
 
@@ -46,6 +47,8 @@ class VectorInputs:
 
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
         """Return the samples at ``indices``, shape (batch_size,), under the key ``vectors``."""
+        import torch  # noqa: PLC0415  # not needed for settings
+
         return {"vectors": torch.from_numpy(self.values[indices])}
 
 

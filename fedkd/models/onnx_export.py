@@ -32,7 +32,8 @@ from fedkd.models.base import (
 )
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.loading import quiet_transformers
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import trainer
 

@@ -13,7 +13,6 @@ import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-import joblib
 import torch
 
 from fedkd._utils.cache.stages import USED_DEVICES
@@ -31,6 +30,8 @@ def num_threads() -> int:
     limit = re.match(r"[1-9]\d*", os.environ.get("OMP_NUM_THREADS", ""))
     if config.threads or config.deterministic:
         return config.threads or 1
+    import joblib  # noqa: PLC0415  # slow to import
+
     cores: int = joblib.cpu_count(only_physical_cores=not limit)
     return min(int(limit[0]), cores) if limit else cores
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from huggingface_hub import ModelCard
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
@@ -123,6 +122,8 @@ def update_readme(
 
     ``sections`` maps titles to text. Existing sections are replaced; new ones precede the license.
     """
+    from huggingface_hub import ModelCard  # noqa: PLC0415  # slow to import
+
     file = folder / README_FILE
     card = ModelCard(file.read_text(encoding="utf-8"), ignore_metadata_errors=True)
     for key, value in front_matter.items():

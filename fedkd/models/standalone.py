@@ -18,8 +18,9 @@ from fedkd.models.features import Head
 from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
+from fedkd.models.output_layout import DEFAULT_LAYOUT
 from fedkd.models.serialization import CARD, METADATA_FILE, ONNX_USAGE, read_metadata, update_readme
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, read_layout
+from fedkd.models.subclass_head import read_layout
 
 _MODULES_FILE = "modules.json"
 _PROMPTS_FILE = "config_sentence_transformers.json"

@@ -16,8 +16,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd.transport._kernels.sinkhorn import solve_compiled
-from fedkd.transport._kernels.stabilized import solve_stabilized
 from fedkd.transport.kernel import GibbsKernel
 
 
@@ -56,6 +54,8 @@ def solve(
         iterations: Maximum number of Sinkhorn iterations.
         tolerance: Convergence threshold on each pair's L1 marginal error.
     """
+    from fedkd.transport._kernels.sinkhorn import solve_compiled  # noqa: PLC0415  # Numba
+
     repeat = len(b) // max(1, len(a))
     if len(gibbs.cost) <= 2 or not len(b):
         return _solve_closed_form(a.repeat_interleave(repeat, 0), b, gibbs)
@@ -172,6 +172,8 @@ def _solve_two_classes(a: Tensor, b: Tensor, cost: Tensor, epsilon: float) -> tu
 def _solve_stable(
     a: Tensor, b: Tensor, gibbs: GibbsKernel, iterations: int, tolerance: float
 ) -> SinkhornOutput:
+    from fedkd.transport._kernels.stabilized import solve_stabilized  # noqa: PLC0415  # Numba
+
     f, g, steps, error = solve_stabilized(
         a, b, gibbs.cost, gibbs.epsilon, iterations=iterations, tolerance=tolerance
     )

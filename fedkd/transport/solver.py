@@ -10,7 +10,6 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.errors import ScenarioError
-from fedkd.transport._kernels.sinkhorn import pad_marginals, total_cost_compiled
 from fedkd.transport.base import Transport
 from fedkd.transport.divergence import SinkhornDivergence
 from fedkd.transport.exact import ExactTransport
@@ -84,6 +83,8 @@ class EntropicTransport(Transport):
         Returns:
             Probabilities of shape (num_samples, num_teachers, width), with width ≥ num_classes.
         """
+        from fedkd.transport._kernels.sinkhorn import pad_marginals  # noqa: PLC0415  # Numba
+
         return pad_marginals(targets, self.gibbs) if self._use_jit(targets) else targets
 
     def total_cost(
@@ -100,6 +101,8 @@ class EntropicTransport(Transport):
         Returns:
             A scalar, differentiable in ``student``.
         """
+        from fedkd.transport._kernels.sinkhorn import total_cost_compiled  # noqa: PLC0415  # Numba
+
         if self._use_jit(student) and len(indices):
             result = total_cost_compiled(
                 student.detach(),

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from scipy.special import rel_entr
+import scipy
 
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.aggregation.means import mixture
@@ -98,7 +98,7 @@ def _compare(probs: FloatArray, targets: FloatArray) -> dict[str, float]:
     """Return the top-1 agreement and the KL divergence in nats."""
     return {
         "agreement": float((probs.argmax(axis=1) == targets.argmax(axis=1)).mean()),
-        "kl": float(rel_entr(targets, probs.clip(PROB_FLOOR)).sum(axis=1).mean()),
+        "kl": float(scipy.special.rel_entr(targets, probs.clip(PROB_FLOOR)).sum(axis=1).mean()),
     }
 
 

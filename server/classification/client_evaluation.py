@@ -11,7 +11,8 @@ from pathlib import Path
 from flwr.app import RecordDict
 
 from fedkd.errors import Notice, QuorumError
-from fedkd.federation.protocol.messages import Metrics, Scalar, parse_metrics
+from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.messages import Metrics, parse_metrics
 from fedkd.federation.protocol.release import check_field
 from fedkd.models.safe_load import architecture_hash
 from fedkd.models.serialization import WEIGHTS_FILE

@@ -10,7 +10,8 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.label_sets import merge_groups
 from fedkd.aggregation.personalized import knowledge_coefficients, mix_predictions, read_predictions
-from fedkd.federation.protocol.messages import Scalar, parse_metrics
+from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.messages import parse_metrics
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.rounds import RoundsConfig

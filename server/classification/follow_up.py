@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from fedkd.federation.protocol.messages import Scalar
+from fedkd.federation.protocol.fields import Scalar
 from fedkd.methods.subclass.query import FollowUpQuery, encode_membership
 
 from ..protocol import accept_metrics, collect_chunks

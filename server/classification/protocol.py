@@ -11,7 +11,8 @@ from flwr.app import RecordDict
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import Notice, ReleaseError
-from fedkd.federation.protocol.messages import Metrics, Scalar, parse_metrics
+from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.messages import Metrics, parse_metrics
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.calibration import PROB_FLOOR

@@ -6,8 +6,8 @@ from dataclasses import replace
 from functools import partial
 
 import numpy as np
+import scipy
 import torch
-from scipy.special import softmax
 
 from fedkd._utils.files import write_array, write_arrays
 from fedkd.app.tasks.classification.prototypes import expected_snr
@@ -77,7 +77,8 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     transfer, test = settings.stores(dispatcher.folder)
     for store in (transfer, test) if settings.evaluate else (transfer,):
         features = public if store is transfer else embed(store.public.inputs)
-        store_aggregate(store, softmax(features @ weight.T + bias, axis=1).astype(np.float32))
+        probs = scipy.special.softmax(features @ weight.T + bias, axis=1)
+        store_aggregate(store, probs.astype(np.float32))
     write_array(transfer.folder / HEAD_FILE, np.column_stack([weight, bias]).astype(np.float32))
     sizes = {AGGREGATE_NAME: sum(sizes[client] for client in total.clients)}
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})

@@ -26,7 +26,7 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import (
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.plan import SecureAggregationPlan
 from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest, session_name
-from fedkd.federation.protocol.messages import Scalar
+from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 

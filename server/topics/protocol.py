@@ -11,7 +11,8 @@ from flwr.app import RecordDict
 
 from fedkd._utils.files import read_arrays
 from fedkd.errors import Notice
-from fedkd.federation.protocol.messages import Metrics, Scalar, parse_metrics
+from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.messages import Metrics, parse_metrics
 from fedkd.federation.releases.topics import TopicOutputs, TopicSummary, WordCounts
 from fedkd.federation.topics.encoding import unpack_words
 from fedkd.federation.topics.metrics import check_evaluation_metrics, check_training_metrics

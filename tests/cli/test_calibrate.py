@@ -16,12 +16,8 @@ from fedkd._utils.files import hash_files, list_files
 from fedkd.app.cli.app import app, main
 from fedkd.errors import DataError
 from fedkd.models.bow.model import BagOfWords
-from fedkd.models.subclass_head import (
-    MarginalizedClassifier,
-    OutputLayout,
-    describe_layout,
-    read_layout,
-)
+from fedkd.models.output_layout import OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier, describe_layout, read_layout
 from fedkd.models.training import trainer
 from tests.errors import raises, run_cli
 from tests.models.conftest import LABELS, make, sentences

@@ -19,7 +19,7 @@ from fedkd.errors import (
     PolicyError,
     ReleaseError,
 )
-from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.topics.data.vocabulary import Vocabulary
 from tests.deploy.federation import init_deployment

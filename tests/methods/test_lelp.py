@@ -15,7 +15,7 @@ from fedkd.methods.base import follow_up_queries
 from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
 from fedkd.methods.spec import MethodSpec
-from fedkd.models.subclass_head import OutputLayout
+from fedkd.models.output_layout import OutputLayout
 from tests.errors import raises
 
 from .follow_ups import write_follow_ups

@@ -17,7 +17,8 @@ from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import Subset
-from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout
+from fedkd.models.output_layout import OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training import trainer
 from fedkd.models.training.calibration import calibrate

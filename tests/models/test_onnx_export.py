@@ -16,7 +16,8 @@ from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.onnx_export import TOLERANCE, export_onnx
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.teachers.base import TeacherContext, query_teacher
 from fedkd.models.teachers.frozen import FrozenTeacher

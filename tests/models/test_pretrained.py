@@ -222,7 +222,7 @@ def test_hub_download_fetches_only_required_files_and_caches_them(
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr(hub, "LARGE_DOWNLOAD_BYTES", 1000)
+    monkeypatch.setattr("fedkd.models.hf.download.LARGE_DOWNLOAD_BYTES", 1000)
     folder = Path(copy_without(tiny_bert, tmp_path / "model"))
     write_json(folder / "1_Pooling" / "config.json", {"pooling_mode": "cls"})
     needed = {file.relative_to(folder).as_posix() for file in folder.rglob("*.*")}

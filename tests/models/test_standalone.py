@@ -20,7 +20,8 @@ from fedkd.models import standalone
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.subclass_head import DEFAULT_LAYOUT, MarginalizedClassifier, OutputLayout
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.topics.model.files import save_topic_model
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.text_encoder import fit_text_encoder

@@ -15,7 +15,7 @@ from fedkd.app.report.sections.subclasses import draw_projection, subclass_secti
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Targets, concat_chunks
 from fedkd.methods.subclass.decoupled import SubclassTargets
-from fedkd.models.subclass_head import OutputLayout
+from fedkd.models.output_layout import OutputLayout
 from server.classification.subclass_view import (
     choose_examples,
     project_samples,

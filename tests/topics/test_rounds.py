@@ -21,10 +21,9 @@ from fedkd.errors import FedkdError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
+from fedkd.federation.protocol.fields import REFUSED, Fields
 from fedkd.federation.protocol.messages import (
-    REFUSED,
     Failure,
-    Fields,
     description_content,
     metrics_content,
     parse_metrics,

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from fedkd.models.subclass_head import OutputLayout
+from fedkd.models.output_layout import OutputLayout
 from fedkd.models.training.subclass_distillation import (
     subclass_auxiliary_loss,
     subclass_training_loss,

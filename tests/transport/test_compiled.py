@@ -60,7 +60,7 @@ def test_compiled_sinkhorn_agrees_with_torch(
     a, b = a / a.sum(dim=1, keepdim=True), b / b.sum(dim=1, keepdim=True)
     gibbs = gibbs_kernel(cost, epsilon)
     fast = solve(a, b, gibbs, iterations=50_000, tolerance=1e-10)
-    monkeypatch.setattr(module, "solve_compiled", solve_in_torch)
+    monkeypatch.setattr("fedkd.transport._kernels.sinkhorn.solve_compiled", solve_in_torch)
     slow = solve(a, b, gibbs, iterations=50_000, tolerance=1e-10)
     assert float(fast.marginal_error.max()) <= 1e-10
     assert int(fast.iterations.sum()) <= int(slow.iterations.sum()) + 10 * len(a)

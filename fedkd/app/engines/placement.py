@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import joblib
 import torch
 
 from fedkd._utils.files import hash_directory
@@ -46,6 +45,8 @@ class Demand(NamedTuple):
 
 def detect_resources() -> MachineResources:
     """Detect the resources available to this process, respecting container CPU limits."""
+    import joblib  # noqa: PLC0415  # slow to import
+
     count = torch.cuda.device_count() if any(Path(file).exists() for file in _GPU_DRIVERS) else 0
     return MachineResources(
         cores=joblib.cpu_count(),

@@ -10,8 +10,7 @@ from functools import cached_property
 from html import escape
 from itertools import groupby
 from pathlib import Path
-
-import pandas as pd
+from typing import TYPE_CHECKING
 
 from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
@@ -28,6 +27,9 @@ from fedkd.errors import DataError, ModelError, Notice, closest, rescope_error_k
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 MAX_WARNINGS = 20
 
@@ -58,6 +60,8 @@ class RunResults:
     @property
     def seed_metrics(self) -> pd.DataFrame:
         """A DataFrame with one row per (model, seed) and one column per metric."""
+        import pandas as pd  # noqa: PLC0415  # slow to import
+
         summary = task_from_results(self.folder).load_metrics(self.folder)
         seeds = {int(seed.root.name) for seed in self.seeds}  # the directory may contain others
         rows = {

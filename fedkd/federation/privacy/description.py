@@ -8,7 +8,7 @@ from typing import Any
 from fedkd.federation.privacy import laplace_threshold
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.mechanisms import MECHANISMS
-from fedkd.federation.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
+from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY
 from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS
 from fedkd.federation.requests import REQUESTS
 

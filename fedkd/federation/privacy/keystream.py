@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+import scipy
 from cryptography.hazmat.primitives.ciphers import Cipher
 from cryptography.hazmat.primitives.ciphers.algorithms import ChaCha20
-from scipy import special
 
 from fedkd._utils.arrays import Float64Array, Int64Array, UInt64Array
 from fedkd._utils.files import write_secret
@@ -69,7 +69,7 @@ class NoiseStream:
 
     def normal(self, shape: tuple[int, ...]) -> Float64Array:
         """Sample standard normal noise by inverse transform sampling."""
-        return np.asarray(special.ndtri(self.uniform(shape)))
+        return np.asarray(scipy.special.ndtri(self.uniform(shape)))
 
     def laplace(self, shape: tuple[int, ...]) -> Float64Array:
         """Sample Laplace noise with scale 1 by inverse transform sampling."""

@@ -10,7 +10,7 @@ import math
 from typing import NamedTuple
 
 import numpy as np
-from scipy.special import softmax
+import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM, scale_to_norm
@@ -140,7 +140,7 @@ def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> F
     """
 
     def centroids(noisy: Float64Array) -> Float64Array:
-        probs = softmax(30 * public @ _normalize(noisy).T, axis=1)
+        probs = scipy.special.softmax(30 * public @ _normalize(noisy).T, axis=1)
         for _ in range(SINKHORN_STEPS):
             probs *= prior / probs.sum(axis=0)
             probs /= probs.sum(axis=1, keepdims=True)

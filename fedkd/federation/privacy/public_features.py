@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import scipy
 import torch
-from scipy import sparse
 from torch import Tensor
 
 from fedkd._utils.arrays import Float32Array
@@ -36,7 +36,7 @@ def latent_basis(features: Tensor, dim: int) -> Tensor:
     if features.is_sparse:
         coo = features.double().coalesce()
         shape = len(coo), coo.shape[1]
-        matrix = sparse.csr_array((coo.values().numpy(), coo.indices().numpy()), shape)
+        matrix = scipy.sparse.csr_array((coo.values().numpy(), coo.indices().numpy()), shape)
         gram = (matrix @ matrix.T).toarray()
     else:
         gram = (features.double() @ features.double().T).numpy()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 
 import numpy as np
@@ -17,6 +16,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from pydantic import TypeAdapter
 
 from fedkd.errors import FedkdError, ReleaseError
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.release import (
     PrivacyCost,
     Release,
@@ -24,16 +24,12 @@ from fedkd.federation.protocol.release import (
     malformed,
 )
 
-Scalar = int | float | str
-Fields = Mapping[str, Scalar]
 Metrics = dict[str, float]
 MAX_ID_LENGTH = 512
 REQUEST = "request"
 REFUSAL = "refusal"
 METRICS = "metrics"
 ROUND = "round_number"  # request field, omitted in the first round
-REFUSED = "refused"  # reply field with the reason for declining co-distillation
-REFUSED_KEY, REFUSED_CODE = "refused_key", "refused_code"
 DESCRIPTION = "description"
 ARRAYS = "release.arrays"
 METADATA = "release.metadata"

@@ -12,7 +12,7 @@ from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.prototypes import SENSITIVITY, Projection, class_sums
 from fedkd.federation.privacy.public_features import frozen_features
-from fedkd.federation.protocol.messages import Fields
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import FRAMING_BYTES, Arrays, Protections
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
 

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import ClassVar
 
 from fedkd.errors import ReleaseError
-from fedkd.federation.protocol.messages import REFUSED, REFUSED_CODE, REFUSED_KEY
+from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY
 from fedkd.federation.releases.base import ANY_PROTECTION, WITHOUT_DP, Declaration, Protection
 from fedkd.federation.releases.predictions import Embeddings, Probabilities
 

@@ -12,7 +12,6 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 import numpy as np
-from sklearn.cluster import KMeans
 
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
 from fedkd._utils.seeds import derive_seed, make_rng
@@ -203,6 +202,8 @@ def kmeans_scores(
     The logits are −d²/2 for the distance d to each center, divided by the mean squared distance to
     the nearest center. Their softmax gives the responsibilities of an isotropic Gaussian mixture.
     """
+    from sklearn.cluster import KMeans  # noqa: PLC0415  # slow to import
+
     seed = int(generator.integers(2**31))
     clusters = KMeans(num_clusters, n_init=KMEANS_N_INIT, random_state=seed)
     clusters.fit(embeddings, sample_weight=weights)

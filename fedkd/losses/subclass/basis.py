@@ -6,8 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 import numpy as np
-from scipy import linalg
-from sklearn.utils.extmath import randomized_svd
+import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ModelError
@@ -69,7 +68,7 @@ def pca_basis(moments: Moments, num_components: int) -> Basis:
     """
     dim = len(moments.mean)
     num_components = min(num_components, dim)
-    values, vectors = linalg.eigh(
+    values, vectors = scipy.linalg.eigh(
         moments.covariance, subset_by_index=(dim - num_components, dim - 1)
     )
     return _from_eigenpairs(moments.mean, values[::-1], vectors[:, ::-1])
@@ -79,6 +78,8 @@ def randomized_pca_basis(
     embeddings: FloatArray, weights: FloatArray, num_components: int, seed: int
 ) -> Basis:
     """Run sample-weighted PCA by randomized SVD, without forming the covariance matrix."""
+    from sklearn.utils.extmath import randomized_svd  # noqa: PLC0415  # slow to import
+
     normalized = np.asarray(weights, np.float64) / (float(weights.sum()) or 1.0)
     mean = normalized @ embeddings
     centered = (embeddings - mean) * np.sqrt(normalized)[:, None]

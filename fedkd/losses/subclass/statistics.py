@@ -6,7 +6,7 @@ import mmap
 from dataclasses import dataclass
 
 import numpy as np
-from scipy import linalg
+import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray
 
@@ -65,7 +65,7 @@ def chunk_moments(chunk: FloatArray, weights: FloatArray) -> Moments:
     shift = mean.astype(rows.dtype)
     centered = (rows - shift) * np.sqrt(weights).astype(rows.dtype)[:, None]
     # The transpose is Fortran-ordered, so BLAS needs no copy. syrk fills only one triangle.
-    upper = (linalg.blas.dsyrk if is_double else linalg.blas.ssyrk)(1.0, centered.T)
+    upper = (scipy.linalg.blas.dsyrk if is_double else scipy.linalg.blas.ssyrk)(1.0, centered.T)
     upper = np.triu(upper).astype(np.float64)
     rounding = mean - shift
     scatter = upper + np.triu(upper, 1).T - weight * np.outer(rounding, rounding)

@@ -10,8 +10,7 @@ from typing import Any
 
 import numpy as np
 import regex
-from scipy import sparse
-from sklearn.feature_extraction import FeatureHasher
+import scipy
 
 from fedkd._utils.arrays import Float32Array, Int32Array
 from fedkd._utils.imports import import_optional
@@ -40,7 +39,7 @@ def as_documents(samples: Sequence[Any]) -> Sequence[str]:
     return [compare_pair(*map(tokenize, pair)) for pair in samples]
 
 
-def count_ngrams(texts: Sequence[str], num_buckets: int) -> sparse.csr_matrix:
+def count_ngrams(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_matrix:
     """Count tokens, prefixes and bigrams, shape (num_texts, num_buckets), with sorted indices.
 
     Recent results are cached because simulated clients all featurize the same transfer set.
@@ -61,12 +60,14 @@ def _ngrams(text: str, bigrams: bool) -> list[str]:
     return [*tokens, *prefixes, *(map(" ".join, pairwise(tokens)) if bigrams else ())]
 
 
-def _count(texts: Sequence[str], num_buckets: int, bigrams: bool = True) -> sparse.csr_matrix:
+def _count(texts: Sequence[str], num_buckets: int, bigrams: bool = True) -> scipy.sparse.csr_matrix:
+    from sklearn.feature_extraction import FeatureHasher  # noqa: PLC0415  # slow to import
+
     if not texts:
-        return sparse.csr_matrix((0, num_buckets))
+        return scipy.sparse.csr_matrix((0, num_buckets))
     hasher = FeatureHasher(num_buckets, input_type="pair", alternate_sign=False, dtype=np.int32)
     pairs = (zip(_ngrams(text, bigrams), repeat(1)) for text in texts)  # faster than strings
-    counts: sparse.csr_matrix = hasher.transform(pairs)
+    counts: scipy.sparse.csr_matrix = hasher.transform(pairs)
     return counts
 
 

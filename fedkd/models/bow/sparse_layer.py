@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import cache
 
 import numpy as np
 import torch
@@ -23,6 +24,7 @@ from fedkd._utils.arrays import Float32Array, Int32Array, check_indices, check_s
 from fedkd._utils.jit import jit_compile
 
 BIAS_FEATURE = 0.1
+_compile_once = cache(jit_compile)  # on first use, so that inference does not import Numba
 
 
 @dataclass
@@ -79,7 +81,7 @@ class SparseEmbeddingBag(nn.Module):
             bags = self._validate(state.bags)
             check_shape("gradient", gradient.shape, (len(bags[2]), len(self.bias)))
             step = np.float32(scale)
-            _subtract_product(self.weight.numpy(), bags, gradient.numpy(), step)
+            _compile_once(_subtract_product)(self.weight.numpy(), bags, gradient.numpy(), step)
             self.bias.sub_(gradient.sum(dim=0), alpha=BIAS_FEATURE**2 * scale)
         state.bags = state.sums = None
 
@@ -95,7 +97,6 @@ class SparseEmbeddingBag(nn.Module):
         return columns, values, offsets
 
 
-@jit_compile
 def _subtract_product(
     weight: Float32Array,
     bags: tuple[Int32Array, Float32Array, Int32Array],

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+import scipy
 import torch
-from scipy import sparse
 from torch import Tensor
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int32Array, Int64Array
@@ -23,7 +23,7 @@ BIGRAM_WEIGHT = 0.5
 class SparseInputs:
     """A sparse feature matrix in compressed sparse row (CSR) format, with one row per sample."""
 
-    matrix: sparse.csr_matrix
+    matrix: scipy.sparse.csr_matrix
     lengths: None = None
 
     def __len__(self) -> int:

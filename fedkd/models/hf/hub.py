@@ -4,20 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from fnmatch import fnmatch
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
-from typing import Any
-
-from httpx import HTTPError
-from huggingface_hub import HfApi, snapshot_download
-from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
-from huggingface_hub.hf_api import RepoFile
-from huggingface_hub.utils.tqdm import tqdm
 
 from fedkd._utils.files import list_files, read_json_or_none
 from fedkd._utils.imports import import_optional
-from fedkd._utils.progress import BAR_DELAY_SECONDS, announce
 from fedkd._utils.remote_files import fetch_input
 from fedkd.errors import ModelError
 
@@ -25,7 +16,6 @@ CONFIG_FILES = ("config.json", "modules.json")
 TOKENIZER_FILES = ("tokenizer.json", "vocab.txt", "vocab.json", "*.model")
 SAFETENSORS_FILES = ("model.safetensors", "model.safetensors.index.json")
 WEIGHTS = (*SAFETENSORS_FILES, "pytorch_model.bin", "pytorch_model.bin.index.json")
-LARGE_DOWNLOAD_BYTES = 10_000_000  # larger downloads are announced to the user
 _ONNX_AUXILIARY_FILES = (
     *("config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"),
     *("added_tokens.json", "vocab.txt", "vocab.json", "merges.txt", "spiece.model", "spm.model"),
@@ -126,11 +116,15 @@ def download_model(name: str, revision: str | None = None) -> Path:
     Raises:
         ModelError: If the model is missing or private, or the Hub is unreachable.
     """
+    from huggingface_hub.errors import HFValidationError  # noqa: PLC0415  # slow to import
+
+    from fedkd.models.hf.download import fetch_snapshot  # noqa: PLC0415  # slow to import
+
     try:
         for weights in ("*.safetensors", "*_model*.bin"):  # pickles only as a last resort
-            if any(_fetch(name, revision, [*_SMALL_FILES, weights], "*/*").glob(weights)):
+            if any(fetch_snapshot(name, revision, [*_SMALL_FILES, weights], "*/*").glob(weights)):
                 break
-        return _fetch(name, revision, ["[0-9]*_*/*"])  # modules such as 1_Pooling
+        return fetch_snapshot(name, revision, ["[0-9]*_*/*"])  # modules such as 1_Pooling
     except (OSError, ValueError) as error:
         response = getattr(error.__cause__ or error, "response", None)
         refused = response is not None and response.status_code in (401, 403, 404)
@@ -148,35 +142,3 @@ def model_load_error(name: str, reason: str, *, code: str) -> ModelError:
         hint = f"To use a copy, run `hf download {name} --local-dir model` and name './model'."
     message = f"Cannot load the model $value given by $key: {reason}."
     return ModelError(message, key="model.name", value=name, hint=hint, code=code)
-
-
-class DelayedProgressBar(tqdm):
-    """A download progress bar that only appears after a delay."""
-
-    def __init__(self, *arguments: Any, **settings: Any) -> None:
-        settings = {"delay": BAR_DELAY_SECONDS} | settings
-        super().__init__(*arguments, **settings)  # type: ignore[no-untyped-call]  # untyped in tqdm
-
-
-def _fetch(name: str, revision: str | None, allow: list[str], ignore: str | None = None) -> Path:
-    files: Any = {"revision": revision, "allow_patterns": allow, "ignore_patterns": ignore}
-    fetch = partial(snapshot_download, name, **files, tqdm_class=DelayedProgressBar)
-    try:
-        cached = fetch(local_files_only=True)
-    except LocalEntryNotFoundError:
-        _announce(name, allow)
-        return Path(fetch())
-    try:
-        return Path(fetch())
-    except HfHubHTTPError:  # fall back to the cached copy during a Hub outage
-        return Path(cached)
-
-
-def _announce(name: str, patterns: list[str]) -> None:
-    """Announce a large download. Errors are ignored because the download will report them."""
-    with suppress(OSError, HTTPError):
-        files = [entry for entry in HfApi().list_repo_tree(name) if isinstance(entry, RepoFile)]
-        wanted = [file for file in files if any(fnmatch(file.path, glob) for glob in patterns)]
-        size = sum(file.size for file in wanted)
-        if size >= LARGE_DOWNLOAD_BYTES:
-            announce(f"Downloading {name} from the Hugging Face Hub: {size / 1e6:.0f} MB")

@@ -6,7 +6,6 @@ from typing import Any, Self
 
 import numpy as np
 from pydantic import BaseModel
-from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.imports import import_optional
@@ -51,6 +50,8 @@ class TableEncoder(BaseModel, frozen=True):
     @classmethod
     def fit(cls, rows: TableRows) -> Self:
         """Compute the statistics. The rows must be public, since every model saves them."""
+        from sklearn.preprocessing import StandardScaler  # noqa: PLC0415  # slow to import
+
         state: dict[str, Any] = {"columns": rows.columns, "categories": {}}
         for name, cells in zip(rows.categorical, rows.categories.T, strict=True):
             values, counts = np.unique(cells, return_counts=True)
@@ -79,6 +80,8 @@ class TableEncoder(BaseModel, frozen=True):
 
     def transform(self, samples: Any) -> Float32Array:
         """Encode table rows, a DataFrame or an array as features, shape (num_samples, dim)."""
+        from sklearn.preprocessing import OneHotEncoder  # noqa: PLC0415  # slow to import
+
         rows: Any = self.spec.read(samples, "inputs")
         z = ((rows.numbers - self.mean) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
         parts = [np.arcsinh(np.nan_to_num(z)), np.isnan(z[:, self.incomplete])]

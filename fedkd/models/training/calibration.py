@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 import numpy as np
+import scipy
 import torch
-from scipy.optimize import minimize_scalar
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array, Int64Array, softmax
@@ -49,7 +49,7 @@ def estimate_temperature(probs: Float64Array, label: Int64Array) -> float:
         return float(nll + (log_temperature / LOG_TEMPERATURE_STD) ** 2 / 2)
 
     bounds = (np.log(MIN_TEMPERATURE), np.log(MAX_TEMPERATURE))
-    return float(np.exp(minimize_scalar(loss, bounds=bounds, method="bounded").x))
+    return float(np.exp(scipy.optimize.minimize_scalar(loss, bounds=bounds, method="bounded").x))
 
 
 def calibrate(

@@ -13,7 +13,8 @@ from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.inputs import ModelInputs
-from fedkd.models.subclass_head import MarginalizedClassifier, OutputLayout
+from fedkd.models.output_layout import OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.trainer import LossFunction, hard_label_loss, predict_proba
 
 MIN_VARIANCE = 1e-12

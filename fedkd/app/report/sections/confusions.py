@@ -6,9 +6,8 @@ from collections.abc import Mapping
 from functools import partial
 
 import numpy as np
-from sklearn.metrics import confusion_matrix
-from sklearn.preprocessing import normalize
 
+from fedkd._utils.arrays import Int64Array
 from fedkd.app.report.formatting import format_number
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import Predictions
@@ -24,13 +23,15 @@ def confusion_section(predictions: Mapping[str, Predictions], labels: LabelSpace
     """Render the report's confusion matrices, skipping temperature-scaled copies of a baseline."""
     render = partial(render_template, "sections/confusions.html", labels=labels)
     counts = {
-        name: confusion_matrix(p.y_true, p.probs.argmax(axis=1), labels=range(p.probs.shape[1]))
+        name: _count_pairs(p)
         for name, p in predictions.items()
         if not name.startswith(CONTROL_PREFIX)
     }
     if not counts or labels is None:
         return render(missing="labels.json" if counts else "predictions.npz")
-    rates = {name: normalize(count, "l1") for name, count in counts.items()}
+    rates = {
+        name: count / count.sum(axis=1, keepdims=True).clip(min=1) for name, count in counts.items()
+    }
     if len(labels.names) <= MAX_MATRIX_CLASSES:
         max_cost = max((rate * labels.cost.T).max() for rate in rates.values()) or 1.0
         return render(rates=rates, max_cost=max_cost)
@@ -48,3 +49,10 @@ def confusion_section(predictions: Mapping[str, Predictions], labels: LabelSpace
         if total[true, predicted] > 0
     ]
     return render(pairs=pairs, models=models)
+
+
+def _count_pairs(predictions: Predictions) -> Int64Array:
+    """Count samples by true and predicted class, shape (num_classes, num_classes)."""
+    counts = np.zeros((predictions.probs.shape[1],) * 2, np.int64)
+    np.add.at(counts, (predictions.y_true, predictions.probs.argmax(axis=1)), 1)
+    return counts

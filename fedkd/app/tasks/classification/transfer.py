@@ -8,7 +8,6 @@ from typing import TypeVar
 
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.domain_shift import domain_auc
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.transfer import held_out_start
@@ -91,7 +90,11 @@ def _has_cheap_queries(scenario: Scenario) -> bool:
 
 def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterator[str]:
     """Warn if a separate transfer set is unlike the test texts. Both are public."""
-    auc = domain_auc(transfer.as_text(), test.as_text()) if scenario.data.transfer.source else 0.5
+    if not scenario.data.transfer.source:
+        return
+    from fedkd.data.domain_shift import domain_auc  # noqa: PLC0415  # imports scikit-learn
+
+    auc = domain_auc(transfer.as_text(), test.as_text())
     if auc > OFF_DOMAIN_AUC:
         advice = "Add in-domain or more varied texts to `data.transfer.source`"
         if "bow" in {scenario.student.model, *_teacher_models(scenario)}:

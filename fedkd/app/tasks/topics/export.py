@@ -16,7 +16,7 @@ from fedkd.app.report.parts import render_template
 from fedkd.models.base import CLASS_NAMES_KEY, ExportSpec
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.onnx_export import ExportResult, build_graph, check_export_target, check_outputs
-from fedkd.models.subclass_head import DEFAULT_LAYOUT
+from fedkd.models.output_layout import DEFAULT_LAYOUT
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.model.predict import TopicPredictor, load_predictor
 

@@ -54,7 +54,6 @@ from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.federation.releases.base import Protection
 from fedkd.models import Classifier, is_trainable, parse_model
 from fedkd.models.spec import ModelSpec
-from fedkd.models.training import trainer
 
 PrivacyUnit = Literal["record", "client"]
 
@@ -216,6 +215,8 @@ class Mechanism(BaseConfig):
 
     def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
         """Return the indices of the private samples used only for early stopping."""
+        from fedkd.models.training import trainer  # noqa: PLC0415  # imports PyTorch
+
         if not is_trainable(setup.model.model):
             return np.empty(0, np.int64)
         model = parse_model(setup.model, "teacher")
