@@ -285,7 +285,9 @@ class ClassifierClient:
         client, config = self.client, self.client.config
         data, public = client.load_private_data("private"), client.public_inputs("transfer")
         label = np.asarray(data["label"], np.int64)
-        setup = replace(client.teacher_setup, init_from=pretrain(client))
+        setup = replace(
+            client.teacher_setup, init_from=pretrain(client), groups=data.get("group", ())
+        )
         if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
             return {"num_samples": len(label)}
         model, num_classes = parse_teacher(config.teacher, "teacher"), len(config.class_names)
@@ -312,6 +314,7 @@ class ClassifierClient:
             fit = partial(
                 trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
             )
+            fit = partial(fit, groups=setup.groups)
             history = fit(model)
             is_small = history.num_val <= trainer.MIN_VALIDATION_SAMPLES
             if is_small and not history.best_epoch and setup.init_from is None:

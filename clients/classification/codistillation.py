@@ -113,7 +113,8 @@ def train_on_consensus(
     if client.last_trained.round != client.round:  # private_training = "first-round"
         return teacher
     data = client.load_private_data("private")
-    label, setup = np.asarray(data["label"], np.int64), client.teacher_setup
+    label = np.asarray(data["label"], np.int64)
+    setup = replace(client.teacher_setup, groups=data.get("group", ()))
     if mechanism.trains_teacher:
         init_dir = client.round_dir / "digested"
         teacher.save(init_dir, config.class_names)
@@ -122,7 +123,9 @@ def train_on_consensus(
         return None
     # FedMD's revisit phase. It reuses the validation split of the first training.
     settings = _with_epochs(model, rounds.revisit_epochs)
-    train, validation = trainer.train_val_split(len(label), model.validation_fraction, setup.seed)
+    train, validation = trainer.train_val_split(
+        len(label), model.validation_fraction, setup.seed, setup.groups
+    )
     inputs = trainer.as_inputs(teacher, data["inputs"])
     full_loss = trainer.hard_label_loss(label)
     val_loss = partial(trainer.mean_loss, teacher, inputs, full_loss, validation)
@@ -140,7 +143,8 @@ def select_personalized_model(client: Client) -> None:
     """
     last, chosen = client.at_round(client.round - 1), client.round
     data, mechanism = client.load_private_data("private"), get_mechanism(client.policy)
-    validation = mechanism.validation_indices(client.teacher_setup, data["inputs"])
+    setup = replace(client.teacher_setup, groups=data.get("group", ()))
+    validation = mechanism.validation_indices(setup, data["inputs"])
     if len(validation):
         inputs, label = data["inputs"][validation], np.array(data["label"])[validation]
         with single_thread():

@@ -13,7 +13,6 @@ from typing import Any
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import Samples
-from fedkd.data.transfer import exclude_samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.client_config import LABELED_FILE
@@ -37,9 +36,10 @@ def pretrain(client: Client) -> Path | None:
         return None
     config, folder = client.config, client.folder / PRETRAINED_DIR
     uses_dp = get_mechanism(client.policy).trains_teacher
-    excluded = () if uses_dp else client.load_private_data("test")["inputs"].duplicate_keys()
     labeled = Samples.of(**load_dataset(client.public_folder / LABELED_FILE))
-    if not (labeled := exclude_samples(labeled, set(excluded))):
+    if not uses_dp:
+        labeled = labeled.without(Samples.of(client.load_private_data("test")["inputs"]))
+    if not labeled:
         return None
     public = client.public_inputs("transfer")
     model = parse_model(config.teacher, "teacher")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -43,8 +44,9 @@ def probe_odds(folder: Path, inputs: Sequence[Any]) -> Float64Array:
 def validation_indices(folder: Path) -> Int64Array:
     """Return the indices of a client's private samples that were used only for early stopping."""
     client = load_latest_client(folder)
-    inputs = client.load_private_data("private")["inputs"]
-    return get_mechanism(client.policy).validation_indices(client.teacher_setup, inputs)
+    data = client.load_private_data("private")
+    setup = replace(client.teacher_setup, groups=data.get("group", ()))
+    return get_mechanism(client.policy).validation_indices(setup, data["inputs"])
 
 
 def few_shot_indices(folder: Path) -> Int64Array:

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, FiniteFloat, model_validator
 
 from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
 from fedkd.data.label_sets import LabelName, LabelSetConfig
 from fedkd.errors import ScenarioError
 from fedkd.transport.ground_cost import Geometry
+
+
+def _check_edges(edges: tuple[float, ...]) -> tuple[float, ...]:
+    if len(edges) < 3 or any(low >= high for low, high in pairwise(edges)):
+        raise ValueError("must be three or more increasing numbers")
+    return edges
+
+
+BinEdges = Annotated[tuple[FiniteFloat, ...], AfterValidator(_check_edges)]
 
 
 class TransferConfig(BaseConfig):
@@ -62,6 +72,11 @@ class ReaderConfig(BaseConfig):
     )
     text_column: str = Field("text", description="Name of the text column.")
     label_column: str = Field("label", description="Name of the label column.")
+    group_column: str | None = Field(
+        None,
+        description="Column that identifies a person with several rows, such as a patient ID. A "
+        "group stays in one split and one client, and the column is never an input.",
+    )
     delimiter: Annotated[str, Field(min_length=1, max_length=1)] | None = Field(
         None, description="CSV delimiter. Detected from the header by default."
     )
@@ -135,6 +150,11 @@ class LabelsConfig(BaseConfig):
         "or the distance between `values` (ordinal), `coordinates`, `values` combined with class "
         "identity (hybrid) or class name embeddings (embedding).",
     )
+    bins: BinEdges | None = Field(
+        None,
+        description="Bin edges of a continuous target. The bins become classes with an ordinal "
+        "ground cost, and their `values`, by default the midpoints, give the expected value.",
+    )
     values: dict[str, float] | tuple[float, ...] | None = Field(
         None,
         description="Numeric value of each class by name, for the ordinal and hybrid geometries. A "
@@ -162,3 +182,21 @@ class LabelsConfig(BaseConfig):
         description="Mapping from old to new class names. Classes given the same name are merged.",
     )
     override: tuple[LabelSetConfig, ...] = ()
+
+    @model_validator(mode="before")
+    @classmethod
+    def _order_bins(cls, table: Any) -> Any:
+        has_bins = isinstance(table, Mapping) and table.get("bins")
+        return {"geometry": "ordinal", **table} if has_bins else table
+
+    @model_validator(mode="after")
+    def _check_bins(self) -> Self:
+        keys = [key for key in ("keep", "rename", "coordinates") if getattr(self, key)]
+        if self.geometry in ("coordinates", "embedding"):
+            keys.append("geometry")
+        if self.bins and keys:
+            message = "$key cannot be $value, since `labels.bins` defines and places the classes."
+            raise ScenarioError(
+                message, key=keys[0], value=getattr(self, keys[0]), hint="Remove the key."
+            )
+        return self

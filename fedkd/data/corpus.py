@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd.data import quality_checks
 from fedkd.data.class_names import (
     filter_class_names,
@@ -18,6 +19,7 @@ from fedkd.data.class_names import (
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.records import encode_groups
 from fedkd.data.samples import (
     Samples,
     concat_datasets,
@@ -74,7 +76,7 @@ def load_corpus(
         ScenarioError: If class positions are given as a list, but the classes have no order.
     """
     domain = None if data.domain_column == "source" else data.domain_column
-    columns = ColumnNames.of(data, domain=domain)
+    columns = ColumnNames.of(data, domain=domain, bins=labels_config.bins)
     transfer_split = "train" if data.transfer.source else data.transfer.from_
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
     sources = [
@@ -112,9 +114,10 @@ def load_corpus(
                 value=data.context_turns,
                 hint="Provide a test file, since a random split would break up dialogues.",
             )
-        parts.append(
-            datasets if "test" in datasets else _train_test_split(datasets, data.test_size, seed)
-        )
+        if data.group_column and "test" in datasets:
+            _check_disjoint_groups(datasets, source, data.group_column)
+        parts.append(datasets)
+    parts = _add_test_splits(parts, data.test_size, seed)
     if labels_config.keep is None:
         _check_test_labels(renamed)
     splits = {
@@ -148,10 +151,12 @@ def load_unlabeled(
     warnings: list[str] = []
     for resolved in resolve_sources(source):
         text = "text" if resolved.has_default_columns else data.text_column
-        content = read_source(resolved, ColumnNames.of(data, text=text, label=None), ("train",))
+        columns = ColumnNames.of(data, text=text, label=None, group_required=not data.labeled)
+        content = read_source(resolved, columns, ("train",))
         table = content.tables["train"]
         spec = spec or _input_spec(table.inputs, data)
-        parts.append(Samples.of(spec.conform(table.inputs, table.origin)))
+        samples = Samples.of(spec.conform(table.inputs, table.origin), group=table.group)
+        parts.append(samples.with_record_keys())
         warnings += [*content.warnings, *quality_checks.find_missing_value_markers([content])]
     return concat_datasets(parts), tuple(warnings)
 
@@ -188,7 +193,9 @@ def load_labeled(
         ("text", "label") if resolved.has_default_columns else (data.text_column, data.label_column)
     )
     domain = data.domain_column if domains and data.domain_column != "source" else None
-    columns = ColumnNames.of(data, text=text, label=label, domain=domain)
+    columns = ColumnNames.of(
+        data, text=text, label=label, domain=domain, group_required=False, bins=labels_config.bins
+    )
     content = read_source(resolved, columns, ("train",))
     renamed = rename_classes(content, labels_config.rename)
     unknown = set(renamed.tables["train"].label or ()) - set(names)
@@ -230,7 +237,9 @@ def _to_datasets(
     for split, table in source.tables.items():
         label = np.array([index.get(name, -1) for name in table.label or ()], np.int64)
         domain = (source.name,) * len(label) if data.domain_column == "source" else table.domain
-        splits[split] = Samples(spec.conform(table.inputs, table.origin), label, domain)
+        inputs = spec.conform(table.inputs, table.origin)
+        samples = Samples(inputs, label, domain, table.group, target=table.target)
+        splits[split] = samples.with_record_keys()
         if count := int((label < 0).sum()):
             splits[split] = splits[split].select(np.flatnonzero(label >= 0))
             others = format_truncated([name for name in source.classes if name not in names])
@@ -239,32 +248,57 @@ def _to_datasets(
     return splits, warnings
 
 
-def _train_test_split(
-    splits: dict[str, Samples], test_size: float, seed: int
-) -> dict[str, Samples]:
-    """Create a stratified test split from the training set, selecting samples by content hash.
+def _add_test_splits(
+    sources: Sequence[dict[str, Samples]], test_size: float, seed: int
+) -> list[dict[str, Samples]]:
+    """Hold out a stratified test split of each source that has none, by hashes of its content.
 
-    Samples with the same duplicate key stay together to prevent leakage. Such a group is
-    stratified by its smallest label.
+    A person's rows, or without groups the copies of a record, stay together to prevent leakage.
+    A person who occurs in several sources is in the same split in all of them.
     """
-    train = splits["train"]
-    groups: dict[str, int] = {}
-    group = np.array(
-        [groups.setdefault(k, len(groups)) for k in train.inputs.duplicate_keys()], int
-    )
-    labels = np.full(len(groups), train.label.max(initial=0))
-    held_out = np.zeros(len(groups), bool)
-    np.minimum.at(labels, group, train.label)
-    order = np.argsort(hash_texts(groups, seed, "test"))
-    strata = [order[labels[order] == label] for label in np.unique(labels)]
-    quotas = largest_remainder(round(test_size * len(groups)), list(map(len, strata)))
+    known: dict[str, bool] = {}  # whether each person is tested
+    for splits in (splits for splits in sources if "test" in splits):
+        known |= dict.fromkeys(splits["train"].group, False)
+        known |= dict.fromkeys(splits["test"].group, True)
+    results = []
+    for splits in sources:
+        if "test" in splits:
+            results.append(splits)
+            continue
+        train = splits["train"]
+        is_test = _hold_out(train.group or train.record_keys, train.label, test_size, seed)
+        for row, person in enumerate(train.group):
+            is_test[row] = known.setdefault(person, is_test[row])
+        train, test = (train.select(np.flatnonzero(rows)) for rows in (~is_test, is_test))
+        results.append(splits | {"train": train, "test": test})
+    return results
+
+
+def _hold_out(keys: Sequence[str], label: Int64Array, fraction: float, seed: int) -> BoolArray:
+    """Mark the samples of a fraction of the keys, each stratified by its smallest label."""
+    distinct = list(dict.fromkeys(keys))
+    group = encode_groups(keys)
+    labels = np.full(len(distinct), label.max(initial=0))
+    held_out = np.zeros(len(distinct), bool)
+    np.minimum.at(labels, group, label)
+    order = np.argsort(hash_texts(distinct, seed, "test"))
+    strata = [order[labels[order] == value] for value in np.unique(labels)]
+    quotas = largest_remainder(round(fraction * len(distinct)), list(map(len, strata)))
     for members, quota in zip(strata, quotas, strict=True):
         held_out[members[:-1][:quota]] = True  # keep one group for training
-    is_test = held_out[group]
-    return splits | {
-        "train": train.select(np.flatnonzero(~is_test)),
-        "test": train.select(np.flatnonzero(is_test)),
-    }
+    return held_out[group]
+
+
+def _check_disjoint_groups(splits: dict[str, Samples], source: Source, column: str) -> None:
+    if shared := set(splits["train"].group) & set(splits["test"].group):
+        raise DataError(
+            f"{len(shared)} IDs in the column $value of {source.tables['test'].origin} also occur "
+            f"in {source.tables['train'].origin}, so the test set is not independent.",
+            key="data.group_column",
+            value=column,
+            code="groups_in_both_splits",
+            hint="Combine the files into one, which fedkd then splits by group.",
+        )
 
 
 def _check_test_labels(sources: Sequence[Source]) -> None:
@@ -288,7 +322,8 @@ def _check_no_split_is_empty(
     if not len(splits["train"]) or (data.test_size and not len(splits["test"])):
         empty = "train" if not len(splits["train"]) else "test"
         samples = concat_datasets(splits[name] for name in ("train", "test"))
-        num_distinct = len(set(samples.inputs.content_keys()))
+        num_distinct = len(set(samples.group or samples.inputs.content_keys()))
+        unit = "groups" if samples.group else "inputs"
         num_classes = len(np.unique(samples.label))
         if empty == "test" and round(data.test_size * num_distinct) == 0 < round(
             0.2 * num_distinct
@@ -297,7 +332,7 @@ def _check_no_split_is_empty(
             raise DataError(message, key="data.test_size", value=data.test_size, hint="Try 0.2.")
         raise DataError(
             f"The {empty} split of $key is empty: the dataset has {len(samples)} samples with "
-            f"{num_distinct} distinct inputs and {num_classes} classes.",
+            f"{num_distinct} distinct {unit} and {num_classes} classes.",
             key="data.source",
             value=data.source,
             hint="Use a larger dataset, or check `data.text_column` and `data.label_column`.",

@@ -20,7 +20,7 @@ from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
-from fedkd.data.transfer import duplicate_keys, split_transfer_set
+from fedkd.data.transfer import split_transfer_set
 from fedkd.errors import DataError, Notice, rescope_error_key
 
 
@@ -160,6 +160,7 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
             warnings.append(Notice(message, code="empty_domains", domains=empty))
     warnings += _find_unassigned(partitions, private, test)
     warnings += _find_test_overlap(private, test)
+    warnings += _find_shared_groups(datasets, data.group_column)
     warnings += _find_degenerate_clients(datasets, len(corpus.class_names))
     if server_data is not None:
         warnings += find_server_only_classes(
@@ -209,10 +210,21 @@ def _find_unassigned(
 
 
 def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
-    private_keys = duplicate_keys(private)
-    count = sum(key in private_keys for key in test.inputs.duplicate_keys())
+    count = int(test.overlaps(private).sum())
     message = f"{count} test samples also occur in the clients' training data."
     return [Notice(message, code="train_test_overlap", count=count)] if count else []
+
+
+def _find_shared_groups(clients: tuple[ClientDataset, ...], column: str | None) -> list[str]:
+    """Warn about IDs at several sites, which keep their own rows in a natural partition."""
+    owners = Counter(group for client in clients for group in set(client.train.group))
+    count = sum(num_clients > 1 for num_clients in owners.values())
+    message = (
+        f"{count} IDs in the column {column!r} occur at several clients. Each ID stays in one "
+        "split, but a person at several sites is trained on, and spends privacy budget, at each. "
+        "If the sites number their people independently, prefix the IDs with the site."
+    )
+    return [Notice(message, code="groups_at_several_clients", count=count)] if count else []
 
 
 def _find_degenerate_clients(clients: tuple[ClientDataset, ...], num_classes: int) -> list[str]:

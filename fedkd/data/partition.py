@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 
 import numpy as np
@@ -14,6 +14,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import truncate_name
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.partitioners import partition_indices
+from fedkd.data.records import encode_groups
 from fedkd.data.samples import Samples, hash_order, largest_remainder, unknown_name_error
 from fedkd.errors import DataError
 
@@ -36,6 +37,7 @@ def partition(
 
     The result depends on sample content and the seed, but not on the order of samples, sources or
     ``clients.names``. Each client's test set follows the distribution of its training set.
+    A group goes to one client, unless its rows have different domains in a partition by domain.
 
     Args:
         private: The training samples that belong to clients.
@@ -49,8 +51,37 @@ def partition(
     Raises:
         DataError: If a client would have no training samples, or a domain is missing.
     """
+    if not private.group:
+        return _partition_samples(private, test, clients, seed, "samples")
+    by_domain = clients.partition.by in ("domain", "source")
+    people, person = _one_per_group(private, seed, by_domain=by_domain)
+    test_people, test_person = _one_per_group(test, seed, by_domain=by_domain)
+    return tuple(
+        ClientPartition(
+            part.name,
+            np.flatnonzero(np.isin(person, part.train)),
+            np.flatnonzero(np.isin(test_person, part.test)),
+        )
+        for part in _partition_samples(people, test_people, clients, seed, "groups")
+    )
+
+
+def _one_per_group(samples: Samples, seed: int, *, by_domain: bool) -> tuple[Samples, Int64Array]:
+    """Return a random sample of each group, and each sample's index into these."""
+    keys = samples.group
+    if by_domain:
+        keys = tuple(map(repr, zip(samples.group, samples.domain, strict=True)))
+    codes = encode_groups(keys)
+    order = hash_order(samples, seed, "representative")
+    chosen = order[np.unique(codes[order], return_index=True)[1]]
+    return replace(samples, record=keys).select(chosen), codes
+
+
+def _partition_samples(
+    private: Samples, test: Samples, clients: ClientsConfig, seed: int, unit: str
+) -> tuple[ClientPartition, ...]:
     if clients.count > len(private):
-        message = f"$key is $value, but there are only {len(private)} private samples."
+        message = f"$key is $value, but there are only {len(private)} private {unit}."
         hint = "Use fewer clients, or lower `data.transfer.max_samples`."
         raise DataError(message, key="clients.count", value=clients.count, hint=hint)
     if clients.partition.by in ("domain", "source"):

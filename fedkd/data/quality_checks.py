@@ -14,6 +14,7 @@ from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
 from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 
 _RARE_CLASS_SIZE = 3
@@ -132,13 +133,25 @@ def find_unused_splits(
 
 def find_duplicates(train: Samples) -> list[str]:
     """Warn if many training samples are duplicated or have conflicting labels."""
+    keys = train.inputs.content_keys()
+    warnings: list[str] = []
+    if isinstance(train.inputs, TableRows):
+        if train.group:
+            return []  # The groups tell whose rows are equal.
+        count = len(set(train.record_keys)) - len(set(keys))
+        keys = train.record_keys
+        if count > _MAX_DUPLICATE_RATE * len(train):
+            message = (
+                f"{count} of {len(train)} training rows equal another row. With so few possible "
+                "rows, they count as different people. If they are not, set `data.group_column`."
+            )
+            warnings.append(Notice(message, code="equal_rows", count=count))
     labels: dict[str, int] = {}
     conflicting = {
         text
-        for text, label in zip(train.inputs.content_keys(), train.label.tolist(), strict=True)
+        for text, label in zip(keys, train.label.tolist(), strict=True)
         if labels.setdefault(text, label) != label
     }
-    warnings: list[str] = []
     count = len(train) - len(labels)
     if count > _MAX_DUPLICATE_RATE * len(train):
         message = (

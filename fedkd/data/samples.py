@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed
+from fedkd.data.records import record_keys
 from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
+from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, closest
 
 MAX_LISTED = 10
@@ -28,11 +30,18 @@ class Samples:
         inputs: The texts, table rows, images or other inputs.
         label: Class indices, or -1 for unlabeled samples, shape (num_samples,).
         domain: Domain of each sample, or "" if the source has no domains.
+        group: ID of each sample's person, or empty without a group column.
+        record: Each sample's :func:`~fedkd.data.records.record_keys` within its file. If empty,
+            the keys are derived from these samples alone.
+        target: The unbinned values of a continuous target, shape (num_samples,).
     """
 
     inputs: Inputs
     label: Int64Array
     domain: tuple[str, ...]
+    group: tuple[str, ...] = ()
+    record: tuple[str, ...] = ()
+    target: Float64Array | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "inputs", to_inputs(self.inputs))
@@ -41,39 +50,92 @@ class Samples:
         return len(self.label)
 
     @classmethod
-    def of(cls, inputs: Inputs, label: Int64Array | Sequence[int] | None = None) -> Samples:
+    def of(
+        cls,
+        inputs: Inputs,
+        label: Int64Array | Sequence[int] | None = None,
+        group: Sequence[str] = (),
+    ) -> Samples:
         """Create samples without domains and, by default, without labels.
 
         Args:
             inputs: The unlabeled samples.
             label: Their class indices, shape (num_samples,). The default is -1, meaning unlabeled.
+            group: The ID of each sample's person, if known.
         """
         labels = np.asarray([-1] * len(inputs) if label is None else label, np.int64)
-        return cls(inputs, labels, ("",) * len(inputs))
+        return cls(inputs, labels, ("",) * len(inputs), tuple(group))
 
     @property
     def text(self) -> tuple[str, ...]:
         """The samples as text, or () if they are not language."""
         return tuple(self.inputs.as_text())
 
-    def write(self, path: Path) -> None:
-        """Save the inputs and labels for :func:`fedkd.data.types.storage.load_dataset`."""
-        write_dataset(path, self.inputs, label=self.label.tolist())
+    @property
+    def record_keys(self) -> tuple[str, ...]:
+        """A key per sample that is equal only for copies of one record."""
+        return self.record or record_keys(self.inputs)
+
+    def with_record_keys(self) -> Samples:
+        """Fix the record keys of a whole file, so that they remain comparable between subsets."""
+        order = np.lexsort((np.array(self.domain, str), self.label))
+        return replace(self, record=record_keys(self.inputs, order))
+
+    def overlaps(self, other: Samples) -> BoolArray:
+        """Mark the samples that share a record or a person with ``other``, shape (num_samples,).
+
+        If both have groups, equal table rows of different people do not count.
+        """
+        shared = np.zeros(len(self), bool)
+        have_groups = bool(self.group and other.group)
+        if have_groups:
+            shared |= _isin(self.group, other.group)
+        if not (have_groups and isinstance(self.inputs, TableRows)):
+            shared |= _isin(self.record_keys, other.record_keys)
+        return shared
+
+    def without(self, other: Samples) -> Samples:
+        """Drop the samples that share a record or a person with ``other``."""
+        return self.select(np.flatnonzero(~self.overlaps(other)))
+
+    def write(self, path: Path, keys: Sequence[str] | None = None) -> None:
+        """Save the inputs, labels and groups for :func:`fedkd.data.types.storage.load_dataset`.
+
+        Args:
+            path: The file of rows.
+            keys: One string per sample to store instead of its content key.
+        """
+        groups = {"group": self.group} if self.group else {}
+        write_dataset(path, self.inputs, keys, label=self.label.tolist(), **groups)
 
     def select(self, indices: Int64Array | Sequence[int]) -> Samples:
         """Return the samples at ``indices``, shape (num_selected,), in that order."""
         rows = np.asarray(indices, dtype=np.int64)
-        domain = tuple([self.domain[row] for row in rows.tolist()])
-        return Samples(self.inputs[rows], self.label[rows], domain)
+        domain, group, record = (
+            tuple([column[row] for row in rows.tolist()]) if column else ()
+            for column in (self.domain, self.group, self.record)
+        )
+        target = None if self.target is None else self.target[rows]
+        return Samples(self.inputs[rows], self.label[rows], domain, group, record, target)
+
+
+def _isin(keys: Sequence[str], others: Sequence[str]) -> BoolArray:
+    return np.fromiter(map(set(others).__contains__, keys), bool, len(keys))
 
 
 def concat_datasets(parts: Iterable[Samples]) -> Samples:
-    """Concatenate datasets in order."""
+    """Concatenate datasets in order. If only some have groups, the others get the group ""."""
     parts = tuple(parts)
+    groups = (part.group or ("",) * len(part) for part in parts)
+    records = (part.record_keys for part in parts)
+    targets = [part.target for part in parts if part.target is not None]
     return Samples(
         concat_inputs(part.inputs for part in parts),
         np.concatenate([part.label for part in parts] or [np.empty(0, np.int64)]),
         tuple(chain.from_iterable(part.domain for part in parts)),
+        tuple(chain.from_iterable(groups)) if any(part.group for part in parts) else (),
+        tuple(chain.from_iterable(records)) if any(part.record for part in parts) else (),
+        np.concatenate(targets) if targets and len(targets) == len(parts) else None,
     )
 
 
@@ -90,7 +152,10 @@ def hash_order(dataset: Samples, seed: int, purpose: str) -> Int64Array:
     The resulting order is independent of the input order, since ties between equal inputs are
     broken by label and domain. Each ``purpose`` gives a different permutation.
     """
-    hashes = hash_texts(dataset.inputs.content_keys(), seed, purpose)
+    keys = dataset.inputs.content_keys()
+    if dataset.record and isinstance(dataset.inputs, TableRows):
+        keys = dataset.record  # Otherwise, all people with equal rows would be adjacent.
+    hashes = hash_texts(keys, seed, purpose)
     order = np.argsort(hashes)
     if np.diff(hashes[order]).all():  # no ties
         return order

@@ -10,7 +10,7 @@ from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import Corpus, load_labeled
 from fedkd.data.samples import Samples, format_truncated, unknown_name_error
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.transfer import TransferSplit, duplicate_keys, exclude_samples, unique_indices
+from fedkd.data.transfer import TransferSplit, unique_indices, whole_groups
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, Notice
@@ -95,12 +95,12 @@ def split_server_data(
         if not (candidates is train and other == "the transfer set"):
             message = f"{overlap} samples of {origin} are in {other}, so the server skips them."
             warnings.append(Notice(message, code="server_data_overlap", count=overlap))
-    samples = candidates.select(pool[: server.max_samples])
+    samples = candidates.select(pool[: whole_groups(candidates, pool, server.max_samples)])
     if len(samples) < len(corpus.class_names):
         message = f"The server has only $value samples for {len(corpus.class_names)} classes."
         hint = "Increase `server.max_samples`, or use a larger split."
         raise DataError(message, key="server.max_samples", value=len(samples), hint=hint)
-    private = exclude_samples(transfer_split.private, duplicate_keys(samples))
+    private = transfer_split.private.without(samples)
     if server.source is not None or server.from_ != "train":
         overlap = len(transfer_split.private) - len(private)
         if overlap:
@@ -112,6 +112,13 @@ def split_server_data(
         warnings.append(Notice(message, code="server_missing_classes", classes=missing))
     fraction = server.validation_fraction if server.model_path is None else 1
     num_val = max(1, round(fraction * len(samples)))
+    while 0 < num_val < len(samples.group) and samples.group[num_val - 1] == samples.group[num_val]:
+        num_val += 1
+    if samples.group and num_val == len(samples) and server.model_path is None:
+        message = "$key is $value, which gives too few groups for both training and validation."
+        raise DataError(
+            message, key="server.max_samples", value=server.max_samples, hint="Increase it."
+        )
     split = ServerDataset(
         samples.select(range(num_val, len(samples))), samples.select(range(num_val))
     )

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+
+import numpy as np
 
 from fedkd.data.config import DataConfig
 from fedkd.data.corpus import Corpus, load_unlabeled
-from fedkd.data.samples import Samples, hash_order
+from fedkd.data.samples import Samples, hash_order, hash_texts
 from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, Notice
 
 MAX_HELD_OUT = 2000
@@ -35,7 +38,7 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
 
     They are taken in hash order, so the order of samples and sources does not matter, and are
     removed from the private data. Test samples are never selected, and neither are private ones if
-    ``data.transfer.source`` is set.
+    ``data.transfer.source`` is set. With groups, the transfer set takes whole ones.
 
     Raises:
         DataError: If the transfer set or the private data would be empty.
@@ -68,9 +71,13 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     if config.max_samples is not None and config.max_samples > len(pool):
         message = f"Only {len(pool)} of the {config.max_samples} requested transfer samples exist."
         warnings.append(Notice(message, code="small_transfer_set", count=len(pool)))
-    transfer = candidates.select(pool[: config.max_samples])
-    private = exclude_samples(train, duplicate_keys(transfer))
+    transfer = candidates.select(pool[: whole_groups(candidates, pool, config.max_samples)])
+    private = train.without(transfer)
     count = len(train) - len(private)
+    if transfer.group and candidates is train and count > len(transfer):
+        extra = count - len(transfer)
+        message = f"Dropped {extra} private samples whose person or input is in the transfer set."
+        warnings.append(Notice(message, code="private_transfer_overlap", count=extra))
     if count and candidates is not train:
         message = f"Dropped {count} private samples that also occur in the transfer set."
         warnings.append(Notice(message, code="private_transfer_overlap", count=count))
@@ -94,15 +101,26 @@ def held_out_start(num_transfer: int) -> int:
     return num_transfer - min(num_transfer // 5, MAX_HELD_OUT)
 
 
-def duplicate_keys(dataset: Samples) -> set[str]:
-    """Return the set of duplicate keys in a dataset."""
-    return set(dataset.inputs.duplicate_keys())
+def whole_groups(dataset: Samples, indices: Sequence[int], limit: int | None) -> int:
+    """Return how many leading ``indices`` fit within ``limit`` without dividing a group.
+
+    The groups must be contiguous, as from :func:`unique_indices`. If even the first is too large,
+    it is cut at the limit.
+    """
+    if limit is None or limit >= len(indices):
+        return len(indices)
+    divided = dataset.group[indices[limit]] if dataset.group else ""
+    if not divided:
+        return limit
+    return [dataset.group[index] for index in indices[: limit + 1]].index(divided) or limit
 
 
 def unique_indices(
     dataset: Samples, seed: int, excluded: Mapping[str, Samples], purpose: str = "transfer"
 ) -> tuple[list[int], dict[str, int]]:
     """Shuffle the indices of distinct samples, omitting and counting those in each other set.
+
+    The samples of a group are adjacent.
 
     Args:
         dataset: The candidate samples.
@@ -113,17 +131,19 @@ def unique_indices(
     Returns:
         The shuffled indices into ``dataset``, and the size of each non-empty overlap by name.
     """
-    keys = dataset.inputs.duplicate_keys()
-    first: dict[str, int] = {}
-    for index in hash_order(dataset, seed, purpose).tolist():
+    order = hash_order(dataset, seed, purpose)
+    keys: Sequence[object] = dataset.record_keys
+    if dataset.group:
+        order = order[np.argsort(hash_texts(dataset.group, seed, purpose)[order], kind="stable")]
+        if isinstance(dataset.inputs, TableRows):
+            keys = list(zip(dataset.group, keys, strict=True))
+    first: dict[object, int] = {}
+    for index in order.tolist():
         first.setdefault(keys[index], index)
-    overlaps = {name: first.keys() & duplicate_keys(other) for name, other in excluded.items()}
-    for key in set[str]().union(*overlaps.values()):
-        del first[key]
-    return list(first.values()), {name: len(shared) for name, shared in overlaps.items() if shared}
-
-
-def exclude_samples(dataset: Samples, excluded: set[str]) -> Samples:
-    """Drop the samples whose duplicate key is in ``excluded``."""
-    indices = [i for i, key in enumerate(dataset.inputs.duplicate_keys()) if key not in excluded]
-    return dataset.select(indices)
+    distinct = np.fromiter(first.values(), np.int64, len(first))
+    overlaps = {name: dataset.overlaps(other)[distinct] for name, other in excluded.items()}
+    is_excluded = np.zeros(len(distinct), bool)
+    for shared in overlaps.values():
+        is_excluded |= shared
+    counts = {name: int(shared.sum()) for name, shared in overlaps.items() if shared.any()}
+    return distinct[~is_excluded].tolist(), counts

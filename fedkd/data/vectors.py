@@ -68,6 +68,8 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
 def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
     """Read an npz file with ``x`` (feature vectors or images), ``y`` and optionally ``domain``.
 
+    Groups are read from the array that ``columns.group`` names.
+
     Raises:
         DataError: If the file is unreadable, or an array is missing or has the wrong shape.
     """
@@ -86,6 +88,8 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
         raise DataError(f"{message} Found {found or 'no arrays'}.", code="bad_array", value="x")
     values: dict[str, list[Any]] = {}
     selected = {"label": ("y", columns.label), "domain": ("domain", columns.domain)}
+    if columns.group and (columns.group_required or columns.group in contents):
+        selected["group"] = (columns.group, columns.group)
     for key, (name, column) in selected.items():
         array = contents.get(name)
         if column is None or (array is None and key == "label" and not columns.label_required):

@@ -10,7 +10,7 @@ from typing import Annotated
 from pydantic import Field
 
 from fedkd.config import BaseConfig, PositiveInt
-from fedkd.data.config import ReaderConfig
+from fedkd.data.config import BinEdges, ReaderConfig
 from fedkd.data.label_sets import LabelName
 from fedkd.errors import DataError
 from fedkd.federation.adversaries import AttackConfig
@@ -31,6 +31,9 @@ class ClientDataConfig(ReaderConfig):
     )
     class_names: tuple[LabelName, ...] | None = Field(
         None, description="Classes that the labels may have, in index order. Required with DP."
+    )
+    bins: BinEdges | None = Field(
+        None, description="The job's `labels.bins`, if the label column is a continuous target."
     )
     test: str | None = Field(None, description="File with the client's local test set.")
 

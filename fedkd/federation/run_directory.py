@@ -15,6 +15,7 @@ from fedkd._utils.cache.stages import StageCache, shared_cache_dir
 from fedkd._utils.files import (
     append_jsonl,
     file_lock,
+    read_arrays,
     read_json,
     read_jsonl,
     slugify,
@@ -203,6 +204,16 @@ class RunDirectory:
     def public_inputs(self, name: str) -> Inputs:
         """Read the samples of the "transfer" or "test" set."""
         return load_dataset(self.public / f"{name}.jsonl")["inputs"]
+
+    def test_annotations(self) -> dict[str, Any]:
+        """Read the test set's "groups" and unbinned "target", shape (num_samples,), if known."""
+        arrays = read_arrays(self.test_labels)
+        return {name: arrays[name] for name in ("groups", "target") if name in arrays}
+
+    def transfer_groups(self) -> Any:
+        """Read the group of each transfer sample, shape (num_samples,), or None without groups."""
+        arrays = read_arrays(self.test_labels) if self.test_labels.is_file() else {}
+        return arrays.get("transfer_groups")
 
     def check_format(self) -> None:
         """Raise :class:`DataError` if an incompatible version of fedkd wrote this run."""

@@ -12,7 +12,7 @@ import scipy
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.calibration import NUM_BINS, PROB_FLOOR
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL, NORMAL_QUANTILE
-from fedkd.metrics.scores import get_baseline_method
+from fedkd.metrics.scores import expected_values, get_baseline_method
 
 NUM_RESAMPLES = 200
 MAX_FLOATS = 2**25  # limits the weight matrix to 128 MiB
@@ -33,12 +33,16 @@ class BayesianBootstrap:
         y_true: True labels, shape (num_samples,).
         cost: Ground cost, shape (num_classes, num_classes).
         coordinates: Optional class coordinates, shape (num_classes, dim).
+        num_groups: Number of groups that each share a weight, or None if no samples do.
+        target: An unbinned target, shape (num_samples,), whose bins' values are ``coordinates``.
     """
 
     weights: FloatArray
     y_true: Int64Array
     cost: Float64Array
     coordinates: Float64Array | None
+    num_groups: int | None = None
+    target: Float64Array | None = None
 
     def replicate(self, probs: FloatArray) -> Replicates:
         """Compute each metric once per resample.
@@ -75,6 +79,10 @@ class BayesianBootstrap:
             present = true_weight.any(axis=1)
             distance = self._sums(y_true, errors)[present] / true_weight[present]
             replicates["semantic_distance"] = distance.mean(axis=0)
+        if self.coordinates is not None and self.target is not None:
+            errors = expected_values(probs, self.coordinates[:, 0]) - self.target
+            replicates["mae"] = self._sums(one_group, np.abs(errors))[0] / total
+            replicates["rmse"] = np.sqrt(self._sums(one_group, np.square(errors))[0] / total)
         return replicates
 
     def _sums(self, group: Int64Array, values: Float64Array | None = None) -> Float64Array:
@@ -89,21 +97,35 @@ class BayesianBootstrap:
 
 
 def make_bootstrap(
-    y_true: Int64Array, cost: Float64Array, coordinates: Float64Array | None, seed: int = 0
+    y_true: Int64Array,
+    cost: Float64Array,
+    coordinates: Float64Array | None,
+    seed: int = 0,
+    *,
+    groups: Int64Array | None = None,
+    target: Float64Array | None = None,
 ) -> BayesianBootstrap:
-    """Draw bootstrap weights, which depend only on the test set size and the seed.
+    """Draw bootstrap weights, which depend only on the test set size, its groups and the seed.
 
     Args:
         y_true: True labels, shape (num_samples,).
         cost: Ground cost for ``w1``, shape (num_classes, num_classes).
         coordinates: Optional class coordinates for ``semantic_distance``, shape (num_classes, dim).
         seed: Seed for the weights. Models scored with the same weights can be compared pairwise.
+        groups: The group of each sample, shape (num_samples,). A group shares one weight (cluster
+            bootstrap; Field and Welsh, JRSS B 69(3), 2007).
+        target: An unbinned target, shape (num_samples,), which adds ``mae`` and ``rmse``.
     """
     num_resamples = int(np.clip(MAX_FLOATS // len(y_true), 20, NUM_RESAMPLES))
-    weights = np.random.default_rng(seed).standard_exponential(
-        (len(y_true), num_resamples), np.float32
+    unit = None if groups is None else np.unique(groups, return_inverse=True)[1]
+    num_units = len(y_true) if unit is None else int(unit.max()) + 1
+    rng = np.random.default_rng(seed)
+    weights = rng.standard_exponential((num_units, num_resamples), np.float32)
+    if unit is not None:
+        weights = weights[unit]
+    return BayesianBootstrap(
+        weights, y_true, cost, coordinates, None if unit is None else num_units, target
     )
-    return BayesianBootstrap(weights, y_true, cost, coordinates)
 
 
 def compute_bootstrap_errors(
@@ -125,7 +147,9 @@ def compute_bootstrap_errors(
     for name, probs in predictions.items():
         replicates = bootstrap.replicate(probs)
         errors[name] = {
-            BOOTSTRAP_ERROR: _unpaired_errors(replicates, len(bootstrap.y_true)),
+            BOOTSTRAP_ERROR: _unpaired_errors(
+                replicates, bootstrap.num_groups or len(bootstrap.y_true)
+            ),
             PAIRED_BOOTSTRAP_ERROR: paired_bootstrap_errors(replicates, baseline),
         }
     return errors

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, Int64Array
 from fedkd.metrics.calibration import expected_calibration_error, negative_log_likelihood
 from fedkd.metrics.checks import check_predictions
 from fedkd.metrics.semantics import semantic_distance, wasserstein_error
@@ -37,6 +37,7 @@ class Scores:
 
 METRIC_NAMES: tuple[str, ...] = tuple(field.name for field in fields(Scores))
 GAP_METRICS = ("accuracy_gap", "macro_f1_gap")
+REGRESSION_METRICS = ("mae", "rmse")
 BASELINE_METHOD = "cross-entropy"
 
 
@@ -78,6 +79,36 @@ def compute_scores(
     )
 
 
+def regression_scores(
+    probs: Float64Array, target: Float64Array, values: Float64Array
+) -> dict[str, float]:
+    """Compute the MAE and RMSE of the expected value, in the unit of a continuous target.
+
+    Args:
+        probs: Predicted probabilities of the target's bins, shape (num_samples, num_classes).
+        target: The unbinned target, shape (num_samples,).
+        values: The value of each bin, shape (num_classes,).
+
+    Example:
+        >>> regression_scores(np.array([[0.5, 0.5]]), np.array([4.0]), np.array([0.0, 10.0]))
+        {'mae': 1.0, 'rmse': 1.0}
+    """
+    errors = expected_values(probs, values) - target
+    return {"mae": float(np.abs(errors).mean()), "rmse": float(np.sqrt(np.square(errors).mean()))}
+
+
+def expected_values(probs: FloatArray, values: Float64Array) -> Float64Array:
+    """Return the mean of the class values under each prediction, shape (num_samples,).
+
+    Args:
+        probs: Probabilities, shape (num_samples, num_classes). They are renormalized, since
+            rounded ones would shift a target that is far from zero.
+        values: The value of each class, shape (num_classes,).
+    """
+    totals = probs.sum(axis=1, dtype=np.float64)
+    return np.asarray(probs @ values / np.where(totals == 0, 1, totals), np.float64)
+
+
 def score_by_client(
     probs: Float64Array,
     y_true: Int64Array,
@@ -86,6 +117,7 @@ def score_by_client(
     *,
     cost: Float64Array,
     coordinates: Float64Array | None,
+    target: Float64Array | None = None,
 ) -> dict[str, Any]:
     """Apply :func:`compute_scores` to all samples and, under the key "clients", to each client's.
 
@@ -96,16 +128,25 @@ def score_by_client(
         clients: Client names. Clients named "" and clients without samples are skipped.
         cost: Ground cost for ``w1``, shape (num_classes, num_classes).
         coordinates: Optional class coordinates for ``semantic_distance``, shape (num_classes, dim).
+        target: An unbinned target, shape (num_samples,), for :func:`regression_scores`. The values
+            of its bins are ``coordinates``.
 
     Raises:
         DataError: If there are no samples, a label is out of range, or the shapes do not match.
     """
+
+    def score(rows: BoolArray | slice) -> dict[str, Any]:
+        scores = asdict(compute_scores(probs[rows], y_true[rows], cost, coordinates))
+        if target is not None and coordinates is not None:
+            scores |= regression_scores(probs[rows], target[rows], coordinates[:, 0])
+        return scores
+
     by_client = {}
     for index, client in enumerate(clients):
         mask = owner == index
         if client and mask.any():
-            by_client[client] = asdict(compute_scores(probs[mask], y_true[mask], cost, coordinates))
-    return asdict(compute_scores(probs, y_true, cost, coordinates)) | {"clients": by_client}
+            by_client[client] = score(mask)
+    return score(slice(None)) | {"clients": by_client}
 
 
 def distillation_gap(

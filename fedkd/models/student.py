@@ -12,6 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_text_or_none
+from fedkd.metrics.scores import expected_values
 
 
 @dataclass(frozen=True)
@@ -22,10 +23,19 @@ class Prediction:
         classes: Column names: class names, or the top words of each topic.
         probabilities: Class probabilities or topic proportions, shape (num_samples, num_classes).
             Rows sum to 1, or are NaN if no word of the text is in a topic model's vocabulary.
+        values: The value of each class if the classes are bins of a continuous target.
     """
 
     classes: tuple[str, ...]
     probabilities: Float64Array
+    values: tuple[float, ...] | None = None
+
+    @property
+    def expected_values(self) -> Float64Array | None:
+        """The estimate of a continuous target, shape (num_samples,), or None for other labels."""
+        if self.values is None:
+            return None
+        return expected_values(self.probabilities, np.array(self.values))
 
     @property
     def labels(self) -> tuple[str, ...]:

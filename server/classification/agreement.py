@@ -62,7 +62,9 @@ def evaluate_agreement(
     baselines = {key: probs[offset + held_out] for key, probs in server_predictions.items()}
     baselines[MAJORITY_BASELINE] = np.broadcast_to(counts / counts.sum(), targets.shape)
     models = {**students, **baselines}
-    bootstrap = make_bootstrap(classes, space.cost, None)
+    groups = outcome.folder.transfer_groups()
+    groups = None if groups is None else groups[offset + held_out]
+    bootstrap = make_bootstrap(classes, space.cost, None, groups=groups)
     metrics: dict[str, dict[str, Any]] = {}
     for key, errors in compute_bootstrap_errors(models, list(students), bootstrap).items():
         widths = {kind: {"agreement": width["accuracy"]} for kind, width in errors.items()}

@@ -14,6 +14,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.cache.keys import digest, fields_except
 from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
+from fedkd.data.bins import Bins
 from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
@@ -68,6 +69,7 @@ class StudentTrainer:
         previous_round: Directory of the previous round, whose students are trained further.
         fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
         input_columns: The columns that saved students read.
+        bins: The bins to save with the students, if the target is continuous.
         samples: Which transfer samples to train and validate on.
         code_version: The user's version of custom code, for cache keys.
     """
@@ -86,6 +88,7 @@ class StudentTrainer:
     samples: StudentSamples = field(default_factory=StudentSamples)
     code_version: str | None = None
     input_columns: Sequence[str] = ()
+    bins: Bins | None = None
     _inputs: dict[str, ModelInputs] = field(default_factory=dict, init=False, repr=False)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -168,6 +171,8 @@ class StudentTrainer:
             probs = predict_proba(student, setup.featurize(student, "test", self.test))
         student.save(folder, self.class_names)
         InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
+        if self.bins is not None:
+            self.bins.save(folder)
         self._log_history(method, folder, trained.history, temperature)
         for warning in trained.warnings:
             self.folder.warn(Notice(f"{method.key}: {warning}", code=getattr(warning, "code", "")))

@@ -52,8 +52,9 @@ def evaluate_classifiers(
     ensemble, mean = outcome.ensembles.get(outcome.methods[0].key), baselines.get("teachers-mean")
     if ensemble is not None and (mean is None or not np.allclose(ensemble, mean, atol=1e-6)):
         baselines["ensemble"] = ensemble
-    with np.load(folder.test_labels, allow_pickle=False) as arrays:
-        y_true, owner = arrays["test"], arrays["client"]
+    truth = read_arrays(folder.test_labels)
+    y_true, owner = truth["test"].astype(np.int64), truth["client"].astype(np.int64)
+    annotations = folder.test_annotations()
     names = list(context.clients)
     predictions = LazyPredictions(students, teachers, baselines)
     metrics = {
@@ -64,18 +65,21 @@ def evaluate_classifiers(
             _scored_clients(key, names),
             cost=space.cost,
             coordinates=space.coordinates,
+            target=annotations.get("target"),
         )
         for key, probs in predictions.items()
     }
     for key, probs in outcome.ensembles.items():
         metrics[key] |= distillation_gap(probs, students[key], y_true)
-    bootstrap = make_bootstrap(y_true, space.cost, space.coordinates)
+    bootstrap = make_bootstrap(y_true, space.cost, space.coordinates, **annotations)
     for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
         metrics[key] |= errors
     write_labels(folder, space)
     plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}
     saved = {f"probs/{key}": probs.astype(np.float16) for key, probs in plotted.items()}
-    write_arrays(folder.predictions_file, {"y_true": y_true, "client": owner, **saved})
+    write_arrays(
+        folder.predictions_file, {"y_true": y_true, "client": owner, **annotations, **saved}
+    )
     return SeedResult(
         folder=folder,
         seed=context.seed,

@@ -13,6 +13,7 @@ from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.transfer import student_samples
+from fedkd.data.bins import Bins
 from fedkd.data.types import to_inputs
 from fedkd.federation.privacy.config import uses_prototypes
 from fedkd.federation.privacy.secure_aggregation.plan import (
@@ -75,6 +76,10 @@ class ClassificationServer:
         )
         columns = data.input_columns or ([data.text_column] if transfer.name == "text" else ())
         trainer = replace(trainer, input_columns=columns)
+        if scenario.labels.bins and (values := spaces[geometry].coordinates) is not None:
+            trainer = replace(
+                trainer, bins=Bins(scenario.labels.bins, tuple(values[:, 0].tolist()))
+            )
         num_queries = context.rounds.num_queries(len(transfer))
         samples = student_samples(scenario, num_queries, context.manifest.num_augmented)
         self.held_out = samples.held_out  # Indices into the samples of a round.

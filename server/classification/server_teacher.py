@@ -128,7 +128,15 @@ class ServerTeacher:
             cache_dir=trainer.folder.cache.root,
         )
         loss = hard_label_loss(dataset.label)
-        fit(model, dataset.inputs, loss, trainer.model, seed=seed, progress=name)
+        fit(
+            model,
+            dataset.inputs,
+            loss,
+            trainer.model,
+            seed=seed,
+            progress=name,
+            groups=dataset.group,
+        )
         return model
 
     def bias(self) -> Float64Array:

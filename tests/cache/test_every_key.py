@@ -88,6 +88,7 @@ VALUES: dict[str, Any] = {
     "*.text_column": "other",
     "*.input_columns": ["other"],
     "*.input_type": "text",
+    "*.group_column": "other",
     "*_column": "site",
     "*.delimiter": ",",
     "data.max_samples": 120,
@@ -121,6 +122,7 @@ EXEMPT = {
     "tested with tables": "data.schema data.on_bad_cells",
     "tested with their input files": "plugins *.model *.model_path labels.matrix labels.encoder",
     "no teacher depends on them": "privacy.statistics.*",
+    "tested with a continuous target": "labels.bins",
     "tested with an endpoint": "data.labeled",
     "they have no other valid value": "topics:method.0.name student.loss student.*classes",
 }

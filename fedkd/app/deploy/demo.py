@@ -62,6 +62,8 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
                 data["num_samples"] = size
     if not scenario.topics:
         data["class_names"] = read_json(run.manifest)["class_names"]
+    if scenario.data.group_column:
+        data["group_column"] = "group"
     model = (scenario.topics or scenario).teacher.for_client(index, settings.name)
     if isinstance(model, ModelSpec) and is_pretrained(model.model):
         data.pop("num_samples", None)  # The teacher was not trained on these samples.

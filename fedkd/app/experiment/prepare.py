@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_arrays, write_json, write_text
 from fedkd._utils.format_version import write_marker
 from fedkd._utils.runtime import RuntimeConfig, default_device
@@ -21,6 +21,7 @@ from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets
+from fedkd.data.records import encode_groups
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.storage import write_dataset
@@ -122,7 +123,14 @@ def write_server_files(
     write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
     write_dataset(folder.public / "test.jsonl", concat_inputs(split.inputs for split in tests))
     labels = np.concatenate([split.label for split in tests])
-    write_arrays(folder.test_labels, {"test": labels, "transfer": data.transfer.label, **truth})
+    arrays: dict[str, AnyArray] = {"test": labels, "transfer": data.transfer.label, **truth}
+    if groups := [group for split in tests for group in split.group]:
+        arrays["groups"] = encode_groups(groups)  # The IDs themselves stay with their owners.
+    if data.transfer.group:
+        arrays["transfer_groups"] = encode_groups(data.transfer.group)
+    if targets := [split.target for split in tests if split.target is not None]:
+        arrays["target"] = np.concatenate(targets)
+    write_arrays(folder.test_labels, arrays)
     size = len(data.transfer)
     manifest = Manifest(
         data.class_names, data.values, data.coordinates, clients, size, data.warnings, inputs

@@ -235,7 +235,7 @@ def _columns(data: Table) -> dict[str, str]:
     labels = ("label", "domain") if data.get("labeled", True) else ()
     defaults = {key: field.default for key, field in DataConfig.model_fields.items()}
     settings = defaults | data
-    names = {role: settings[f"{role}_column"] for role in ("text", *labels, *dialogue)}
+    names = {role: settings[f"{role}_column"] for role in ("text", "group", *labels, *dialogue)}
     return {role: name for role, name in names.items() if name}
 
 

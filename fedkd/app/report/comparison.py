@@ -131,7 +131,13 @@ def _bootstrap_errors(
         new, old = _load_test_set(result), _load_test_set(before)
         if new is None or old is None or not np.array_equal(new["y_true"], old["y_true"]):
             continue
-        bootstrap = make_bootstrap(new["y_true"], labels.cost, labels.coordinates)
+        bootstrap = make_bootstrap(
+            new["y_true"],
+            labels.cost,
+            labels.coordinates,
+            groups=new.get("groups"),
+            target=new.get("target"),
+        )
         for name, reference in pairs.items():
             if f"probs/{name}" in new and f"probs/{reference}" in old:
                 pair = new[f"probs/{name}"], old[f"probs/{reference}"]
@@ -153,5 +159,4 @@ def _load_test_set(result: SeedResult) -> dict[str, AnyArray] | None:
     y_true = arrays["y_true"].astype(np.int64)
     samples = read_keys(file)
     order = sorted(range(len(samples)), key=lambda i: (str(samples[i]), y_true[i]))
-    probs = {name: values[order] for name, values in arrays.items() if name.startswith("probs/")}
-    return {"y_true": y_true[order], **probs}
+    return {name: values[order] for name, values in arrays.items()} | {"y_true": y_true[order]}

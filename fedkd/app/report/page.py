@@ -32,9 +32,9 @@ from fedkd.app.report.sections.scores import scores_section
 from fedkd.app.report.sections.subclasses import subclass_section
 from fedkd.app.report.summary import METRIC_SPECS, Summary, SummaryRow, summarize, write_summary
 from fedkd.app.report.summary_text import (
-    OVERVIEW_HEADER,
     describe_outliers,
     headline,
+    overview_header,
     overview_rows,
 )
 from fedkd.data.server_config import SERVER_MODEL
@@ -101,7 +101,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         partition=draw_partition(results[0], labels),
         client_rows=_client_rows(results),
         communication=draw_communication(results, summary),
-        overview=(OVERVIEW_HEADER, overview_rows(results, summary)),
+        overview=(overview_header(summary), overview_rows(results, summary)),
         rounds=rounds_section(results),
         subclasses=subclass_section(results),
         audit=audit_section(results),

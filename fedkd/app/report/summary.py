@@ -30,6 +30,10 @@ METRIC_SPECS = {
     "accuracy_gap": Metric("Accuracy gap", False, "acc gap", "accuracy"),
     "macro_f1_gap": Metric("Macro-F1 gap", False, "F1 gap", "macro-F1"),
 }
+REGRESSION_SPECS = {  # for a continuous target, in its unit
+    "mae": Metric("MAE", False, "MAE", "mean absolute error"),
+    "rmse": Metric("RMSE", False, "RMSE", "root mean squared error"),
+}
 AGREEMENT_SPECS = {  # for runs without a test set
     "agreement": Metric("Teacher agreement", True, "agreement", "teacher agreement"),
     "kl": Metric("KL to teachers", False, "KL", "KL divergence to the teachers"),
@@ -126,7 +130,8 @@ class Summary:
         metric = self.primary_metric
         others = [row for row in self.baselines if not row.name.startswith(TEACHER_PREFIX)]
         if len(teachers) > max_teachers:
-            teachers = [max(teachers, key=lambda row: row.mean(metric) or 0.0)]
+            choose = min if metric in REGRESSION_SPECS else max
+            teachers = [choose(teachers, key=lambda row: row.mean(metric) or 0.0)]
         return (*teachers, *others)
 
 
@@ -134,11 +139,13 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
     """Summarize a classification run.
 
     The baseline is "cross-entropy", or else the first method. Methods are ranked by accuracy,
-    or by agreement without a test set.
+    by MAE for a continuous target, or by agreement without a test set.
     """
     baseline = get_baseline_method([name for result in results for name in result.methods])
     if results[0].num_held_out:
         return summarize_metrics(results, AGREEMENT_SPECS, baseline, "agreement")
+    if any("mae" in scores for scores in results[0].methods.values()):
+        return summarize_metrics(results, REGRESSION_SPECS | METRIC_SPECS, baseline, "mae")
     return summarize_metrics(results, METRIC_SPECS, baseline, "accuracy")
 
 

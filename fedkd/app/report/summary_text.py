@@ -34,7 +34,6 @@ from fedkd.errors import Notice
 _MAX_NAMES = 10
 ECE_WARNING_THRESHOLD = 0.1
 _REFERENCES = ("fedavg", "fedprox", "centralized")
-OVERVIEW_HEADER = ("", "accuracy", "macro-F1", "rounds", "upload", "download")
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
@@ -42,6 +41,8 @@ def headline(summary: Summary) -> tuple[str, ...]:
     student = summary.students[0]
     if summary.primary_metric == "agreement":
         return _agreement_sentences(summary, student)
+    if summary.primary_metric == "mae":
+        return _regression_sentences(summary, student)
     accuracy = student.metrics["accuracy"]
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
     value = format_interval(accuracy.interval)
@@ -73,6 +74,18 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
         known = ([value for value in values if value is not None] for values in seeds)
         metrics[name] = aggregate_seeds([fmean(values) if values else None for values in known])
     return SummaryRow("single-teacher", False, metrics, {}, {})
+
+
+def _regression_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
+    mae, rmse = (format_interval(student.metrics[name].interval) for name in ("mae", "rmse"))
+    text = (
+        f"The {student.name} student’s expected value has a test MAE of {mae} and an RMSE of "
+        f"{rmse} against the unbinned target."
+    )
+    rows = filter(None, (local_baseline(summary), *map(summary.row, _REFERENCES)))
+    others = [f"{row.name} has {format_interval(row.metrics['mae'].interval)}" for row in rows]
+    context = [f"For comparison, {join_words(others)} (MAE)."] if others else []
+    return (Notice(text, code="student_error"), *context)
 
 
 def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
@@ -119,6 +132,17 @@ def baseline_histories(results: Sequence[SeedResult], name: str) -> list[list[di
     return [history for history in histories if history]
 
 
+def overview_header(summary: Summary) -> tuple[str, ...]:
+    """Return the column titles for :func:`overview_rows`."""
+    return ("", *_overview_metrics(summary).values(), "rounds", "upload", "download")
+
+
+def _overview_metrics(summary: Summary) -> dict[str, str]:
+    if summary.primary_metric == "mae":
+        return {"mae": "MAE", "rmse": "RMSE"}
+    return {"accuracy": "accuracy", "macro_f1": "macro-F1"}
+
+
 def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[str]]:
     """Tabulate the scores and total traffic of the students and the main baselines."""
     local = local_baseline(summary)
@@ -132,7 +156,9 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
             cost = shared
         elif row is local:
             cost = np.zeros(3)
-        scores = (format_interval(row.metrics[name].interval) for name in ("accuracy", "macro_f1"))
+        scores = (
+            format_interval(row.metrics[name].interval) for name in _overview_metrics(summary)
+        )
         traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
         rows.append([row.name, *scores, *traffic])
     return rows
@@ -146,8 +172,8 @@ def print_results(config_folder: Path) -> None:
     if results[0].num_held_out:
         print_metrics(summary)
     else:
-        print_table(OVERVIEW_HEADER, overview_rows(results, summary))
-        notes = [notes[0], *_caveats(summary.students[0])]  # The table has the other baselines.
+        print_table(overview_header(summary), overview_rows(results, summary))
+        notes = [notes[0], *_caveats(summary)]  # The table has the other baselines.
     print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
 
 
@@ -164,8 +190,9 @@ def print_metrics(summary: Summary) -> None:
     )
 
 
-def _caveats(student: SummaryRow) -> Iterator[str]:
-    if error := max_bootstrap_error([student.metrics["accuracy"]]):
+def _caveats(summary: Summary) -> Iterator[str]:
+    student = summary.students[0]
+    if error := max_bootstrap_error([student.metrics[summary.primary_metric]]):
         yield f"Its 95% test-set confidence interval is ± {format_number(error)}."
     ece = student.metrics["ece"].interval
     # Small test sets inflate the ECE by chance.

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from decimal import Decimal
 from functools import cache
 
-from fedkd._utils.text import to_text
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.text import NA_MARKERS, to_number, to_text
+from fedkd.data.bins import assign_bins, bin_names
 from fedkd.data.readers.dialogues import join_context
 from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
@@ -45,11 +51,13 @@ def clean_tables(
         DataError: If a column has non-scalar values, a split ends up empty, or there are invalid
             rows and ``columns.on_bad_rows`` is "error".
     """
-    labels = {
-        split: _labels(table, origins[split])
-        for split, table in raw.items()
-        if "label" in table.values
-    }
+    labeled = {split: table for split, table in raw.items() if "label" in table.values}
+    targets = {}
+    if columns.bins:
+        targets = {split: to_target(table.values["label"]) for split, table in labeled.items()}
+        labels = {s: _bin_labels(targets[s], columns.bins) for s in labeled}
+    else:
+        labels = {split: _labels(table, origins[split]) for split, table in labeled.items()}
     names = match_class_names(set[str]().union(*labels.values()), declared)
     if not columns.label_required:
         names[""] = ""
@@ -59,7 +67,12 @@ def clean_tables(
     for split, raw_table in raw.items():
         built = _with_inputs(raw_table, origins[split], columns)
         tables[split], invalid = _clean(
-            built, origins[split], labels.get(split), names, declared or ()
+            built,
+            origins[split],
+            labels.get(split),
+            names,
+            declared or (),
+            target=targets.get(split),
         )
         for reason, rows in invalid.items():
             noun = "row" if len(rows) == 1 else "rows"
@@ -80,7 +93,34 @@ def clean_tables(
             if declared and problems:
                 hint = "Check the declared classes, such as in a labels.json beside the data."
             raise DataError(message, file=origins[split], code="empty_file", hint=hint)
+        if columns.bins and table.target is not None:
+            warnings += _find_outside_bins(table.target, columns.bins, table.origin)
     return tables, tuple(warnings)
+
+
+def to_target(cells: Sequence[object]) -> Float64Array:
+    """Convert cells to numbers, with NaN for all that are not finite, shape (num_rows,)."""
+    target = np.full(len(cells), math.nan)
+    for row, cell in enumerate(cells):
+        with suppress(TypeError, ValueError):
+            target[row] = to_number(cell)
+    return np.where(np.isfinite(target), target, math.nan)
+
+
+def _bin_labels(target: Float64Array, edges: Sequence[float]) -> list[str]:
+    """Return the name of each value's bin, or "" if the value is missing."""
+    names = bin_names(edges)
+    bins = zip(assign_bins(target, edges).tolist(), np.isnan(target).tolist(), strict=True)
+    return ["" if is_missing else names[index] for index, is_missing in bins]
+
+
+def _find_outside_bins(target: Float64Array, edges: Sequence[float], origin: str) -> list[Notice]:
+    count = int(((target < edges[0]) | (target > edges[-1])).sum())
+    message = (
+        f"{count} labels of {origin} are outside {edges[0]:g} to {edges[-1]:g}, and count toward "
+        "the first or last bin. Check their unit and missing-value codes, or widen `labels.bins`."
+    )
+    return [Notice(message, code="outside_bins", count=count)] if count else []
 
 
 def match_class_names(labels: Iterable[str], declared: Sequence[str] | None) -> dict[str, str]:
@@ -141,17 +181,24 @@ def _clean(
     labels: Sequence[str] | None,
     names: Mapping[str, str],
     declared: Sequence[str],
+    *,
+    target: Float64Array | None,
 ) -> tuple[Table, dict[str, list[int]]]:
     """Return the valid rows of a split, and the one-based numbers of invalid rows by reason."""
     assert raw.inputs is not None
     errors = {**raw.inputs.invalid_samples(), **raw.row_errors}
+    missing = "no label" if target is None else "no number as the label"
     for row, label in enumerate(labels or ()):
         if label not in names and row not in errors:
             unknown = f"the label {label!r}, which is not one of {format_truncated(declared)}"
-            errors[row] = unknown if label else "no label"
+            errors[row] = unknown if label else missing
             cell = raw.values["label"][row]
             if isinstance(cell, list) and len(cell) > 1:
                 errors[row] = "several labels"
+    groups = _column(raw.values.get("group", ()), "group", origin, to_class_name)
+    for row, group in enumerate(groups):
+        if not group or group in NA_MARKERS:
+            errors.setdefault(row, "no ID in the group column")
     valid = [row for row in range(len(raw)) if row not in errors]
     invalid = defaultdict(list)
     for row in sorted(errors):
@@ -164,6 +211,8 @@ def _clean(
         domain=tuple(domains[row] for row in valid) if domains else ("",) * len(valid),
         row_numbers=tuple(row + 1 for row in valid),
         columns=raw.columns,
+        group=tuple(groups[row] for row in valid) if groups else (),
+        target=None if target is None else target[valid],
     )
     return table, invalid
 

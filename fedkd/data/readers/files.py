@@ -102,8 +102,10 @@ def _read_file(path: Path, origin: str, columns: ColumnNames) -> RawTable:
             return read_image_folder(path, origin, columns, metadata)
         if suffix == ".jsonl" and path.with_suffix(INPUTS_SUFFIX).is_file():  # from a run directory
             data = load_dataset(path)
-            labels = {"label": data["label"]} if columns.label else {}
-            return RawTable(tuple(labels), labels, inputs=data["inputs"])
+            values: dict[str, Sequence[Any]] = {"label": data["label"]} if columns.label else {}
+            if columns.group and "group" in data:
+                values["group"] = data["group"]
+            return RawTable(tuple(values), values, inputs=data["inputs"])
         if suffix == ".parquet":
             file = pq.ParquetFile(path)
             return _read_arrow(file.schema_arrow, file.read, origin, columns)

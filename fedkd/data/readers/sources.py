@@ -6,9 +6,11 @@ import json
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 
 from fedkd._utils.files import list_files, suggest_path
+from fedkd.data.bins import bin_names
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import Recipe, find_dataset, load_catalog
 from fedkd.data.generated import generate_moods
@@ -189,6 +191,12 @@ def read_source(
         raw = {s: _read_split(s, resolved.files[s], origins[s], columns) for s in origins}
         names = _read_label_names(resolved, columns, raw["train"])
         available = tuple(resolved.files)
+    if columns.bins:
+        names = bin_names(columns.bins)
+        midpoints = [((low + high) / 2,) for low, high in pairwise(columns.bins)]
+        tables, warnings = clean_tables(raw, origins, columns, names)
+        positions: Points = dict(zip(names, midpoints, strict=True))
+        return Source(resolved.name, tables, names, positions, None, warnings, available)
     recipe = resolved.entry if columns.label == "label" else None
     classes = raw["train"].classes
     names = names or (recipe.labels if recipe else None)

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from numpy import float64
 
-from fedkd._utils.arrays import GenericArray
+from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd.data.config import ReaderConfig
 from fedkd.data.samples import unknown_name_error
 from fedkd.data.types import get_input_type
@@ -52,6 +52,9 @@ class ColumnNames:
         inputs: Names of the input columns. By default, ``text`` or the input type's choice.
         ignored: Columns that are never inputs by default, such as labels that are not read.
         infer_types: Whether to infer a table's column types, which lets one row affect the others.
+        group: Name of the group column, or None to skip it.
+        group_required: Whether a file must have the group column.
+        bins: Bin edges if the label column is a continuous target.
     """
 
     text: str = "text"
@@ -67,6 +70,9 @@ class ColumnNames:
     inputs: Sequence[str] = ()
     ignored: Sequence[str | None] = ()
     infer_types: bool = True
+    group: str | None = None
+    group_required: bool = True
+    bins: Sequence[float] | None = None
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
@@ -82,19 +88,31 @@ class ColumnNames:
             input_type=data.input_type,
             inputs=data.input_columns,
             ignored=(data.label_column, getattr(data, "domain_column", None)),
+            group=data.group_column,
         )
         get_input_type(data.input_type or "text")  # A typo must not look like an unreadable file.
         if data.label_column in data.input_columns:
             message = "$key must not contain the label column $value."
             raise DataError(message, key="data.input_columns", value=data.label_column)
+        inputs = data.input_columns or ([] if data.input_type == "table" else [data.text_column])
+        if data.group_column in (*inputs, data.label_column):
+            message = "$key is $value, which is also an input or the label."
+            hint = "Remove it from `data.input_columns`, or name a column of IDs."
+            raise DataError(message, key="data.group_column", value=data.group_column, hint=hint)
         return replace(columns, **changes)
 
     def check_generated(self, origin: str) -> None:
         """Raise :class:`DataError` for columns that synthetic datasets do not have."""
         self.check_no_context(origin)
+        if self.bins:
+            message = f"$key is $value, but {origin} has no continuous target."
+            raise DataError(message, key="labels.bins", value=self.bins, hint="Remove the key.")
         for key, column in self._selected():
-            if column != key and not key.startswith(INPUT_ROLE):
-                raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, [key])
+            if key == "group" and not self.group_required:
+                continue
+            if key == "group" or (column != key and not key.startswith(INPUT_ROLE)):
+                valid = [] if key == "group" else [key]
+                raise unknown_name_error(f"column in {origin}", f"data.{key}_column", column, valid)
 
     def check_no_context(self, origin: str) -> None:
         """Raise :class:`DataError` if ``data.context_turns`` is set for non-dialogue data."""
@@ -113,7 +131,7 @@ class ColumnNames:
             setting = "data.input_columns" if key.startswith(INPUT_ROLE) else f"data.{key}_column"
             if column in names:
                 positions[key] = names.index(column)
-            elif key != "label" or self.label_required:
+            elif self._is_required(key):
                 valid = [name for name in names if name]
                 raise unknown_name_error(f"column in {origin}", setting, column, valid)
             if names.count(column) > 1:
@@ -124,20 +142,21 @@ class ColumnNames:
     @property
     def required(self) -> frozenset[str]:
         """Names of the required columns."""
-        return frozenset(
-            column for key, column in self._selected() if key != "label" or self.label_required
-        )
+        return frozenset(column for key, column in self._selected() if self._is_required(key))
+
+    def _is_required(self, role: str) -> bool:
+        return {"label": self.label_required, "group": self.group_required}.get(role, True)
 
     def _selected(self, names: Sequence[str] = ()) -> Iterator[tuple[str, str]]:
         columns: dict[str, str | None] = {"text": self.text}
         if self.inputs or self.input_type not in (None, "text"):
             self.check_no_context("a dataset with `data.input_type` or `data.input_columns`")
-            taken = {self.label, self.domain, *self.ignored}
+            taken = {self.label, self.domain, self.group, *self.ignored}
             free = [n for n in names if n not in taken and not _PANDAS_INDEX.fullmatch(n)]
             default = get_input_type(self.input_type or "text").default_columns
             inputs = self.inputs or (names and (default(free) or ["an input column"]))
             columns = {INPUT_ROLE + name: name for name in inputs}
-        columns |= {"label": self.label, "domain": self.domain}
+        columns |= {"label": self.label, "domain": self.domain, "group": self.group}
         if self.context:
             columns |= {"dialogue": self.dialogue, "turn": self.turn}
         for key, column in columns.items():
@@ -193,6 +212,8 @@ class Table:
         domain: Domain of each row, or "" if it has none.
         row_numbers: One-based row numbers in the file, excluding the header, for messages.
         columns: All column names of the source.
+        group: Group of each row, or empty without a group column.
+        target: The unbinned values of a continuous target, shape (num_rows,).
     """
 
     origin: str
@@ -201,3 +222,5 @@ class Table:
     domain: tuple[str, ...]
     row_numbers: tuple[int, ...]
     columns: tuple[str, ...] = ()
+    group: tuple[str, ...] = ()
+    target: Float64Array | None = None

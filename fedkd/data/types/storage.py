@@ -12,7 +12,7 @@ import io
 import mmap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from fedkd._utils.files import atomic_open, read_rows, write_rows
 from fedkd.data.types import get_input_type
@@ -25,10 +25,14 @@ _HEADER_SIZE = 64  # holds the type's name, and keeps the arrays after it aligne
 
 
 class StoredDataset(TypedDict):
-    """Samples and their class indices. The list of labels is empty for a public set."""
+    """Samples and their class indices. The list of labels is empty for a public set.
+
+    ``group`` has the ID of each sample's person if the data has a group column.
+    """
 
     inputs: Inputs
     label: list[int]
+    group: NotRequired[list[str]]
 
 
 def write_dataset(
@@ -57,7 +61,10 @@ def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
     if "key" in rows or (not rows and binary.is_file()):
         with binary.open("rb") as file:
             inputs = _parse(memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)))
-    return {"inputs": inputs, "label": rows.get("label", [])}
+    dataset: StoredDataset = {"inputs": inputs, "label": rows.get("label", [])}
+    if "group" in rows:
+        dataset["group"] = rows["group"]
+    return dataset
 
 
 def read_keys(path: Path) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
+from fedkd.errors import Notice
 from fedkd.federation.privacy import laplace_threshold
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.mechanisms import MECHANISMS
@@ -88,6 +89,15 @@ def describe_guarantee(policy: PrivacyPolicy) -> str:
         f"{mechanism.name}, {budget} at delta {policy.delta:g}, "
         f"for {_UNITS[mechanism.unit]}. Method: {mechanism.rationale}."
     )
+
+
+def describe_group_privacy(max_records: int) -> Notice:
+    """Warn that record-level DP does not cover a person with up to ``max_records`` records."""
+    text = (
+        f"Epsilon holds for one record and does not cover a person, who has up to {max_records} "
+        "here. Their epsilon can be that many times larger, with a much larger delta."
+    )
+    return Notice(text, code="person_not_covered", max_records=max_records)
 
 
 def describe_trust(policy: PrivacyPolicy) -> str:

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.registry import parse_config
+from fedkd.data.bins import Bins
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
 from fedkd.methods.distillation.inputs import read_inputs, read_typed
@@ -45,11 +46,12 @@ class RawInputs:
 
 @dataclass(frozen=True)
 class TrainedClassifier:
-    """A distilled classifier, ready for inference."""
+    """A distilled classifier, ready for inference. ``bins`` is set for a continuous target."""
 
     model: Classifier
     class_names: tuple[str, ...]
     spec: InputSpec = field(default_factory=InputSpec)
+    bins: Bins | None = None
 
     def predict(self, inputs: Any) -> Prediction:
         """Return the class probabilities of each sample."""
@@ -58,7 +60,8 @@ class TrainedClassifier:
         else:
             inputs = self.spec.read(inputs, "inputs")
         with single_thread():
-            return Prediction(self.class_names, predict_proba(self.model, inputs))
+            probs = predict_proba(self.model, inputs)
+        return Prediction(self.class_names, probs, self.bins.values if self.bins else None)
 
 
 def forward(module: nn.Module, batch: Any, key: str) -> Tensor:

@@ -70,6 +70,7 @@ def fit(
     progress: str | None = None,
     val_loss_fn: Callable[[], float] | None = None,
     retry: bool = False,
+    groups: Sequence[str] = (),
 ) -> History:
     """Train a classifier in place with early stopping and restore its best checkpoint.
 
@@ -88,12 +89,13 @@ def fit(
         val_loss_fn: Computes the loss on external validation data, replacing the validation split.
         retry: If no epoch beats the initial weights, start over with lower learning rates.
             Steps are normalized, so they can overshoot soft labels that are close to uniform.
+        groups: The ID of each sample's person, if any. The validation split keeps groups whole.
 
     Raises:
         ModelError: If there are no samples, the initial loss is not finite or memory runs out.
     """
     inputs = as_inputs(classifier, samples)
-    indices, val_indices = train_val_split(len(inputs), settings.validation_fraction, seed)
+    indices, val_indices = train_val_split(len(inputs), settings.validation_fraction, seed, groups)
     if val_loss_fn is not None or settings.max_steps:
         indices = np.arange(len(inputs))
         val_indices = np.empty(0, np.int64)
@@ -103,7 +105,7 @@ def fit(
     device = _device(classifier.module)
     dropout_seed = derive_seed(seed, "", 0, "dropout")
     with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
-        head_fitted = _fit_new_head(classifier, inputs, loss, settings, seed)
+        head_fitted = _fit_new_head(classifier, inputs, loss, settings, seed=seed, groups=groups)
         loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
         losses, best_epoch = loop.run(val_loss_fn, seed, progress)
         has_improved = best_epoch > 0 or head_fitted
@@ -135,7 +137,13 @@ def _is_still_improving(losses: Sequence[float], best_epoch: int) -> bool:
 
 
 def _fit_new_head(
-    classifier: Any, inputs: ModelInputs, loss: LossFunction, settings: TrainableModel, seed: int
+    classifier: Any,
+    inputs: ModelInputs,
+    loss: LossFunction,
+    settings: TrainableModel,
+    *,
+    seed: int,
+    groups: Sequence[str],
 ) -> bool:
     """Fit a linear probe, since a random head distorts pretrained features (Kumar et al., 2022)."""
     is_wrapped = isinstance(classifier, ClassifierWrapper)
@@ -151,7 +159,7 @@ def _fit_new_head(
     config = EncoderModel(
         name="", learning_rate=PROBE_LEARNING_RATE, validation_fraction=settings.validation_fraction
     )
-    history = fit(trainee, VectorInputs(features), loss, config, seed=seed)
+    history = fit(trainee, VectorInputs(features), loss, config, seed=seed, groups=groups)
     probe.copy_to(layer)
     vars(layer)["needs_probe"] = is_wrapped  # a loss on hints alone ignores the head
     return history.best_epoch > 0
@@ -322,16 +330,28 @@ def as_inputs(classifier: Classifier, inputs: ModelInputs | Sequence[Any]) -> Mo
 
 
 def train_val_split(
-    num_samples: int, validation_fraction: float, seed: int
+    num_samples: int, validation_fraction: float, seed: int, groups: Sequence[str] = ()
 ) -> tuple[Int64Array, Int64Array]:
     """Return sorted training and validation indices.
 
     The validation set has at least ``min(8, num_samples // 4)`` samples. With fewer than four
     samples, both sets contain all of them.
+
+    Args:
+        num_samples: Size of the dataset.
+        validation_fraction: Fraction of the samples to hold out.
+        seed: Seed for the split.
+        groups: The ID of each sample's person, if any. Whole groups are then held out, and count
+            as one sample each in the sizes above.
     """
     if not num_samples:
         hint = "Use more data or fewer clients."
         raise ModelError("There are no samples to train on.", code="no_samples", hint=hint)
+    if len(groups):
+        names, codes = np.unique(groups, return_inverse=True)
+        parts = train_val_split(len(names), validation_fraction, seed)
+        train, validation = (np.flatnonzero(np.isin(codes, part)) for part in parts)
+        return train, validation
     min_size = min(MIN_VALIDATION_SAMPLES, num_samples // 4)
     size = min(max(round(num_samples * validation_fraction), min_size), num_samples - 1)
     order = make_rng(seed, "", 0, "held-out rows").permutation(num_samples)
@@ -340,11 +360,20 @@ def train_val_split(
     return np.sort(order[size:]), np.sort(order[:size])
 
 
-def validation_indices(num_samples: int, settings: TrainableModel, seed: int) -> Int64Array:
-    """Return the indices of the samples that :func:`fit` excludes from gradient updates."""
-    if settings.max_steps is not None or num_samples < 4:
+def validation_indices(
+    num_samples: int, settings: TrainableModel, seed: int, groups: Sequence[str] = ()
+) -> Int64Array:
+    """Return the indices of the samples that :func:`fit` excludes from gradient updates.
+
+    Args:
+        num_samples: Size of the dataset.
+        settings: Training hyperparameters.
+        seed: Seed for the split.
+        groups: The ID of each sample's person, if any.
+    """
+    if settings.max_steps is not None or (len(set(groups)) or num_samples) < 4:
         return np.empty(0, np.int64)
-    return train_val_split(num_samples, settings.validation_fraction, seed)[1]
+    return train_val_split(num_samples, settings.validation_fraction, seed, groups)[1]
 
 
 def mean_loss(

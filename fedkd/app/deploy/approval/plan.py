@@ -193,6 +193,7 @@ class JobPlan:
         if data.path or not is_pretrained(self.settings.teacher.model):
             uses_dp = get_mechanism(self.policy).unit or self.policy.vocabulary_epsilon
             names_needed = not self.scenario.topics and (uses_dp or data.on_bad_rows == "drop")
+            names_needed = names_needed and not data.bins
             for key, needed in (("num_samples", uses_dp), ("class_names", names_needed)):
                 if needed and getattr(data, key) is None:
                     message = "Declare $key in client.toml, so that a job cannot probe the data."
@@ -230,7 +231,7 @@ class JobPlan:
         keys = self._keys.get(link.stem)
         file = self.state / DATA_DIR / f"{digest([dataset, keys])}.jsonl"
         if not file.is_file():
-            write_dataset(file, dataset.inputs, keys, label=dataset.label.tolist())
+            dataset.write(file, keys)
         for part in file.parent.glob(f"{file.stem}.*"):
             link.with_suffix(part.suffix).unlink(missing_ok=True)
             link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))

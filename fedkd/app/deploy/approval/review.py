@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator
 
 from fedkd._utils.cache.keys import digest
@@ -12,6 +13,7 @@ from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget
 from fedkd.federation.privacy.config import uses_prototypes
 from fedkd.federation.privacy.description import (
+    describe_group_privacy,
     describe_guarantee,
     describe_statistics,
     describe_trust,
@@ -59,6 +61,8 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     if plan.epsilon is not None:
         text = f"  epsilon including this job's new teachers: {plan.epsilon:.4g}"
         yield Notice(text, code="forecast", epsilon=plan.epsilon)
+    if plan.mechanism.unit == "record" and (groups := plan.private.group):
+        yield describe_group_privacy(max(Counter(groups).values()))
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
     yield f"Data version {plan.version[0]}: {sizes}"
     for seed in plan.seeds:

@@ -11,7 +11,16 @@ from fedkd.transport.ground_cost import LabelSpace
 
 MAX_PANELS = 12
 _ENSEMBLE = "teachers-mean"
-_PLOTTED_METRICS = ("npmi", "perplexity", "accuracy", "semantic_distance", "nll", "agreement", "kl")
+_PLOTTED_METRICS = (
+    "mae",
+    "npmi",
+    "perplexity",
+    "accuracy",
+    "semantic_distance",
+    "nll",
+    "agreement",
+    "kl",
+)
 
 
 def compare_methods(summary: Summary) -> StripChart:

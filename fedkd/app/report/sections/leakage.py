@@ -24,6 +24,8 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     else:
         budget = f"ε = {guarantee.epsilon:.3g}, δ = {guarantee.delta:g}"
         privacy = f"{guarantee.unit}-level differential privacy ({budget})"
+        if guarantee.unit == "record":
+            privacy += ", which does not cover a person with several records"
     return (
         f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
         *filter(None, [results[0].mechanism_selection]),

@@ -276,7 +276,7 @@ LABELED_DATA_OPTIONS = Feature(
     "options that split or relabel a dataset",
     lambda settings: (
         *keys("data.test_size", where=lambda size: size not in (0, _DEFAULT_TEST_SIZE))(settings),
-        *keys("data.transfer.source", "labels.rename")(settings),
+        *keys("data.transfer.source", "labels.rename", "labels.bins")(settings),
         *_OTHER_TRANSFER_SPLIT(settings),
         *keys("clients.partition.by", where=lambda by: by != "iid")(settings),
     ),
@@ -305,7 +305,7 @@ CLASSIFIER_OPTIONS = Feature(
         *keys("data.input_type", where=lambda kind: kind != "text")(settings),
         *keys("data.input_columns", "data.max_samples", "data.transfer.source")(settings),
         *_OTHER_TRANSFER_SPLIT(settings),
-        *keys("labels.keep", "labels.rename")(settings),
+        *keys("data.group_column", "labels.keep", "labels.rename", "labels.bins")(settings),
         *tables("server")(settings),
         *finders.classifier_round_options(settings),
     ),

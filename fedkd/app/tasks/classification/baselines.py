@@ -17,8 +17,8 @@ from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
 from fedkd.data.samples import Samples, concat_datasets
-from fedkd.data.transfer import exclude_samples
 from fedkd.data.types.storage import load_dataset
+from fedkd.data.types.table import TableRows
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.training import student_seed
@@ -27,6 +27,7 @@ from fedkd.metrics.scores import (
     compute_scores,
     get_baseline_method,
     per_class_scores,
+    regression_scores,
     score_by_client,
 )
 from fedkd.models import parse_model
@@ -66,7 +67,9 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     datasets = dict.fromkeys((*averaging, CENTRALIZED_BASELINE), pooled)
     labels = labels[: len(labels) - folder.read_manifest().num_augmented]
     if (labels >= 0).all():
-        labeled = Samples.of(transfer[: len(labels)], labels)
+        groups = folder.transfer_groups()
+        ids = () if groups is None else groups[: len(labels)].astype(str).tolist()
+        labeled = Samples.of(transfer[: len(labels)], labels, ids)
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
     tasks = (
         Task(
@@ -89,22 +92,33 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     result, space = read_result(folder), read_json(folder.root / "labels.json")
     cost, points = np.asarray(space["cost"]), space["coordinates"]
     coordinates = None if points is None else np.asarray(points)
+    annotations = folder.test_annotations()
+    target = annotations.get("target")
     methods = list(result.methods)
     baseline = get_baseline_method(methods)
     errors = compute_bootstrap_errors(
         {baseline: predictions[f"probs/{baseline}"].astype(np.float64), **baselines},
         methods,
-        make_bootstrap(y_true, cost, coordinates),
+        make_bootstrap(y_true, cost, coordinates, **annotations),
     )
     scores, per_class = dict(result.baselines), dict(result.per_class)
     if local:  # the mean of the clients' scores, not the score of their ensemble
-        tests = (read_arrays(files[key])["test"].astype(np.float64) for key in local)
-        rows = [asdict(compute_scores(probs, y_true, cost, coordinates)) for probs in tests]
+        rows = []
+        for probs in (read_arrays(files[key])["test"].astype(np.float64) for key in local):
+            rows.append(asdict(compute_scores(probs, y_true, cost, coordinates)))
+            if target is not None and coordinates is not None:
+                rows[-1] |= regression_scores(probs, target, coordinates[:, 0])
         names = [name for name, value in rows[0].items() if value is not None]
         scores[LOCAL_BASELINE] = {name: fmean(row[name] for row in rows) for name in names}
     for key, probs in baselines.items():
         metrics = score_by_client(
-            probs, y_true, owner, list(result.clients), cost=cost, coordinates=coordinates
+            probs,
+            y_true,
+            owner,
+            list(result.clients),
+            cost=cost,
+            coordinates=coordinates,
+            target=target,
         )
         scores[key] = metrics | errors[key]
         if key in averaging:
@@ -121,7 +135,9 @@ def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     # Sorted, so that the student does not depend on the order of the clients.
     keys = list(zip(pooled.inputs.content_keys(), pooled.label.tolist(), owners, strict=True))
     pooled = pooled.select(sorted(range(len(keys)), key=keys.__getitem__))
-    return exclude_samples(pooled, set(folder.public_inputs("test").duplicate_keys()))
+    if pooled.group and isinstance(pooled.inputs, TableRows):
+        return pooled  # Equal test rows belong to other people.
+    return pooled.without(Samples.of(folder.public_inputs("test")))
 
 
 def train_baseline(  # noqa: PLR0917 (called as a task)
@@ -160,7 +176,9 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
         )
         if averaging is None:
             loss = trainer.hard_label_loss(data.label)
-            trainer.fit(student, data.inputs, loss, model, seed=init_seed, progress=key)
+            trainer.fit(
+                student, data.inputs, loss, model, seed=init_seed, progress=key, groups=data.group
+            )
             probs = trainer.predict_proba(student, folder.public_inputs("test"))
         else:
             test = folder.public_inputs("test"), read_arrays(folder.test_labels)["test"]

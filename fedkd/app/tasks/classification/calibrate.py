@@ -11,6 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import check_writable, read_json_or_none, write_json
+from fedkd.data.bins import Bins
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_labeled
 from fedkd.data.types.spec import InputSpec
@@ -84,12 +85,14 @@ def calibrate_student(
         data = data.model_copy(
             update={"input_type": spec.input_type, "input_columns": spec.columns}
         )
+    bins = Bins.load(student)
+    labels = LabelsConfig(keep=names) if bins is None else LabelsConfig(bins=bins.edges)
     with (
         rescope_error_key("data.source", "DATA"),
         rescope_error_key("data.text_column", "--text"),
         rescope_error_key("data.label_column", "--label"),
     ):
-        dataset, warnings = load_labeled(source, data, LabelsConfig(keep=names), names, spec)
+        dataset, warnings = load_labeled(source, data, labels, names, spec)
     if (num_classes := len(set(dataset.label))) < 2 or len(dataset) < MIN_SAMPLES:
         message = (
             f"Calibration needs at least {MIN_SAMPLES} samples from two or more of the student's "

@@ -35,7 +35,7 @@ from fedkd.data.server_data import ServerDataset, split_server_data
 from fedkd.data.transfer import split_transfer_set
 from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, ScenarioError
+from fedkd.errors import DataError, Notice, ScenarioError
 from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
 from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
@@ -82,11 +82,25 @@ class ClassifierClientSetup(ClientSetup):
         if data.context_turns != (turns := self.scenario.data.context_turns):
             message = "The job needs $key = $value in client.toml."
             raise DataError(message, key="data.context_turns", value=turns)
-        columns = ColumnNames.of(data, infer_types=False)
-        declared = data.class_names or tuple(classes)
+        # The client declares its bins, or a job could choose how the labels are read.
+        if data.bins and (data.bins != self.scenario.labels.bins or own):
+            message = "$key is $value in client.toml, but the job gives this client other classes."
+            hint = "Copy the job's `labels.bins`."
+            raise DataError(message, key="data.bins", value=list(data.bins), hint=hint)
+        if self.scenario.labels.bins and not (data.bins or data.class_names):
+            message = "The job has a continuous target, so it needs $key = $value in client.toml."
+            raise DataError(message, key="data.bins", value=list(self.scenario.labels.bins))
+        columns = ColumnNames.of(data, infer_types=False, bins=data.bins)
+        declared = tuple(classes) if data.bins else data.class_names or tuple(classes)
         table, warnings = read_table(file.path, file.raw_path, columns, declared)
         label = np.array([classes[name] for name in table.label or ()], np.int64)
-        return Samples(table.inputs, label, table.domain), warnings
+        if self.scenario.data.group_column and not data.group_column:
+            text = (
+                "The job expects several rows per person, but client.toml sets no "
+                "`data.group_column`. This client treats each row as another person."
+            )
+            warnings = (*warnings, Notice(text, code="missing_group_column"))
+        return Samples(table.inputs, label, table.domain, table.group), warnings
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Allow only the server requests that the job needs."""

@@ -62,7 +62,10 @@ class FedAvgTrainer:
         self.inputs, self.labels = model.featurize(data.inputs), data.label
         self.shards, held_out, owners = [], [], np.array(data.domain)
         for indices in (np.flatnonzero(owners == owner) for owner in np.unique(owners)):
-            train, val = trainer.train_val_split(len(indices), settings.validation_fraction, seed)
+            groups = [data.group[index] for index in indices] if data.group else []
+            train, val = trainer.train_val_split(
+                len(indices), settings.validation_fraction, seed, groups
+            )
             self.shards.append(indices[train])
             held_out.append(indices[val])
         self.validation = Subset(self.inputs, np.concatenate(held_out))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -30,6 +31,7 @@ from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
+from fedkd.federation.privacy.description import describe_group_privacy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.run_directory import RunDirectory
@@ -124,6 +126,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
+    federation = _warn_about_group_privacy(scenario, federation)
     label_sets = resolve_label_sets(scenario.labels, federation, names)
     federation = drop_unknown_classes(federation, label_sets)
     teachers = parse_teachers(scenario.teacher, names)
@@ -175,6 +178,19 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     ]
     losses = list(_text_losses(federation, teachers, student, test.as_text()))
     return replace(federation, warnings=(*federation.warnings, *notes)).with_text_loss(losses)
+
+
+def _warn_about_group_privacy(scenario: Scenario, federation: Federation) -> Federation:
+    """Add a warning if a client with record-level DP has several records of one person."""
+    privacy = scenario.privacy
+    sizes = [
+        max(Counter(client.train.group).values(), default=1)
+        for index, client in enumerate(federation.clients)
+        if privacy and get_mechanism(privacy.for_client(index, client.name)).unit == "record"
+    ]
+    if max(sizes, default=1) == 1:
+        return federation
+    return replace(federation, warnings=(*federation.warnings, describe_group_privacy(max(sizes))))
 
 
 def _text_losses(

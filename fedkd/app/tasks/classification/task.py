@@ -23,6 +23,7 @@ from fedkd.app.tasks.classification.plan import plan
 from fedkd.app.tasks.classification.prepare import input_hashes, prepare
 from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
 from fedkd.app.tasks.classification.unlabeled import check_classes
+from fedkd.data.bins import Bins
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.federation.run_directory import RunDirectory
@@ -77,14 +78,18 @@ class ClassificationTask:
             classifier.load_classifier(folder),
             classifier.load_class_names(folder),
             InputSpec.load(folder),
+            Bins.load(folder),
         )
 
     def format_predictions(self, student: Path, inputs: Inputs) -> list[str]:
-        """Return ``label  probability  text or name`` for each sample."""
+        """Return ``label  probability  text or name`` for each sample, after any expected value."""
         prediction = self.load_student(student).predict(inputs)
         width = max(map(cell_len, prediction.labels))
         rows = zip(prediction.labels, prediction.probabilities, inputs.display_names(), strict=True)
-        return [f"{pad(label, width)}  {p.max():.3f}  {sanitize(text)}" for label, p, text in rows]
+        lines = [f"{pad(label, width)}  {p.max():.3f}  {sanitize(text)}" for label, p, text in rows]
+        if (expected := prediction.expected_values) is None:
+            return lines
+        return [f"{value:<11.6g}  {line}" for value, line in zip(expected, lines, strict=True)]
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a classifier as an ONNX graph that outputs class probabilities."""

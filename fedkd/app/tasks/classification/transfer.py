@@ -49,6 +49,8 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     Raises:
         ScenarioError: If augmentation was requested, but the input type does not support it.
     """
+    if scenario.secure_plan is not None:
+        data = _omit_test_inputs(data, test)
     inputs: Inputs = data.transfer.inputs
     count = scenario.data.transfer.num_augmented
     data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, inputs, test)))
@@ -66,6 +68,24 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
         return data
     new = Samples.of(augmented)
     return replace(data, transfer=concat_datasets([data.transfer, new]), num_augmented=len(new))
+
+
+def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:
+    """Drop transfer rows that equal a test row, even by chance, since masking clients refuse them.
+
+    Two sums of predictions for the same input could be subtracted from each other.
+    """
+    taken = set(test.duplicate_keys())
+    kept = [i for i, key in enumerate(data.transfer.inputs.duplicate_keys()) if key not in taken]
+    count = len(data.transfer) - len(kept)
+    if not count:
+        return data
+    message = f"With $key, the transfer set must omit {count} rows that equal a test row."
+    if not kept:
+        hint = "None would remain. Set `data.test_size = 0`, or turn off secure aggregation."
+        raise ScenarioError(message, key="privacy.secure_aggregation", value=True, hint=hint)
+    notice = Notice(message.replace("$key", "secure aggregation"), "transfer_overlap", count=count)
+    return replace(data, transfer=data.transfer.select(kept), warnings=(*data.warnings, notice))
 
 
 def _teacher_models(scenario: Scenario) -> set[str]:

@@ -71,6 +71,7 @@ class TeacherSetup:
         cache_dir: Directory for cached features, or None to disable caching.
         public_cache_dir: The same for public samples.
         declared_samples: Public size of the training set, or None if the exact size is public.
+        groups: The private ID of each training sample's person, or empty without groups.
     """
 
     folder: Path
@@ -85,6 +86,7 @@ class TeacherSetup:
     cache_dir: Path | None = None
     public_cache_dir: Path | None = None
     declared_samples: int | None = None
+    groups: Sequence[str] = ()
 
     def build(
         self, public: Sequence[str], *, fit_inputs: Sequence[Any], num_outputs: int | None = None
@@ -220,7 +222,7 @@ class Mechanism(BaseConfig):
         if not is_trainable(setup.model.model):
             return np.empty(0, np.int64)
         model = parse_model(setup.model, "teacher")
-        return trainer.validation_indices(len(inputs), model, setup.seed)
+        return trainer.validation_indices(len(inputs), model, setup.seed, setup.groups)
 
     def predict_ensemble(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Float64Array | None:
         """Return ensemble predictions (num_samples, num_classes), or None for a single teacher."""

@@ -1,10 +1,11 @@
 """PATE within a client: noisy voting by sub-teachers (Papernot et al., ICLR 2017 and 2018).
 
-Proof. Samples are assigned to sub-teachers by a hash of their text, so adding or removing one
-record (the privacy unit) changes one sub-teacher and at most one vote per query. The vote counts
-have L2 sensitivity √2: a vote moves between classes, or an abstaining sub-teacher starts to vote.
-GNMax adds Gaussian noise with standard deviation σ to each count and releases the argmax, which is
-post-processing. Each query is therefore one Gaussian event with noise multiplier σ/√2.
+Proof. Samples are assigned to sub-teachers by a hash of their group, or else of their content, so
+adding or removing one record (the privacy unit) changes one sub-teacher and at most one vote per
+query. The vote counts have L2 sensitivity √2: a vote moves between classes, or an abstaining
+sub-teacher starts to vote. GNMax adds Gaussian noise with standard deviation σ to each count and
+releases the argmax, which is post-processing. Each query is therefore one Gaussian event with noise
+multiplier σ/√2.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class PATE(OutputPerturbation):
             public: Samples of the transfer set.
         """
         model = parse_model(setup.model, "teacher")
-        shard_ids = assign_shards(inputs, self.num_teachers, setup.seed)
+        shard_ids = assign_shards(inputs, self.num_teachers, setup.seed, setup.groups)
         for index in range(self.num_teachers):
             indices = np.flatnonzero(shard_ids == index)
             shard = to_inputs(inputs)[indices] or public[:1]
@@ -75,17 +76,31 @@ class PATE(OutputPerturbation):
                 teacher = setup.build(public, fit_inputs=shard)
                 if len(indices):
                     loss = trainer.hard_label_loss(label[indices])
-                    trainer.fit(teacher, shard, loss, model, seed=setup.seed)
+                    trainer.fit(
+                        teacher,
+                        shard,
+                        loss,
+                        model,
+                        seed=setup.seed,
+                        groups=_shard_groups(setup, indices),
+                    )
             teacher.save(setup.folder / "teacher" / f"{index:04d}", setup.class_names)
         return True
 
     def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
         """Return the indices of the validation samples of all sub-teachers."""
         model = parse_model(setup.model, "teacher")
-        shard_ids = assign_shards(inputs, self.num_teachers, setup.seed)
+        shard_ids = assign_shards(inputs, self.num_teachers, setup.seed, setup.groups)
         shards = [np.flatnonzero(shard_ids == index) for index in range(self.num_teachers)]
         return np.concatenate(
-            [shard[trainer.validation_indices(len(shard), model, setup.seed)] for shard in shards]
+            [
+                shard[
+                    trainer.validation_indices(
+                        len(shard), model, setup.seed, _shard_groups(setup, shard)
+                    )
+                ]
+                for shard in shards
+            ]
         )
 
     def predict_ensemble(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Float64Array:
@@ -106,8 +121,24 @@ class PATE(OutputPerturbation):
         return votes / self.num_teachers
 
 
-def assign_shards(inputs: Sequence[Any], num_teachers: int, seed: int) -> Int64Array:
-    """Assign each text to a sub-teacher by hashing, independently of all other texts."""
-    keys = to_inputs(inputs).content_keys()
+def _shard_groups(setup: TeacherSetup, indices: Int64Array) -> list[str]:
+    return [setup.groups[index] for index in indices] if setup.groups else []
+
+
+def assign_shards(
+    inputs: Sequence[Any], num_teachers: int, seed: int, groups: Sequence[str] = ()
+) -> Int64Array:
+    """Assign each sample to a sub-teacher by hashing, independently of all other samples.
+
+    Args:
+        inputs: The client's private samples.
+        num_teachers: Number of shards.
+        seed: Salt of the hash.
+        groups: The ID of each sample's person, if any. A person's samples share a shard.
+
+    Returns:
+        The index of each sample's shard, shape (num_samples,).
+    """
+    keys = groups or to_inputs(inputs).content_keys()
     hashes = (hashlib.sha256(f"{seed}\x1f{key}".encode()).digest()[:8] for key in keys)
     return np.array([int.from_bytes(value, "big") % num_teachers for value in hashes], np.int64)
