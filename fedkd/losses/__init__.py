@@ -2,6 +2,7 @@
 
 Classes are on the last axis. Targets may be tensors or arrays; they are detached and moved to the
 device of the logits. Half precision is computed and returned in float32, also under autocast.
+Values are not checked with ``validate_args=False``, ``torch.compile`` or ``torch.func``.
 """
 
 from typing import TYPE_CHECKING
@@ -11,13 +12,17 @@ import lazy_loader
 from fedkd.transport.ground_cost import cost_matrix
 
 if TYPE_CHECKING:
-    from fedkd.losses.kd import kd_loss
-    from fedkd.losses.knot import knot_loss
-    from fedkd.losses.lelp import SubclassProjection, lelp_loss
-    from fedkd.losses.topics import gaussian_w2, topic_distillation_loss
+    from fedkd.losses.kd import KDLoss, kd_loss
+    from fedkd.losses.knot import KnotLoss, knot_loss
+    from fedkd.losses.lelp import LELPLoss, SubclassProjection, lelp_loss
+    from fedkd.losses.topics import TopicDistillationLoss, gaussian_w2, topic_distillation_loss
 
 __all__ = [
+    "KDLoss",
+    "KnotLoss",
+    "LELPLoss",
     "SubclassProjection",
+    "TopicDistillationLoss",
     "cost_matrix",
     "gaussian_w2",
     "kd_loss",
@@ -28,9 +33,9 @@ __all__ = [
 __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
-        "kd": ["kd_loss"],
-        "knot": ["knot_loss"],
-        "lelp": ["SubclassProjection", "lelp_loss"],
-        "topics": ["gaussian_w2", "topic_distillation_loss"],
+        "kd": ["KDLoss", "kd_loss"],
+        "knot": ["KnotLoss", "knot_loss"],
+        "lelp": ["LELPLoss", "SubclassProjection", "lelp_loss"],
+        "topics": ["TopicDistillationLoss", "gaussian_w2", "topic_distillation_loss"],
     },
 )

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from typing import Literal, TypeAlias
+import sys
+from collections.abc import Callable, Sequence
+from typing import Literal, TypeAlias, TypeVar
 
 import torch
 from numpy.typing import ArrayLike
@@ -16,6 +17,22 @@ from fedkd.errors import ArgumentError, ArgumentTypeError
 
 TensorLike: TypeAlias = Tensor | ArrayLike
 Reduction = Literal["mean", "sum", "none"]
+Function = TypeVar("Function", bound=Callable[..., object])
+
+
+def should_check(logits: object, validate_args: bool) -> bool:
+    """Tell whether to check values, which compiled, transformed and meta tensors do not have."""
+    if not validate_args or torch.compiler.is_compiling():
+        return False
+    return not (getattr(logits, "is_meta", False) or torch._C._are_functorch_transforms_active())
+
+
+def eager(function: Function) -> Function:
+    """Exclude a function from ``torch.compile``, without spending seconds to import a compiler."""
+    if "torch._dynamo" not in sys.modules:
+        return function
+    disabled: Function = torch.compiler.disable(function)
+    return disabled
 
 
 def as_tensor(key: str, value: TensorLike) -> Tensor:
@@ -23,15 +40,19 @@ def as_tensor(key: str, value: TensorLike) -> Tensor:
     # Converting a list of per-teacher batches would silently swap samples and teachers.
     if isinstance(value, list | tuple) and any(getattr(item, "ndim", 0) for item in value):
         raise ArgumentTypeError("$key must be one array. Stack teachers along axis 1.", key=key)
-    return value if isinstance(value, Tensor) else torch.from_numpy(as_array(key, value).copy())
+    if isinstance(value, Tensor):
+        return value
+    if torch.compiler.is_compiling():
+        return torch.as_tensor(value)
+    return torch.from_numpy(as_array(key, value).copy())
 
 
-def as_float(key: str, value: TensorLike, *, minimum: float = -math.inf) -> Tensor:
+def as_float(key: str, value: TensorLike, *, check: bool, minimum: float = -math.inf) -> Tensor:
     """Convert to a finite float32 or float64 tensor with at least one axis, keeping gradients."""
     tensor = as_tensor(key, value)
     tensor = tensor if tensor.dim() else tensor[None]
     result = tensor if tensor.dtype == torch.float64 else tensor.float()
-    for extreme in map(float, torch.aminmax(result.detach())) if result.numel() else ():
+    for extreme in map(float, torch.aminmax(result.detach())) if check and result.numel() else ():
         if not math.isfinite(extreme) or extreme < minimum:
             bound = "" if math.isinf(minimum) else f" and at least {minimum:g}"
             message = f"$key must be finite{bound}, but contains $value."
@@ -39,29 +60,31 @@ def as_float(key: str, value: TensorLike, *, minimum: float = -math.inf) -> Tens
     return result
 
 
-def as_probs(key: str, value: TensorLike, like: Tensor) -> Tensor:
+def as_probs(key: str, value: TensorLike, like: Tensor, *, check: bool) -> Tensor:
     """Convert to detached, renormalized probabilities with the dtype and device of ``like``."""
     probs = as_tensor(key, value).detach().to(like)
     total = probs.sum(dim=-1, keepdim=True)
-    if probs.numel() and not (probs.min() >= 0 and (total - 1).abs().max() <= SUM_TOLERANCE):
+    is_close = (total - 1).abs() <= SUM_TOLERANCE
+    if check and probs.numel() and not (probs.amin() >= 0) & is_close.all():
         message = "$key must be non-negative probabilities that sum to 1 along the last axis."
         raise ArgumentError(message, key=key, hint="If they are logits, apply a softmax.")
     return probs / total
 
 
-def as_targets(value: TensorLike, logits: Tensor) -> Tensor:
+def as_targets(value: TensorLike, logits: Tensor, *, check: bool) -> Tensor:
     """Convert probabilities or class indices to probabilities over the last axis of ``logits``."""
     targets, num_classes = as_tensor("targets", value), logits.shape[-1]
     if not targets.is_floating_point() and targets.dim() < logits.dim():
         indices = targets.long()
-        if ((indices < 0) | (indices >= num_classes)).any():
+        if check and ((indices < 0) | (indices >= num_classes)).any():
             message = f"Class indices in $key must be in the range [0, {num_classes})."
             raise ArgumentError(message, key="targets")
-        return torch.nn.functional.one_hot(indices, num_classes).to(logits)
+        classes = torch.arange(num_classes, device=logits.device)
+        return (indices.to(logits.device)[..., None] == classes).to(logits.dtype)
     if targets.dim() == 1 and len(targets) != num_classes:
         raise ArgumentError("$key needs integer indices or one column per class.", key="targets")
     check_shape("targets", targets.shape, (*targets.shape[:-1], num_classes))
-    return as_probs("targets", targets, logits)
+    return as_probs("targets", targets, logits, check=check)
 
 
 def broadcast(key: str, tensor: Tensor, shape: Sequence[int]) -> Tensor:
@@ -78,6 +101,14 @@ def check_positive(**values: float) -> None:
     for key, value in values.items():
         if not 0 < value < math.inf:
             raise ArgumentError("$key must be positive, got $value.", key=key, value=value)
+
+
+def check_non_negative(**values: float) -> None:
+    """Raise ``ValueError`` unless all keyword arguments are non-negative and finite."""
+    for key, value in values.items():
+        if not 0 <= value < math.inf:
+            message = "$key must be finite and at least 0, got $value."
+            raise ArgumentError(message, key=key, value=value)
 
 
 def reduce(losses: Tensor, reduction: Reduction) -> Tensor:

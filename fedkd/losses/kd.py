@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedkd.losses._inputs import (
     Reduction,
@@ -13,11 +13,17 @@ from fedkd.losses._inputs import (
     broadcast,
     check_positive,
     reduce,
+    should_check,
 )
 
 
 def kd_loss(
-    logits: Tensor, targets: TensorLike, *, temperature: float = 1.0, reduction: Reduction = "mean"
+    logits: Tensor,
+    targets: TensorLike,
+    *,
+    temperature: float = 1.0,
+    reduction: Reduction = "mean",
+    validate_args: bool = True,
 ) -> Tensor:
     """Compute the distillation loss τ² KL(p^τ ‖ softmax(logits / τ)).
 
@@ -29,6 +35,7 @@ def kd_loss(
             class indices, shape (...).
         temperature: Softmax temperature τ, applied to both the student and the teacher.
         reduction: ``mean`` or ``sum`` over samples, or ``none`` for losses of shape (...).
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
 
     Raises:
         ValueError: If shapes mismatch, logits are not finite or targets are not probabilities.
@@ -38,10 +45,44 @@ def kd_loss(
         tensor(0.5232)
     """
     check_positive(temperature=temperature)
-    logits = as_float("logits", logits)
-    soft = soften(broadcast("targets", as_targets(targets, logits), logits.shape), temperature)
+    check = should_check(logits, validate_args)
+    logits = as_float("logits", logits, check=check)
+    probs = broadcast("targets", as_targets(targets, logits, check=check), logits.shape)
+    soft = soften(probs, temperature)
     losses = tempered_cross_entropy(logits, soft, temperature, "none") - entropy(soft)
     return reduce(temperature**2 * losses, reduction)
+
+
+class KDLoss(nn.Module):
+    """The module form of :func:`kd_loss`.
+
+    Args:
+        temperature: Softmax temperature τ, applied to both the student and the teacher.
+        reduction: ``mean`` or ``sum`` over samples, or ``none``.
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
+
+    Example:
+        >>> KDLoss(temperature=2)(torch.zeros(1, 2), [[0.9, 0.1]])
+        tensor(0.5232)
+    """
+
+    def __init__(
+        self, *, temperature: float = 1.0, reduction: Reduction = "mean", validate_args: bool = True
+    ) -> None:
+        super().__init__()
+        self.temperature = temperature
+        self.reduction = reduction
+        self.validate_args = validate_args
+
+    def forward(self, logits: Tensor, targets: TensorLike) -> Tensor:
+        """Compute the loss of logits, shape (..., num_classes), for probabilities or indices."""
+        return kd_loss(
+            logits,
+            targets,
+            temperature=self.temperature,
+            reduction=self.reduction,
+            validate_args=self.validate_args,
+        )
 
 
 def soften(probs: Tensor, temperature: float) -> Tensor:

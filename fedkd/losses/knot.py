@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import warnings
+from collections import deque
+from contextlib import nullcontext
 from dataclasses import replace
-from functools import lru_cache
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from fedkd._utils.array_checks import as_cost, check_literal
+from fedkd._utils.array_checks import as_array, as_cost, check_literal
+from fedkd._utils.arrays import AnyArray, check_shape
 from fedkd.aggregation.functional import Solver, barycenter, merge_label_sets
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.errors import ArgumentError
@@ -21,15 +24,24 @@ from fedkd.losses._inputs import (
     as_float,
     as_targets,
     broadcast,
+    check_non_negative,
     check_positive,
+    eager,
     reduce,
+    should_check,
 )
 from fedkd.losses.kd import tempered_cross_entropy
 from fedkd.transport.base import Transport
 from fedkd.transport.rectangular import RectangularTransport
-from fedkd.transport.solver import ConvergenceStats, EntropicTransport, build_transport
+from fedkd.transport.solver import (
+    ClosedFormTransport,
+    ConvergenceStats,
+    EntropicTransport,
+    build_transport,
+)
 
 Objective = Literal["mixture", "sum", "barycenter"]
+_ROWS_PER_BLOCK = 16
 
 
 def knot_loss(
@@ -47,12 +59,15 @@ def knot_loss(
     max_iter: int = 200,
     tolerance: float = 1e-3,
     reduction: Reduction = "mean",
+    validate_args: bool = True,
 ) -> Tensor:
     """Compute the optimal transport loss from s = softmax(logits) to one or more teachers.
 
     This is the loss of KNOT (Bhardwaj et al., COLING 2022). OT(a, b) = min_P <P, C> + ε KL(P | abᵀ)
     over plans P with marginals a and b, where ε = 0 unless Sinkhorn is used. Gradients come from
     the dual potentials and only reach ``logits``. Second derivatives are not supported.
+
+    Each call reads the cost on the host to select a solver. :class:`KnotLoss` does that only once.
 
     Args:
         logits: Student outputs, shape (..., num_classes).
@@ -76,6 +91,7 @@ def knot_loss(
         max_iter: Maximum number of Sinkhorn iterations. Not used for barycenters.
         tolerance: Threshold on Sinkhorn's L1 marginal error. Not used for barycenters.
         reduction: ``mean`` or ``sum`` over samples, or ``none`` for losses of shape (...).
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
 
     Raises:
         ValueError: If shapes mismatch, logits are not finite, targets are not probabilities, or the
@@ -86,53 +102,172 @@ def knot_loss(
         >>> knot_loss(torch.zeros(2, 3), [0, 1], cost, ce_weight=0, reduction="none")
         tensor([1.0000, 0.6667])
     """
-    check_literal("objective", objective, Objective)
-    check_literal("solver", solver, Solver)
-    check_literal("reduction", reduction, Reduction)
-    check_positive(relative_reg=relative_reg, max_iter=max_iter, tolerance=tolerance)
-    if ce_weight is None:
-        ce_weight = default_ce_weight(objective)
-    if as_float("ce_weight", ce_weight, minimum=0) and objective == "barycenter":
-        raise ArgumentError("$key does not apply to `objective='barycenter'`.", key="ce_weight")
-    if groups is not None and objective != "sum":
-        raise ArgumentError("$key requires `objective='sum'`.", key="groups")
-    logits = as_float("logits", logits)
-    device, batch_shape, num_classes = logits.device, logits.shape[:-1], logits.shape[-1]
-    logits = logits.cpu()  # where the compiled solvers run
-    cost = as_cost(cost, num_classes)
-    probs, weights = _teachers(logits, targets, weights, objective)
-    if not len(probs):
-        return reduce(logits.sum(dim=-1), reduction).to(device)
-    logits = logits.reshape(-1, num_classes)
-    with torch.autocast("cpu", enabled=False):
-        if objective == "barycenter":
-            center = barycenter(probs, weights, cost=cost, solver=solver, relative_reg=relative_reg)
-            losses = tempered_cross_entropy(logits, center, 1.0, "none")
-            return reduce(losses.view(batch_shape), reduction).to(device)
-        mean = (weights[:, :, None] * probs).sum(dim=1)
-        if ce_weight and groups is not None:
-            mean = merge_label_sets(probs, groups, weights) * weights.sum(dim=1, keepdim=True)
-        if groups is not None:  # A teacher agrees with the student on classes it does not know.
-            groups = as_groups(groups, tuple(probs.shape[1:]))
-            known, own = torch.tensor(groups >= 0).to(probs), logits.detach().softmax(1)[:, None]
-            probs = torch.nn.functional.normalize((probs + 1e-12) * known, p=1, dim=2)
-            probs = probs * (own * known).sum(dim=2, keepdim=True) + own * (1 - known)
-        transport = _cached_transport(
-            cost.tobytes(),
-            num_classes,
-            b"" if groups is None else np.asarray(groups).tobytes(),
+    loss = eager(_cached_loss)(
+        cost,
+        groups,
+        objective=objective,
+        ce_weight=ce_weight,
+        solver=solver,
+        relative_reg=relative_reg,
+        debias=debias,
+        max_iter=max_iter,
+        tolerance=tolerance,
+        reduction=reduction,
+        validate_args=validate_args,
+    )
+    return loss.forward(logits, targets, weights)
+
+
+class KnotLoss(nn.Module):
+    """The module form of :func:`knot_loss`, which validates and prepares the cost once.
+
+    Ordinal and uniform costs have a closed form. It stays on the device of the logits and, without
+    ``groups``, supports ``torch.compile(fullgraph=True)``, ``vmap`` and meta tensors. The other
+    solvers run on the CPU, behind a graph break.
+
+    Args:
+        cost: Cost C[i, j] of predicting class i instead of j, shape (num_classes, num_classes). It
+            is copied.
+        groups: The teachers' label sets for the ``sum`` objective, shape (num_teachers,
+            num_classes).
+        objective: ``mixture``, ``sum`` or ``barycenter``.
+        ce_weight: Weight of an added cross-entropy, by default 1 for ``mixture`` and 0 otherwise.
+        solver: ``auto``, ``sinkhorn`` or ``pot``.
+        relative_reg: Sinkhorn's regularization ε, as a fraction of the largest cost.
+        debias: Whether to use the Sinkhorn divergence.
+        max_iter: Maximum number of Sinkhorn iterations.
+        tolerance: Threshold on Sinkhorn's L1 marginal error.
+        reduction: ``mean`` or ``sum`` over samples, or ``none``.
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
+
+    Raises:
+        ValueError: If the cost or an option is invalid.
+
+    Example:
+        >>> loss = KnotLoss([[0, 1, 2], [1, 0, 1], [2, 1, 0]], ce_weight=0, reduction="none")
+        >>> loss(torch.zeros(2, 3), [0, 1])
+        tensor([1.0000, 0.6667])
+    """
+
+    _matrix: Tensor
+
+    def __init__(
+        self,
+        cost: TensorLike,
+        *,
+        groups: TensorLike | None = None,
+        objective: Objective = "mixture",
+        ce_weight: float | None = None,
+        solver: Solver = "auto",
+        relative_reg: float = 0.05,
+        debias: bool = False,
+        max_iter: int = 200,
+        tolerance: float = 1e-3,
+        reduction: Reduction = "mean",
+        validate_args: bool = True,
+    ) -> None:
+        super().__init__()
+        check_literal("objective", objective, Objective)
+        check_literal("solver", solver, Solver)
+        check_literal("reduction", reduction, Reduction)
+        check_positive(relative_reg=relative_reg, max_iter=max_iter, tolerance=tolerance)
+        self.ce_weight = default_ce_weight(objective) if ce_weight is None else ce_weight
+        check_non_negative(ce_weight=self.ce_weight)
+        if self.ce_weight and objective == "barycenter":
+            raise ArgumentError("$key does not apply to `objective='barycenter'`.", key="ce_weight")
+        if groups is not None and objective != "sum":
+            raise ArgumentError("$key requires `objective='sum'`.", key="groups")
+        self.reduction = reduction
+        self.validate_args = validate_args
+        self._objective = objective
+        matrix = np.atleast_1d(as_array("cost", cost))
+        self._num_classes = max(1, len(matrix))
+        matrix = as_cost(matrix, self._num_classes)
+        self._groups = None
+        if groups is not None:
+            num_teachers = len(np.atleast_2d(as_array("groups", groups)))
+            self._groups = as_groups(groups, (num_teachers, self._num_classes))
+        self._barycenter = partial(
+            barycenter, cost=matrix, solver=solver, relative_reg=relative_reg
+        )
+        build = partial(
+            build_transport,
             solver=solver,
             epsilon=relative_reg,
             iterations=max_iter,
             tolerance=tolerance,
             debias=debias,
         )
-        loss = _transport_loss(transport, logits, probs, weights, reduction)
-        if ce_weight:
-            loss = loss + ce_weight * reduce(
-                tempered_cross_entropy(logits, mean, 1.0, "none"), reduction
-            )
-    return (loss.view(batch_shape) if reduction == "none" else loss).to(device)
+        self._transport: Transport | None = None
+        with torch.inference_mode(False):  # A later call may need gradients.
+            if self._groups is not None:
+                self._transport = RectangularTransport(matrix, self._groups, build)
+            elif objective != "barycenter":
+                self._transport = build(matrix)
+            if isinstance(self._transport, ClosedFormTransport):
+                self.register_buffer("_matrix", self._transport.matrix.float(), persistent=False)
+
+    def forward(
+        self, logits: Tensor, targets: TensorLike, weights: TensorLike | None = None
+    ) -> Tensor:
+        """Compute the loss of a batch.
+
+        Args:
+            logits: Student outputs, shape (..., num_classes).
+            targets: Probabilities, shape (..., num_classes) or (..., num_teachers, num_classes), or
+                integer class indices, shape (...).
+            weights: Teacher weights, broadcastable to (..., num_teachers), by default uniform.
+        """
+        check = should_check(logits, self.validate_args)
+        logits = as_float("logits", logits, check=check)
+        batch_shape = logits.shape[:-1]
+        num_classes = logits.shape[-1]
+        check_shape("cost", (self._num_classes,) * 2, (num_classes, num_classes))
+        probs, weights = _teachers(logits, targets, weights, self._objective, check=check)
+        if not len(probs):
+            return reduce(logits.sum(dim=-1), self.reduction)
+        logits = logits.reshape(-1, num_classes)
+        with nullcontext() if logits.is_meta else torch.autocast(logits.device.type, enabled=False):
+            if isinstance(self._transport, ClosedFormTransport):
+                losses = self._closed_form(self._transport, logits, probs, weights)
+                loss = reduce(losses, self.reduction)
+            else:
+                loss = eager(self._solve)(logits, probs, weights)
+        return loss.view(batch_shape) if self.reduction == "none" else loss
+
+    def _closed_form(
+        self, transport: ClosedFormTransport, logits: Tensor, probs: Tensor, weights: Tensor
+    ) -> Tensor:
+        """Return each sample's loss, using only operations that PyTorch can trace."""
+        # The buffer follows the module to its device, but `half()` must not round the cost.
+        if self._matrix.dtype == logits.dtype:
+            transport = ClosedFormTransport(self._matrix)
+        log_probs = logits.log_softmax(dim=1)[:, None]
+        losses = transport.norm(log_probs.exp() - probs)
+        if self.ce_weight:
+            losses = losses - self.ce_weight * (probs * log_probs).sum(dim=2)
+        return (weights * losses).sum(dim=1)
+
+    def _solve(self, logits: Tensor, probs: Tensor, weights: Tensor) -> Tensor:
+        """Return the reduced loss, computed on the CPU if the solver needs it."""
+        device = logits.device
+        if self._transport is None or self._transport.needs_cpu:
+            logits, probs, weights = (tensor.cpu() for tensor in (logits, probs, weights))
+        with torch.autocast("cpu", enabled=False):
+            if self._transport is None:
+                losses = tempered_cross_entropy(logits, self._barycenter(probs, weights), 1, "none")
+                return reduce(losses, self.reduction).to(device)
+            targets = probs if self._groups is None else _fill_unknown(logits, probs, self._groups)
+            loss = _transport_loss(self._transport, logits, targets, weights, self.reduction)
+            if self.ce_weight:
+                if self._groups is None:
+                    mean = (weights[:, :, None] * probs).sum(dim=1)
+                else:
+                    total = weights.sum(dim=1, keepdim=True)
+                    mean = merge_label_sets(probs, self._groups, weights) * total
+                losses = tempered_cross_entropy(logits, mean, 1, "none")
+                loss = loss + self.ce_weight * reduce(losses, self.reduction)
+        return loss.to(device)
 
 
 def default_ce_weight(objective: Objective) -> float:
@@ -144,10 +279,10 @@ def default_ce_weight(objective: Objective) -> float:
 
 
 def _teachers(
-    logits: Tensor, targets: TensorLike, weights: TensorLike | None, objective: str
+    logits: Tensor, targets: TensorLike, weights: TensorLike | None, objective: str, *, check: bool
 ) -> tuple[Tensor, Tensor]:
     """Return probabilities, shape (num_samples, num_teachers, num_classes), and their weights."""
-    probs = as_targets(targets, logits)
+    probs = as_targets(targets, logits, check=check)
     if probs.dim() <= logits.dim():
         if weights is not None:
             hint = "To weight samples, use `reduction='none'`."
@@ -157,10 +292,12 @@ def _teachers(
     num_teachers, num_classes = max(1, probs.shape[-2]), logits.shape[-1]
     shape = (*logits.shape[:-1], num_teachers)
     probs = broadcast("targets", probs, (*shape, num_classes)).reshape(-1, shape[-1], num_classes)
-    weights = as_float("weights", 1 / num_teachers if weights is None else weights, minimum=0)
+    if weights is None:
+        weights = probs.new_full((num_teachers,), 1 / num_teachers)
+    weights = as_float("weights", weights, check=check, minimum=0)
     weights = broadcast("weights", weights.detach().to(probs), shape).reshape(-1, num_teachers)
     total = weights.sum(dim=1, keepdim=True)
-    if objective != "sum" and not total.all():
+    if check and objective != "sum" and not total.all():
         raise ArgumentError("$key must have a positive sum for every sample.", key="weights")
     if objective == "mixture":
         mixture = ((weights / total)[:, :, None] * probs).sum(dim=1, keepdim=True)
@@ -168,15 +305,42 @@ def _teachers(
     return probs, weights.contiguous()
 
 
-@lru_cache(maxsize=4)
-def _cached_transport(cost: bytes, num_classes: int, groups: bytes, **options: Any) -> Transport:
-    """Build an optimal transport solver, cached by the cost matrix's bytes and the options."""
-    with torch.inference_mode(False):  # a later call may need gradients
-        matrix = np.frombuffer(cost).reshape(num_classes, -1).copy()
-        if not groups:
-            return build_transport(matrix, **options)
-        label_sets = np.frombuffer(groups, np.int64).reshape(-1, num_classes)
-        return RectangularTransport(matrix, label_sets, lambda c: build_transport(c, **options))
+def _fill_unknown(logits: Tensor, probs: Tensor, groups: AnyArray) -> Tensor:
+    """Make each teacher agree with the student on the classes that it does not know."""
+    check_shape("groups", groups.shape, tuple(probs.shape[1:]))
+    known = torch.tensor(groups >= 0).to(probs)
+    own = logits.detach().softmax(dim=1)[:, None]
+    probs = nn.functional.normalize((probs + 1e-12) * known, p=1, dim=2)
+    return probs * (own * known).sum(dim=2, keepdim=True) + own * (1 - known)
+
+
+_recent_losses: deque[tuple[object, list[bytearray], KnotLoss]] = deque(maxlen=4)
+
+
+def _cached_loss(cost: TensorLike, groups: TensorLike | None, **options: Any) -> KnotLoss:
+    """Return a module for the arguments, reusing a recent one if the cost has not changed."""
+    with torch._C._DisableFuncTorch():  # The module outlives the caller's `vmap` or `grad`.
+        matrix = np.ascontiguousarray(as_array("cost", cost))
+        label_sets = None if groups is None else as_array("groups", groups).tolist()
+        key = (matrix.shape, matrix.dtype, label_sets, options)
+        blocks = _blocks(matrix)
+        for other_key, other_blocks, loss in tuple(_recent_losses):
+            if other_key == key and other_blocks == blocks:
+                return loss
+        loss = KnotLoss(matrix, groups=label_sets, **options)
+    copies = {bytes(block): bytearray(block) for block in blocks}  # compared with memcmp
+    _recent_losses.appendleft((key, [copies[bytes(block)] for block in blocks], loss))
+    return loss
+
+
+def _blocks(matrix: AnyArray) -> list[Any]:
+    """Split a matrix's bytes into blocks that start on its diagonal.
+
+    A uniform cost repeats one block, whose copy stays in the CPU's cache while it is compared.
+    """
+    values = matrix.reshape(-1).data
+    size = _ROWS_PER_BLOCK * (len(matrix) + 1)
+    return [values[start : start + size] for start in range(0, len(values), size)]
 
 
 def _transport_loss(
@@ -191,5 +355,5 @@ def _transport_loss(
     )
     if stats.unconverged:
         message = "Sinkhorn did not converge. Increase `max_iter` or `relative_reg`."
-        warnings.warn(message, RuntimeWarning, stacklevel=3)
+        warnings.warn(message, RuntimeWarning, stacklevel=5)
     return loss / len(probs) if reduction == "mean" else loss

@@ -7,7 +7,7 @@ from typing import Literal, Self, TypeVar
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedkd._utils.array_checks import check_literal
 from fedkd._utils.arrays import Float64Array, FloatArray, check_shape, softmax
@@ -20,8 +20,10 @@ from fedkd.losses._inputs import (
     as_targets,
     as_tensor,
     broadcast,
+    check_non_negative,
     check_positive,
     reduce,
+    should_check,
 )
 from fedkd.losses.kd import entropy, soften, tempered_cross_entropy
 from fedkd.losses.subclass.assignment import SubclassConfig, fit_bases, stack_scores
@@ -83,7 +85,8 @@ class SubclassProjection:
         if self.num_subclasses > dim - len(directions):
             message = f"$key is $value, but only {dim - len(directions)} dimensions are available."
             raise ArgumentError(message, key="num_subclasses", value=self.num_subclasses)
-        membership = as_targets(targets, torch.empty(0, num_classes, dtype=torch.float64)).numpy()
+        like = torch.empty(0, num_classes, dtype=torch.float64)
+        membership = as_targets(targets, like, check=True).numpy()
         split = SubclassConfig(self.num_subclasses, self.beta, seed=self.seed)
         self._directions = directions
         self._bases = fit_bases(project_out(features, directions), membership, split, "")
@@ -117,6 +120,7 @@ def lelp_loss(
     objective: Objective = "decoupled",
     subclass_weight: float = 1.0,
     reduction: Reduction = "mean",
+    validate_args: bool = True,
 ) -> Tensor:
     """Compute the LELP loss of a student with one output per class and subclass.
 
@@ -136,6 +140,7 @@ def lelp_loss(
         objective: ``decoupled``, or ``joint`` as in the paper.
         subclass_weight: Weight λ in the decoupled objective.
         reduction: ``mean`` or ``sum`` over samples, or ``none`` for shape (batch_size,).
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
 
     Raises:
         ValueError: If shapes mismatch, logits are not finite or targets are not probabilities.
@@ -146,10 +151,12 @@ def lelp_loss(
     """
     check_literal("objective", objective, Objective)
     check_positive(temperature=temperature)
-    if as_float("subclass_weight", subclass_weight, minimum=0) != 1 and objective == "joint":
+    check_non_negative(subclass_weight=subclass_weight)
+    if subclass_weight != 1 and objective == "joint":
         raise ArgumentError("$key needs LELP's `objective='decoupled'`.", key="subclass_weight")
-    logits = as_float("logits", logits)
-    r = as_probs("subclass_probs", subclass_probs, logits)
+    check = should_check(logits, validate_args)
+    logits = as_float("logits", logits, check=check)
+    r = as_probs("subclass_probs", subclass_probs, logits, check=check)
     if logits.dim() not in (3, 4) or logits.dim() != r.dim():
         message = "$key and `subclass_probs` must both have 3 or 4 axes, but have shapes $value."
         hint = "Reshape flat outputs with `logits.unflatten(1, (num_classes, num_subclasses))`."
@@ -159,7 +166,8 @@ def lelp_loss(
     if logits.dim() == 3:
         logits, r = logits[:, None], r[:, None]
     like = logits[:, 0, :, 0]
-    p = soften(broadcast("targets", as_targets(targets, like), like.shape), temperature)
+    probs = broadcast("targets", as_targets(targets, like, check=check), like.shape)
+    p = soften(probs, temperature)
     q = p[:, None, :, None] * r / r.shape[1]
     within = (p * entropy(r).mean(dim=1)).sum(dim=1)
     if objective == "joint":
@@ -168,6 +176,51 @@ def lelp_loss(
         losses = decoupled_cross_entropy(logits, p, q, temperature, subclass_weight)
         losses = losses - subclass_weight * within
     return reduce(losses - temperature**2 * entropy(p), reduction)
+
+
+class LELPLoss(nn.Module):
+    """The module form of :func:`lelp_loss`.
+
+    Args:
+        temperature: Softmax temperature τ of the class probabilities.
+        objective: ``decoupled``, or ``joint`` as in the paper.
+        subclass_weight: Weight λ in the decoupled objective.
+        reduction: ``mean`` or ``sum`` over samples, or ``none``.
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
+
+    Example:
+        >>> LELPLoss()(torch.zeros(1, 2, 2), [[0.5, 0.5]], [[[1.0, 0.0], [0.0, 1.0]]])
+        tensor(0.6931)
+    """
+
+    def __init__(
+        self,
+        *,
+        temperature: float = 4.0,
+        objective: Objective = "decoupled",
+        subclass_weight: float = 1.0,
+        reduction: Reduction = "mean",
+        validate_args: bool = True,
+    ) -> None:
+        super().__init__()
+        self.temperature = temperature
+        self.objective = objective
+        self.subclass_weight = subclass_weight
+        self.reduction = reduction
+        self.validate_args = validate_args
+
+    def forward(self, logits: Tensor, targets: TensorLike, subclass_probs: TensorLike) -> Tensor:
+        """Compute the loss of logits, shape (batch_size, ..., num_classes, num_subclasses)."""
+        return lelp_loss(
+            logits,
+            targets,
+            subclass_probs,
+            temperature=self.temperature,
+            objective=self.objective,
+            subclass_weight=self.subclass_weight,
+            reduction=self.reduction,
+            validate_args=self.validate_args,
+        )
 
 
 def decoupled_cross_entropy(
@@ -191,6 +244,6 @@ def joint_cross_entropy(logits: Tensor, q: Tensor, temperature: float) -> Tensor
 
 
 def _as_matrix(key: str, value: TensorLike, dim: int | None = None) -> Float64Array:
-    matrix = as_float(key, value)
+    matrix = as_float(key, value, check=True)
     check_shape(key, matrix.shape, (len(matrix), dim or matrix.shape[-1]))
     return matrix.detach().cpu().double().numpy()

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import math
+from itertools import zip_longest
 
-import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
 
 from fedkd._utils.arrays import check_shape
 from fedkd.losses._inputs import (
@@ -14,8 +14,10 @@ from fedkd.losses._inputs import (
     as_float,
     as_targets,
     broadcast,
+    check_non_negative,
     check_positive,
     reduce,
+    should_check,
 )
 from fedkd.losses.kd import soften, tempered_cross_entropy
 
@@ -31,6 +33,7 @@ def topic_distillation_loss(
     temperature: float = 1.0,
     latent_weight: float = 1.0,
     reduction: Reduction = "mean",
+    validate_args: bool = True,
 ) -> Tensor:
     """Compute the distillation loss λ W₂² + τ² CE of a variational topic model.
 
@@ -48,6 +51,7 @@ def topic_distillation_loss(
         temperature: Softmax temperature τ, applied to both the student and the teacher.
         latent_weight: Weight λ of the posterior term, 1 in the paper.
         reduction: ``mean`` or ``sum`` over documents, or ``none`` for losses of shape (...).
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
 
     Raises:
         ValueError: If shapes mismatch, an input is not finite, targets are not probabilities or a
@@ -62,15 +66,85 @@ def topic_distillation_loss(
         tensor(2.6931)
     """
     check_positive(temperature=temperature)
-    as_float("latent_weight", latent_weight, minimum=0)
-    logits, mean = as_float("logits", logits), as_float("mean", mean)
+    check_non_negative(latent_weight=latent_weight)
+    check = should_check(logits, validate_args)
+    logits = as_float("logits", logits, check=check)
+    mean = as_float("mean", mean, check=check)
     check_shape("mean", mean.shape, (*logits.shape[:-1], mean.shape[-1]))
-    soft = soften(broadcast("targets", as_targets(targets, logits), logits.shape), temperature)
-    others = _gaussian_parameters(mean, std=std, teacher_mean=teacher_mean, teacher_std=teacher_std)
+    probs = broadcast("targets", as_targets(targets, logits, check=check), logits.shape)
+    soft = soften(probs, temperature)
+    others = _gaussian_parameters(
+        mean, check, std=std, teacher_mean=teacher_mean, teacher_std=teacher_std
+    )
     std, *teacher = (broadcast(key, tensor, mean.shape) for key, tensor in others.items())
     distance = squared_w2(mean, std, *(tensor.detach() for tensor in teacher))
     words = tempered_cross_entropy(logits, soft, temperature, "none")
     return reduce(temperature**2 * words + latent_weight * distance, reduction)
+
+
+class TopicDistillationLoss(nn.Module):
+    """The module form of :func:`topic_distillation_loss`.
+
+    Args:
+        temperature: Softmax temperature τ, applied to both the student and the teacher.
+        latent_weight: Weight λ of the posterior term, 1 in the paper.
+        reduction: ``mean`` or ``sum`` over documents, or ``none``.
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
+
+    Example:
+        >>> import torch
+        >>> zero, one = torch.zeros(1, 2), torch.ones(1, 2)
+        >>> loss = TopicDistillationLoss()
+        >>> loss(zero, [0.9, 0.1], mean=zero, std=one, teacher_mean=one, teacher_std=one)
+        tensor(2.6931)
+    """
+
+    def __init__(
+        self,
+        *,
+        temperature: float = 1.0,
+        latent_weight: float = 1.0,
+        reduction: Reduction = "mean",
+        validate_args: bool = True,
+    ) -> None:
+        super().__init__()
+        self.temperature = temperature
+        self.latent_weight = latent_weight
+        self.reduction = reduction
+        self.validate_args = validate_args
+
+    def forward(
+        self,
+        logits: Tensor,
+        targets: TensorLike,
+        *,
+        mean: Tensor,
+        std: Tensor,
+        teacher_mean: TensorLike,
+        teacher_std: TensorLike,
+    ) -> Tensor:
+        """Compute the loss of a batch of documents.
+
+        Args:
+            logits: The student decoder's word logits, shape (..., vocab_size).
+            targets: The teacher's word probabilities, broadcastable to ``logits``.
+            mean: The student's posterior means, shape (..., num_topics).
+            std: The student's posterior standard deviations.
+            teacher_mean: The teacher's posterior means, broadcastable to ``mean``.
+            teacher_std: The teacher's posterior standard deviations.
+        """
+        return topic_distillation_loss(
+            logits,
+            targets,
+            mean=mean,
+            std=std,
+            teacher_mean=teacher_mean,
+            teacher_std=teacher_std,
+            temperature=self.temperature,
+            latent_weight=self.latent_weight,
+            reduction=self.reduction,
+            validate_args=self.validate_args,
+        )
 
 
 def gaussian_w2(
@@ -80,6 +154,7 @@ def gaussian_w2(
     other_std: TensorLike,
     *,
     reduction: Reduction = "none",
+    validate_args: bool = True,
 ) -> Tensor:
     """Compute the squared 2-Wasserstein distance ‖μ − μ′‖² + ‖σ − σ′‖² between diagonal Gaussians.
 
@@ -91,6 +166,7 @@ def gaussian_w2(
         other_mean: Means μ′.
         other_std: Standard deviations σ′.
         reduction: ``none`` for distances of shape (...), or their ``mean`` or ``sum``.
+        validate_args: Whether to check the values of tensors, which waits for their GPU.
 
     Raises:
         ValueError: If shapes mismatch, an input is not finite or a standard deviation is negative.
@@ -100,8 +176,9 @@ def gaussian_w2(
         >>> gaussian_w2(torch.zeros(2), 1.0, [3.0, 4.0], 2.0)
         tensor(27.)
     """
-    mean = as_float("mean", mean)
-    others = _gaussian_parameters(mean, std=std, other_mean=other_mean, other_std=other_std)
+    check = should_check(mean, validate_args)
+    mean = as_float("mean", mean, check=check)
+    others = _gaussian_parameters(mean, check, std=std, other_mean=other_mean, other_std=other_std)
     return reduce(squared_w2(mean, *others.values()), reduction)
 
 
@@ -110,12 +187,14 @@ def squared_w2(mean: Tensor, std: Tensor, other_mean: Tensor, other_std: Tensor)
     return ((mean - other_mean) ** 2).sum(dim=-1) + ((std - other_std) ** 2).sum(dim=-1)
 
 
-def _gaussian_parameters(mean: Tensor, **others: TensorLike) -> dict[str, Tensor]:
+def _gaussian_parameters(mean: Tensor, check: bool, **others: TensorLike) -> dict[str, Tensor]:
     """Validate the means and standard deviations of Gaussian posteriors, and broadcast them."""
-    shape, tensors = tuple(mean.shape), {}
+    shape = tuple(mean.shape)
+    tensors = {}
     for key, value in others.items():
-        tensor = as_float(key, value, minimum=0 if key.endswith("std") else -np.inf).to(mean)
-        with suppress(ValueError):  # reported by `broadcast`
-            shape = np.broadcast_shapes(shape, tensor.shape)
+        minimum = 0 if key.endswith("std") else -math.inf
+        tensor = as_float(key, value, check=check, minimum=minimum).to(mean)
+        sizes = zip_longest(shape[::-1], tuple(tensor.shape)[::-1], fillvalue=1)
+        shape = tuple(new if old == 1 else old for old, new in sizes)[::-1]
         tensors[key] = broadcast(key, tensor, shape)
     return tensors

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from tempfile import TemporaryFile
 from typing import Annotated, Literal, Self
@@ -38,13 +38,21 @@ class TransportTargets(Targets):
     Attributes:
         transport: Solver that computes the transport cost.
         teachers: The ``prepared`` and ``weights`` arguments of :meth:`Transport.total_cost`. They
-            are stored in a tuple so that :meth:`to` keeps them on the CPU.
+            stay on the CPU if the solver runs there, or if they are memory-mapped.
         ce_weight: Weight of the cross-entropy term.
     """
 
     transport: Transport
     teachers: tuple[Tensor, Tensor]
     ce_weight: float = 0.0
+
+    def to(self, device: torch.device) -> Self:
+        """Return a copy on ``device``, including the inputs of a closed form."""
+        moved = replace(super().to(device), transport=self.transport.to(device))
+        prepared, weights = self.teachers
+        if self.transport.needs_cpu or prepared.numel() > MAX_IN_MEMORY_FLOATS:
+            return moved
+        return replace(moved, teachers=(prepared.to(device), weights.to(device)))
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -184,8 +192,9 @@ class KNOT(Method):
         """
         if not isinstance(targets, TransportTargets) or not len(logits):
             return cross_entropy(logits, targets.probs[indices])
-        # One copy for the compiled CPU solver replaces hundreds of small GPU kernel launches.
-        student = torch.softmax(logits, dim=1).cpu()
+        student = torch.softmax(logits, dim=1)
+        if targets.transport.needs_cpu:
+            student = student.cpu()
         loss = targets.transport.total_cost(student, *targets.teachers, indices) / len(logits)
         loss = loss.to(logits.device)
         if targets.ce_weight:

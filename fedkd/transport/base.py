@@ -1,12 +1,23 @@
 """The interface of the optimal transport solvers."""
 
 from abc import ABC, abstractmethod
+from typing import Self
 
+import torch
 from torch import Tensor
 
 
 class Transport(ABC):
     """An optimal transport loss between student probabilities and fixed teacher probabilities."""
+
+    @property
+    def needs_cpu(self) -> bool:
+        """Whether inputs belong on the CPU, where one copy replaces hundreds of GPU kernels."""
+        return True
+
+    def to(self, device: torch.device) -> Self:
+        """Return a solver whose constants are on ``device``, unless it needs the CPU."""
+        return self
 
     def prepare(self, targets: Tensor) -> Tensor:
         """Convert teacher probabilities to the solver's input format, once before training.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
+from typing import Self
 
 import numpy as np
 import torch
@@ -40,6 +42,17 @@ class RectangularTransport(Transport):
         self.square = build(np.sqrt(squares.clip(min=0)))
         self._columns = torch.tensor(columns)
         self._width = len(support)
+
+    @property
+    def needs_cpu(self) -> bool:
+        """Whether the square solver runs on the CPU."""
+        return self.square.needs_cpu
+
+    def to(self, device: torch.device) -> Self:
+        """Return a copy whose square solver has its constants on ``device``."""
+        moved = copy(self)
+        moved.square = self.square.to(device)
+        return moved
 
     def prepare(self, targets: Tensor) -> Tensor:
         """Move the mass of each group of classes to its center.

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Literal
+from dataclasses import dataclass, field, replace
+from typing import Literal, Self
 
 import torch
 from torch import Tensor
@@ -27,6 +27,31 @@ class ClosedFormTransport(Transport):
 
     matrix: Tensor
 
+    @property
+    def needs_cpu(self) -> bool:
+        """False, since this is a few PyTorch operations."""
+        return False
+
+    def to(self, device: torch.device) -> Self:
+        """Return a copy with the matrix on ``device``, in float32 on an accelerator."""
+        if device.type == "cpu":
+            return self
+        return replace(self, matrix=self.matrix.to(device, torch.float32))
+
+    def norm(self, difference: Tensor) -> Tensor:
+        """Map differences a − b, shape (..., num_classes), to transport costs, shape (...)."""
+        if self.matrix.dim():
+            return self._l1_norm(self._embed(difference))
+        # The differences sum to 0, so the positive ones make up half of the norm.
+        return difference.relu().sum(dim=-1) * (2 * self.matrix)
+
+    def _embed(self, probs: Tensor) -> Tensor:
+        return probs @ self.matrix.to(probs) if self.matrix.dim() else probs
+
+    def _l1_norm(self, embedded: Tensor) -> Tensor:
+        norm = embedded.abs().sum(dim=-1)
+        return norm if self.matrix.dim() else norm * self.matrix
+
     def prepare(self, targets: Tensor) -> Tensor:
         """Embed teacher probabilities in a space where L1 distance equals transport cost.
 
@@ -36,7 +61,9 @@ class ClosedFormTransport(Transport):
         Returns:
             Embeddings of shape (num_samples, num_teachers, width).
         """
-        return (targets.double() @ self.matrix.to(targets.device)).to(targets.dtype)
+        if targets.device.type != "cpu" or not self.matrix.dim():
+            return self._embed(targets)
+        return self._embed(targets.double()).to(targets.dtype)
 
     def sample_costs(
         self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
@@ -52,8 +79,7 @@ class ClosedFormTransport(Transport):
         Returns:
             Costs of shape (batch_size,), differentiable in ``student``.
         """
-        embedded = (student @ self.matrix.to(student))[:, None]
-        distances = (embedded - prepared[indices].to(student)).abs().sum(dim=2)
+        distances = self._l1_norm(self._embed(student)[:, None] - prepared[indices].to(student))
         return (weights[indices].to(student) * distances).sum(dim=1)
 
 
@@ -243,7 +269,8 @@ def l1_embedding(cost: Tensor) -> Tensor | None:
         cost: Ground cost, shape (num_classes, num_classes).
 
     Returns:
-        The float64 matrix M, shape (num_classes, width), or None.
+        The float64 matrix M, shape (num_classes, width), or None. For a uniform cost, a scalar
+        stands for that multiple of the identity.
     """
     cost = cost.double()
     num_classes = len(cost)
@@ -254,7 +281,7 @@ def l1_embedding(cost: Tensor) -> Tensor | None:
         return torch.stack([cost[0, 1:], torch.zeros(1, dtype=torch.float64)])
     eye = torch.eye(num_classes, dtype=torch.float64)
     if bool(((cost - max_cost * (1 - eye)).abs() <= CLOSED_FORM_TOLERANCE * max_cost).all()):
-        return eye * (max_cost / 2)
+        return cost.new_tensor(max_cost / 2)
     end_of_line = int(cost.max(dim=1).values.argmax())
     positions = cost[end_of_line]
     error = float(((positions[:, None] - positions).abs() - cost).abs().max())

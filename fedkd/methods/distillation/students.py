@@ -126,8 +126,15 @@ class ModuleClassifier:
         """Save the weights for ``safetensors.torch.load_model``, and the class names."""
         folder.mkdir(parents=True, exist_ok=True)
         (folder / METADATA_FILE).unlink(missing_ok=True)
-        save_model(self.module, str(folder / WEIGHTS_FILE))
+        with self.module.register_state_dict_post_hook(_remove_compile_prefix):
+            save_model(self.module, str(folder / WEIGHTS_FILE))
         write_json(folder / "classes.json", {"class_names": list(class_names)})
+
+
+def _remove_compile_prefix(module: nn.Module, weights: dict[str, Tensor], *_: object) -> None:
+    """Name the weights as if neither the module nor its children were wrapped by the compiler."""
+    for key in list(weights):
+        weights[key.replace("_orig_mod.", "")] = weights.pop(key)
 
 
 class ModuleConfig(TrainableModel):
