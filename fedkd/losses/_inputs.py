@@ -31,7 +31,7 @@ def eager(function: Function) -> Function:
     """Exclude a function from ``torch.compile``, without spending seconds to import a compiler."""
     if "torch._dynamo" not in sys.modules:
         return function
-    disabled: Function = torch.compiler.disable(function)
+    disabled: Function = torch.compiler.disable(function)  # type: ignore[no-untyped-call]  # untyped in PyTorch
     return disabled
 
 
@@ -64,11 +64,15 @@ def as_probs(key: str, value: TensorLike, like: Tensor, *, check: bool) -> Tenso
     """Convert to detached, renormalized probabilities with the dtype and device of ``like``."""
     probs = as_tensor(key, value).detach().to(like)
     total = probs.sum(dim=-1, keepdim=True)
-    is_close = (total - 1).abs() <= SUM_TOLERANCE
-    if check and probs.numel() and not (probs.amin() >= 0) & is_close.all():
+    if check and probs.numel() and not _is_distribution(probs, total):
         message = "$key must be non-negative probabilities that sum to 1 along the last axis."
         raise ArgumentError(message, key=key, hint="If they are logits, apply a softmax.")
     return probs / total
+
+
+def _is_distribution(probs: Tensor, total: Tensor) -> bool:
+    lowest, low, high = torch.stack([probs.amin(), *torch.aminmax(total)]).tolist()
+    return bool(lowest >= 0 and low >= 1 - SUM_TOLERANCE and high <= 1 + SUM_TOLERANCE)
 
 
 def as_targets(value: TensorLike, logits: Tensor, *, check: bool) -> Tensor:

@@ -242,11 +242,16 @@ class KnotLoss(nn.Module):
         # The buffer follows the module to its device, but `half()` must not round the cost.
         if self._matrix.dtype == logits.dtype:
             transport = ClosedFormTransport(self._matrix)
-        log_probs = logits.log_softmax(dim=1)[:, None]
+        log_probs = logits.log_softmax(dim=1)
+        is_sum = self._objective == "sum"
+        if is_sum:
+            log_probs = log_probs[:, None]
+        else:
+            probs = probs[:, 0]
         losses = transport.norm(log_probs.exp() - probs)
         if self.ce_weight:
-            losses = losses - self.ce_weight * (probs * log_probs).sum(dim=2)
-        return (weights * losses).sum(dim=1)
+            losses = losses.sub((probs * log_probs).sum(dim=-1), alpha=self.ce_weight)
+        return (weights * losses).sum(dim=1) if is_sum else losses
 
     def _solve(self, logits: Tensor, probs: Tensor, weights: Tensor) -> Tensor:
         """Return the reduced loss, computed on the CPU if the solver needs it."""

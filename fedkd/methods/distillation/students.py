@@ -126,7 +126,7 @@ class ModuleClassifier:
         """Save the weights for ``safetensors.torch.load_model``, and the class names."""
         folder.mkdir(parents=True, exist_ok=True)
         (folder / METADATA_FILE).unlink(missing_ok=True)
-        with self.module.register_state_dict_post_hook(_remove_compile_prefix):
+        with self.module.register_state_dict_post_hook(_remove_compile_prefix):  # type: ignore[no-untyped-call]  # untyped in PyTorch
             save_model(self.module, str(folder / WEIGHTS_FILE))
         write_json(folder / "classes.json", {"class_names": list(class_names)})
 
