@@ -74,11 +74,19 @@ def compute_weights(
     """Compute aggregation weights for a chunk of samples, shape (num_teachers, chunk_size).
 
     Calls :func:`~fedkd.aggregation.weights.scheme_weights` with the stored mask and trust weights.
+
+    Args:
+        predictions: The ensemble.
+        rows: The samples of the chunk.
+        teacher_probs: Each teacher's probabilities, shape (chunk_size, num_classes).
+        weighting: Weighting scheme.
+        normalize: Whether each sample's weights are scaled to sum to 1.
     """
     factors = np.ones((predictions.num_teachers, 1))  # broadcast over samples
     if predictions.mask is not None:
         factors = factors * predictions.mask[:, rows]
-    if (trust := predictions.trust_weights) is not None:
+    trust = predictions.trust_weights
+    if trust is not None:
         factors = factors * trust[:, None]
     if predictions.instance_weights is not None:
         factors = factors * predictions.instance_weights[:, rows]
@@ -92,9 +100,13 @@ def compute_weights(
 
 
 def weighted_sum(weights: AnyArray, values: Iterable[AnyArray]) -> AnyArray:
-    """Sum per-teacher (num_samples, num_classes) arrays with (num_teachers, num_samples) weights.
+    """Return the weighted sum over teachers, shape (num_samples, num_classes).
 
     Teachers are added sequentially in the dtype of ``weights``, for bitwise reproducibility.
+
+    Args:
+        weights: Weights, shape (num_teachers, num_samples).
+        values: One array per teacher, shape (num_samples, num_classes).
     """
     total: AnyArray | None = None
     for weight, value in zip(weights, values, strict=True):

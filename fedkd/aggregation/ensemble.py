@@ -41,7 +41,9 @@ def correct_bias(
 ) -> Float64Array | None:
     """Correct each teacher's mean prediction on random inputs for its class prior.
 
-    Both arrays have shape (num_teachers, num_classes) or (num_classes,).
+    Args:
+        bias: Mean predictions, shape (num_teachers, num_classes) or (num_classes,), or None.
+        prior_factors: Correction factors of the same shape, or None for no correction.
     """
     return bias if bias is None or prior_factors is None else smooth_probs(bias, prior_factors)
 

@@ -99,6 +99,17 @@ def prepare_teachers(
 ) -> tuple[ArrayT, ArrayT]:
     """Run :func:`soft_labels`, with the same arguments and errors, without the final average.
 
+    Args:
+        probs: Probabilities, shape (num_samples, num_teachers, num_classes).
+        sizes: Training set sizes, shape (num_teachers,). Equal by default.
+        weighting: Weighting scheme; see :func:`teacher_weights`.
+        prior_strength: Strength of :func:`correct_prior`, or 0 to disable it.
+        robust: Robust aggregation rule; see :func:`soft_labels`.
+        max_client_weight: Cap on a teacher's fraction of the total size.
+        bias: Mean predictions on random inputs, shape (num_teachers, num_classes).
+        odds: Each client's ``fedkd.open_set_odds``, shape (num_samples, num_teachers).
+        class_counts: Each client's samples per class, shape (num_teachers, num_classes).
+
     Returns:
         Corrected probabilities with the shape of ``probs``, and weights of shape (num_samples,
         num_teachers). Their weighted mean is always the soft label: a median or trimmed mean
@@ -319,7 +330,14 @@ def barycenter(
 def chunked_barycenters(
     chunks: Iterator[tuple[AnyArray, AnyArray]], cost: Tensor, epsilon: float
 ) -> tuple[Tensor, int]:
-    """Return the barycenters of chunks from ``iter_chunks`` and how many did not converge."""
+    """Return the barycenters of chunks from ``iter_chunks`` and how many did not converge.
+
+    Args:
+        chunks: Probabilities of shape (num_teachers, chunk_size, num_classes) and weights of
+            shape (num_teachers, chunk_size).
+        cost: Ground cost, shape (num_classes, num_classes).
+        epsilon: Entropic regularization.
+    """
     solutions = [
         solve_barycenter(
             torch.from_numpy(probs.transpose(1, 0, 2).copy()),
@@ -403,7 +421,8 @@ def _load(ensemble: ArrayEnsemble, scheme: WeightingScheme = "size") -> tuple[An
     """Return the teachers' corrected probabilities and weights, indexed by (sample, teacher)."""
     probs = np.empty(ensemble.probs.shape, np.float32)
     weights = np.empty(probs.shape[:2], np.float32)
-    slices, rule = chunk_slices(ensemble, ensemble.num_teachers), ensemble.robust
+    slices = chunk_slices(ensemble, ensemble.num_teachers)
+    rule = ensemble.robust
     for rows, (p, w) in zip(slices, iter_chunks(ensemble, scheme), strict=True):
         probs[rows] = p.swapaxes(0, 1) if rule == "none" else robust_aggregate(rule, w, p)[:, None]
         weights[rows] = w.T

@@ -44,11 +44,17 @@ def merge_groups(probs: AnyArray, groups: Int64Array) -> AnyArray:
 def split_groups(
     probs: AnyArray, groups: Int64Array, reference: AnyArray | None = None
 ) -> AnyArray:
-    """Divide each group's total in ``probs`` (..., num_classes) evenly or like ``reference``.
+    """Divide each group's total probability among its classes, evenly or like ``reference``.
 
     Unknown classes get their probability in ``reference``, or 0 without one.
+
+    Args:
+        probs: One teacher's probabilities, shape (..., num_classes).
+        groups: The teacher's group of each class, or -1 if unknown, shape (num_classes,).
+        reference: Probabilities with the shape of ``probs``, or None to divide evenly.
     """
-    matrix, known = membership(groups), groups >= 0
+    matrix = membership(groups)
+    known = groups >= 0
     shares = known / known.sum() if reference is None else reference
     totals = probs @ matrix + _TINY
     totals *= (shares @ known / totals.sum(axis=-1))[..., None]
@@ -58,17 +64,28 @@ def split_groups(
 def maximize_likelihood(probs: AnyArray, weights: AnyArray, groups: Int64Array) -> AnyArray:
     """Maximize Σ_k w_k Σ_g p_k(g) log(q(g) / q(classes known to k)) for each sample.
 
-    The first axis of each argument is the teacher. Minorization-maximization (Hunter, 2004) starts
-    from the evenly split mixture, which settles whatever the likelihood leaves undetermined.
+    Minorization-maximization (Hunter, 2004) starts from the evenly split mixture, which settles
+    whatever the likelihood leaves undetermined.
+
+    Args:
+        probs: Probabilities, shape (num_teachers, num_samples, num_classes).
+        weights: Weights, shape (num_teachers, num_samples).
+        groups: Each teacher's group of each class, or -1 if unknown,
+            shape (num_teachers, num_classes).
+
+    Returns:
+        The maximizer q, shape (num_samples, num_classes).
     """
     label_sets, inverse = np.unique(groups, axis=0, return_inverse=True)
     matrices = [membership(row) for row in label_sets]
     known = scipy.sparse.csr_array(1.0 * (label_sets >= 0))
     weighted = probs * weights[..., None].astype(np.float64)
     masses = [weighted[inverse == i].sum(axis=0) @ m + _TINY for i, m in enumerate(matrices)]
-    mass, total = np.hstack(masses), np.stack([m.sum(axis=1) for m in masses], axis=1)
+    mass = np.hstack(masses)
+    total = np.stack([m.sum(axis=1) for m in masses], axis=1)
     matrix = scipy.sparse.csr_array(np.hstack(matrices))
-    q, active = mass / matrix.sum(axis=0) @ matrix.T, np.arange(len(mass))
+    q = mass / matrix.sum(axis=0) @ matrix.T
+    active = np.arange(len(mass))
     for _ in range(MAX_ITERATIONS):
         old = q[active]
         new = old * (mass[active] / (old @ matrix) @ matrix.T)

@@ -37,7 +37,12 @@ def geometric_mean(predictions: Ensemble, weighting: WeightingScheme = "size") -
 
 
 def weighted_geometric_mean(weights: AnyArray, teachers: Iterable[AnyArray]) -> AnyArray:
-    """Return the normalized geometric mean of teacher probabilities, overwriting ``teachers``."""
+    """Return the normalized geometric mean of teacher probabilities, overwriting ``teachers``.
+
+    Args:
+        weights: Weights, shape (num_teachers, num_samples).
+        teachers: Each teacher's probabilities, shape (num_samples, num_classes).
+    """
     import torch  # noqa: PLC0415  # not needed for settings
 
     logs = (np.log(probs, out=probs) for probs in teachers)

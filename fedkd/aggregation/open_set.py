@@ -17,8 +17,11 @@ from fedkd.aggregation.chunks import chunk_slices, read_teachers
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.label_sets import split_groups
 
-MIN_ODDS, MAX_ODDS = 1e-9, 1e3
-MIN_WEIGHT, MAX_WEIGHT = 1e-4, 256.0  # bounds on the instance weight of a single sample
+MIN_ODDS = 1e-9
+MAX_ODDS = 1e3
+# Bounds on the instance weight of a single sample.
+MIN_WEIGHT = 1e-4
+MAX_WEIGHT = 256.0
 MIN_CLASS_SCALE = 1e-3  # for classes that a client lacks; zero would break logit averaging
 MAX_MEAN_WEIGHT = 2.0  # relative to the median teacher, including augmented samples
 
@@ -35,7 +38,8 @@ def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
         for index, probs in enumerate(read_teachers(predictions, rows)):
             mass[index] += (mask[index] * predictions.odds[index, rows]) @ probs
     mass = np.where(counts > 0, mass / np.maximum(counts, 1), 1.0)
-    total, priors = mass.sum(axis=1, keepdims=True), reported_priors(predictions)
+    total = mass.sum(axis=1, keepdims=True)
+    priors = reported_priors(predictions)
     ratios = np.where(priors.any(axis=1, keepdims=True), priors * total / mass, 1.0)
     return apply_class_scales(predictions, np.maximum(ratios, MIN_CLASS_SCALE) / total)
 

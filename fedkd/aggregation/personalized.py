@@ -28,7 +28,8 @@ def knowledge_coefficients(probs: Float64Array, uniformity: float) -> Float64Arr
     """
     num_teachers, num_samples, _ = probs.shape
     logs = np.log(probs)
-    weights, lr = np.full((num_teachers, num_teachers), 1 / num_teachers), 1 / (1 + 2 * uniformity)
+    weights = np.full((num_teachers, num_teachers), 1 / num_teachers)
+    lr = 1 / (1 + 2 * uniformity)
     for _ in range(_NUM_STEPS):
         mixed = np.einsum("kj,jnc->knc", weights, probs)
         log_ratios = np.log(mixed) - logs
@@ -68,7 +69,8 @@ def read_predictions(predictions: Ensemble) -> Float64Array:
     Teachers with their own label sets are completed from the others, so that they only differ in
     what their label sets can express.
     """
-    chunks, count = [], 0
+    chunks = []
+    count = 0
     for probs, _ in iter_chunks(predictions, "uniform"):
         chunks.append(probs)
         count += probs.shape[1]
@@ -78,5 +80,13 @@ def read_predictions(predictions: Ensemble) -> Float64Array:
 
 
 def mix_predictions(predictions: Ensemble, weights: Float64Array) -> Float32Array:
-    """Average the predictions with one weight per teacher, skipping missing predictions."""
+    """Average the predictions with one weight per teacher, skipping missing predictions.
+
+    Args:
+        predictions: The ensemble.
+        weights: Non-negative weights, shape (num_teachers,).
+
+    Returns:
+        Probabilities, shape (num_samples, num_classes).
+    """
     return mixture(replace(predictions, client_sizes=weights), "size")

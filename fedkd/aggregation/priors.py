@@ -38,7 +38,17 @@ def fit_ensemble(
 ) -> EnsembleT:
     """Apply robust aggregation, weight capping, instance weights and prior correction.
 
-    Returns a view of ``predictions``. ``agreement_scores`` are computed if needed and not given.
+    Args:
+        predictions: The ensemble to fit.
+        prior_correction: How each teacher's class prior is estimated.
+        prior_strength: Exponent of the prior correction, or "tuned" to estimate it.
+        instance_weights: Whether to use the teachers' open-set odds, if there are any.
+        robust: Robust aggregation rule.
+        max_client_weight: Cap on a teacher's fraction of the total size.
+        agreement_scores: Agreement between the teachers. Computed if needed and not given.
+
+    Returns:
+        A view of ``predictions`` that applies the corrections when it is read.
     """
     match robust:
         case "agreement" | "expguard" as rule:
@@ -83,7 +93,8 @@ def _correct_pooled_prior(
     size = predictions.num_samples - predictions.num_augmented
     probs = mixture(replace(predictions, num_samples=size))[:, None]
     pooled = ArrayEnsemble(size, predictions.num_classes, np.ones(1), probs=probs)
-    prior, reported = mean_predictions(pooled), reported_priors(predictions)
+    prior = mean_predictions(pooled)
+    reported = reported_priors(predictions)
     if strength == "tuned":
         strength = tune_prior_strength(pooled, prior)
     factors = prior_correction_factors(prior, strength, size)
@@ -161,7 +172,8 @@ def tune_prior_strength(
 
     if is_safe(1.0):
         return 1.0
-    strength, step = 0.0, 0.5
+    strength = 0.0
+    step = 0.5
     while step >= MIN_STRENGTH_STEP:
         if is_safe(strength + step):
             strength += step
@@ -173,6 +185,10 @@ def cap_client_sizes(sizes: Float64Array, max_weight: float) -> Float64Array:
     """Cap the sample counts used as client weights at the fraction ``max_weight`` of the total.
 
     The excess is redistributed proportionally. If the cap is infeasible, all sizes become equal.
+
+    Args:
+        sizes: Training set sizes, shape (num_teachers,).
+        max_weight: Largest allowed fraction of the total.
     """
     max_weight = max(max_weight, 1 / len(sizes))
     total = sizes.sum()

@@ -25,11 +25,14 @@ from fedkd.errors import Notice
 
 RobustEstimator = Literal["median", "trimmed-mean", "geometric-median"]
 RobustRule = Literal["none", RobustEstimator, "expguard", "agreement"]
-MIN_RANGE, MIN_RANGE_SAMPLES = 0.05, 20  # probabilities in a narrower range count as constant
+MIN_RANGE = 0.05  # probabilities in a narrower range count as constant
+MIN_RANGE_SAMPLES = 20
 TRIM_FRACTION = 0.2  # fraction of the total weight trimmed from each end
 TOLERANCE = 1e-3  # maximum suboptimality of the geometric median's mean distance
 OUTLIER_THRESHOLD = 5.0  # robust standard deviations below the median agreement
-LOW_AGREEMENT, MIN_AGREEMENT = 0.7, 0.05  # bounds on the outlier cutoff, relative to the median
+# Bounds on the outlier cutoff, relative to the median.
+LOW_AGREEMENT = 0.7
+MIN_AGREEMENT = 0.05
 EXPGUARD_RATE = 3.0  # ExpGuard's η, relative to the median distance
 _MIN_DISTANCE = 1e-4  # avoids division by zero if the median coincides with a prediction
 MAX_PEERS = 500
@@ -75,7 +78,8 @@ def _geometric_median(weights: Float64Array, probs: Float64Array) -> Float64Arra
     center = np.einsum("kn,knc->nc", weights, probs)
     active = np.arange(len(center))
     for _ in range(_MAX_STEPS):
-        current, points = center[active], probs[:, active]
+        current = center[active]
+        points = probs[:, active]
         distances = np.linalg.norm(points - current, axis=2)
         coefficients = weights[:, active] / np.maximum(distances, _MIN_DISTANCE)
         total = coefficients.sum(axis=0)[:, None]
@@ -158,7 +162,8 @@ def compute_agreement_scores(predictions: Ensemble, means: Float64Array) -> Agre
     peers = np.unique(np.linspace(0, teachers - 1, min(teachers, MAX_PEERS)).astype(np.int64))
     all_peers = len(peers) == teachers
     products, squares, peer_squares = (np.zeros((teachers, len(peers))) for _ in range(3))
-    distances, counts = np.zeros(teachers), np.zeros(teachers)
+    distances = np.zeros(teachers)
+    counts = np.zeros(teachers)
     for rows in chunk_slices(predictions, teachers):
         probs = np.stack(list(read_teachers(predictions, rows)))
         present = predictions.read_mask(rows)
@@ -185,7 +190,8 @@ def compute_agreement_scores(predictions: Ensemble, means: Float64Array) -> Agre
 
 def check_variation(predictions: Ensemble, names: Sequence[str]) -> list[Notice]:
     """Return a warning that names the teachers whose predictions barely depend on the input."""
-    if not (constant := [name for k, name in enumerate(names) if _is_constant(predictions, k)]):
+    constant = [name for k, name in enumerate(names) if _is_constant(predictions, k)]
+    if not constant:
         return []
     text = (
         f"The predictions of {len(constant)} of {len(names)} teachers, such as {constant[0]}, "
@@ -196,13 +202,17 @@ def check_variation(predictions: Ensemble, names: Sequence[str]) -> list[Notice]
 
 
 def _is_constant(predictions: Ensemble, index: int) -> bool:
-    counts, mask, low, high = predictions.class_counts, predictions.mask, np.ones(1), np.zeros(1)
+    counts = predictions.class_counts
+    mask = predictions.mask
+    low = np.ones(1)
+    high = np.zeros(1)
     if counts is not None and (counts[index] > 1e-9).sum() == 1:  # teaches through its weights
         return False
     present = np.ones(predictions.num_samples, bool) if mask is None else mask[index]
     for rows in chunk_slices(predictions):
         probs = predictions.read(index, rows)[present[rows]]
-        low, high = np.fmin(low, probs.min(0, initial=1)), np.fmax(high, probs.max(0, initial=0))
+        low = np.fmin(low, probs.min(0, initial=1))
+        high = np.fmax(high, probs.max(0, initial=0))
         if (high - low).max() >= MIN_RANGE:
             return False
     return bool(present.sum() >= MIN_RANGE_SAMPLES)

@@ -61,6 +61,10 @@ def bias_vector(probs: Float64Array, rule: Literal["mean", "argmax"]) -> Float64
     """Estimate a teacher's class bias from its predictions on content-free inputs.
 
     Returns their mean or, as in KNOT's reference code, the add-one smoothed argmax histogram.
+
+    Args:
+        probs: Predictions on the content-free inputs, shape (num_samples, num_classes).
+        rule: Whether to use the mean or the argmax histogram.
     """
     if rule == "mean":
         return np.asarray(probs.mean(axis=0), np.float64)

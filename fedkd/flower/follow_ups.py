@@ -109,7 +109,8 @@ def read_follow_up(
         StructuredError: If the reply is an error, or its shape or values are invalid.
     """
     check_task(reply, task)
-    key, (num_samples, num_classes) = query.kind, query.membership.shape
+    key = query.kind
+    (num_samples, num_classes) = query.membership.shape
     with np.errstate(over="ignore"):
         values = as_array(key, read_array(reply, key)).astype(np.float32)
     if key == "subclasses":

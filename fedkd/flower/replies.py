@@ -109,7 +109,8 @@ def reply_with_predictions(
         task = describe_task(inputs, classes)
         check_task(message, task)
         size = check_count("num_examples", num_examples)
-        output, arrays = predict_teacher(model, inputs, transfer, "model"), ArrayRecord()
+        output = predict_teacher(model, inputs, transfer, "model")
+        arrays = ArrayRecord()
         if label_map is None:
             probs = align_classes(output, classes, "model")
         else:
@@ -135,7 +136,12 @@ def error_reply(message: Message, error: Exception) -> Message:
 
 
 def describe_task(inputs: list[str] | AnyArray, class_names: Sequence[str]) -> ConfigRecord:
-    """Return the class order and transfer set hash that the server and the clients must share."""
+    """Return the class order and transfer set hash that the server and the clients must share.
+
+    Args:
+        inputs: The transfer set, as a list of samples or an array of shape (num_samples, ...).
+        class_names: Class names, in the order of the probabilities.
+    """
     if not isinstance(inputs, np.ndarray):
         keys = to_inputs(getattr(inputs, "values", inputs)).content_keys()
         hasher = hashlib.sha256(json.dumps(list(keys)).encode())

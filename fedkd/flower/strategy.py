@@ -101,7 +101,8 @@ class DistillationStrategy(Strategy):
         input_column = default_columns(transfer, input_column)
         inputs = read_inputs(transfer, input_column, "transfer")
         classes = as_names(class_names, "class_names")
-        self._task, self._shape = describe_task(inputs, classes), (len(inputs), len(classes))
+        self._task = describe_task(inputs, classes)
+        self._shape = (len(inputs), len(classes))
         self._node_ids: list[int] = []
         self._grid: Grid | None = None
         self._timeout = 3600.0
@@ -135,6 +136,15 @@ class DistillationStrategy(Strategy):
     ) -> Result:
         """Run Flower's ``Strategy.start``. The result's ``arrays`` are the student's weights.
 
+        Args:
+            grid: Flower's connection to the nodes.
+            initial_arrays: Initial weights of an ``nn.Module`` student.
+            num_rounds: Number of rounds.
+            timeout: Seconds to wait for the nodes and for their replies in each round.
+            train_config: Values to send to the nodes with each request.
+            evaluate_config: Not supported, since the student stays on the server.
+            evaluate_fn: Evaluates the student's weights on the server, given the round number.
+
         Raises:
             QuorumError: If a round has fewer than ``min_replies`` valid replies.
         """
@@ -148,7 +158,8 @@ class DistillationStrategy(Strategy):
             arrays = _weights(self._model)
         elif initial_arrays:
             raise ArgumentError("$key requires an `nn.Module` student.", key="initial_arrays")
-        self.distilled, self._timeout = None, timeout
+        self.distilled = None
+        self._timeout = timeout
 
         def evaluate(server_round: int, weights: ArrayRecord) -> MetricRecord | None:
             # A built-in student does not exist before the first round.
@@ -160,7 +171,14 @@ class DistillationStrategy(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Ask every node for predictions, attaching the previous round's soft labels, if any."""
+        """Ask every node for predictions, attaching the previous round's soft labels, if any.
+
+        Args:
+            server_round: Number of the round, from 1.
+            arrays: The student's weights, which are not sent.
+            config: Values to send with each request.
+            grid: Flower's connection to the nodes.
+        """
         expected = max(self.min_replies, self.min_available_nodes if server_round == 1 else 0)
         deadline = time.monotonic() + self._timeout
         while len(nodes := sorted(grid.get_node_ids())) < expected and time.monotonic() < deadline:
@@ -193,7 +211,14 @@ class DistillationStrategy(Strategy):
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Return no messages, since the student stays on the server."""
+        """Return no messages, since the student stays on the server.
+
+        Args:
+            server_round: Number of the round, from 1.
+            arrays: The student's weights.
+            config: Flower's evaluation settings.
+            grid: Flower's connection to the nodes.
+        """
         return []
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> None:
@@ -219,12 +244,14 @@ class DistillationStrategy(Strategy):
         self, replies: Iterable[Message], nodes: Sequence[int], read: Callable[[Message], T]
     ) -> dict[int, T]:
         """Return the valid replies by node, record the failures and check the quorum."""
-        by_node, valid = defaultdict(list), {}
+        by_node = defaultdict(list)
+        valid = {}
         for reply in replies:
             by_node[reply.metadata.src_node_id].append(reply)
         for node in nodes:
             try:
-                if (count := len(by_node[node])) != 1:
+                count = len(by_node[node])
+                if count != 1:
                     message = "Expected one reply, but received $value."
                     raise ReleaseError(message, value=count, code="reply_count")
                 valid[node] = read(by_node[node][0])
@@ -247,7 +274,8 @@ def _check_options(options: Mapping[str, Any]) -> Method:
         if key in FROM_REPLIES:
             message = "Unsupported $key: per-teacher values only come from the replies."
             raise ArgumentError(message, key=key)
-    if count := options.get("num_augmented"):
+    count = options.get("num_augmented")
+    if count:
         message = "Unsupported $key: clients must predict the augmented samples too."
         hint = "Pass `fedkd.augment(transfer)` as the transfer set of the server and all clients."
         raise ArgumentError(message, key="num_augmented", value=count, hint=hint)

@@ -244,14 +244,23 @@ def checked_targets(method: Method, predictions: Ensemble, space: LabelSpace) ->
 
 
 def concat_chunks(chunks: Iterable[FloatArray]) -> Tensor:
-    """Concatenate arrays along the first axis into one float32 tensor."""
+    """Concatenate arrays along the first axis into one float32 tensor.
+
+    Args:
+        chunks: Arrays of shape (chunk_size, ...), which may differ in ``chunk_size``.
+    """
     import torch  # noqa: PLC0415  # not needed for settings
 
     return torch.from_numpy(np.concatenate([chunk.astype(np.float32) for chunk in chunks]))
 
 
 def cross_entropy(logits: Tensor, probs: Tensor) -> Tensor:
-    """Return the mean cross-entropy to the soft labels ``probs``, or 0 for an empty batch."""
+    """Return the mean cross-entropy to the soft labels ``probs``, or 0 for an empty batch.
+
+    Args:
+        logits: Student outputs, shape (batch_size, num_classes).
+        probs: Soft labels, shape (batch_size, num_classes).
+    """
     import torch  # noqa: PLC0415  # not needed for settings
 
     if not len(logits):

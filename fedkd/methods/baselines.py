@@ -84,7 +84,13 @@ class SymmetricKL(Method):
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the batch mean of half the Jeffreys divergence, in nats."""
+        """Return the batch mean of half the Jeffreys divergence, in nats.
+
+        Args:
+            logits: Student outputs, shape (batch_size, num_classes).
+            targets: Result of ``build_targets``, for the whole transfer set.
+            indices: Transfer set indices of the batch, shape (batch_size,).
+        """
         assert isinstance(targets, DivergenceTargets)
         if not len(logits):
             return logits.sum()
@@ -126,7 +132,13 @@ class FedDF(AveragingMethod):
         return Targets(torch.softmax(mean.log() / self.temperature, dim=1))
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the batch mean of the cross-entropy at temperature T, times T²."""
+        """Return the batch mean of the cross-entropy at temperature T, times T².
+
+        Args:
+            logits: Student outputs, shape (batch_size, num_classes).
+            targets: Result of ``build_targets``, for the whole transfer set.
+            indices: Transfer set indices of the batch, shape (batch_size,).
+        """
         return self.temperature**2 * cross_entropy(
             logits / self.temperature, targets.probs[indices]
         )
@@ -142,7 +154,13 @@ class FedMD(AveragingMethod):
         return Targets(torch.from_numpy(geometric_mean(predictions, self.weights)))
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the mean absolute error of the logits, centered since softmax ignores shifts."""
+        """Return the mean absolute error of the logits, centered since softmax ignores shifts.
+
+        Args:
+            logits: Student outputs, shape (batch_size, num_classes).
+            targets: Result of ``build_targets``, for the whole transfer set.
+            indices: Transfer set indices of the batch, shape (batch_size,).
+        """
         errors = logits - targets.probs[indices].log()
         return (errors - errors.mean(dim=1, keepdim=True)).abs().sum() / max(errors.numel(), 1)
 

@@ -49,7 +49,13 @@ class FeatureMethod(TemperatureMethod, FollowUpMixin):
         return (FollowUpQuery("embeddings", FULL_EMBEDDINGS, uniform),)
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the distillation loss on logits. The auxiliary module adds the feature loss."""
+        """Return the distillation loss on logits. The auxiliary module adds the feature loss.
+
+        Args:
+            logits: Student outputs, shape (batch_size, num_classes).
+            targets: Result of ``build_targets``, for the whole transfer set.
+            indices: Transfer set indices of the batch, shape (batch_size,).
+        """
         return soft_cross_entropy(logits, targets, indices, self.temperature)
 
     def auxiliary_module(
@@ -100,13 +106,23 @@ class MeanOverTeachers(nn.Module):
         self.weight = weight
 
     def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
-        """Return ``weight`` times the mean per-teacher feature loss, or 0 without teachers."""
+        """Return ``weight`` times the mean per-teacher feature loss, or 0 without teachers.
+
+        Args:
+            hidden: Student features, shape (batch_size, student_dim).
+            indices: Transfer set indices of the batch, shape (batch_size,).
+        """
         total = sum((term(hidden, indices) for term in self.terms), hidden.new_zeros(()))
         return total * (self.weight / max(1, len(self.terms)))
 
 
 class HintLoss(nn.Module):
-    """Mean squared error between linearly projected student features and teacher embeddings."""
+    """Mean squared error between linearly projected student features and teacher embeddings.
+
+    Args:
+        student_dim: Size of the student's last hidden layer.
+        teacher: Teacher embeddings, shape (num_samples, teacher_dim), with NaN if missing.
+    """
 
     teacher: Tensor
 
@@ -116,24 +132,44 @@ class HintLoss(nn.Module):
         self.register_buffer("teacher", teacher, persistent=False)
 
     def forward(self, hidden: Tensor, indices: Tensor) -> Tensor:
-        """Project the student features and return their regression loss."""
+        """Project the student features and return their regression loss.
+
+        Args:
+            hidden: Student features, shape (batch_size, student_dim).
+            indices: Transfer set indices of the batch, shape (batch_size,).
+        """
         student, teacher = select_available(hidden, self.teacher, indices)
         return self.error(self.projection(student), teacher)
 
     def error(self, projected: Tensor, teacher: Tensor) -> Tensor:
-        """Return the mean squared error of the projected student features."""
+        """Return the mean squared error of the projected student features.
+
+        Args:
+            projected: Projected student features, shape (batch_size, teacher_dim).
+            teacher: Teacher embeddings, shape (batch_size, teacher_dim).
+        """
         return (projected - teacher).square().sum() / max(1, teacher.numel())
 
 
 def select_available(hidden: Tensor, teacher: Tensor, indices: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the student and teacher features of the samples that have a teacher embedding."""
+    """Return the student and teacher features of the samples that have a teacher embedding.
+
+    Args:
+        hidden: Student features, shape (batch_size, student_dim).
+        teacher: Teacher embeddings, shape (num_samples, teacher_dim), with NaN if missing.
+        indices: Transfer set indices of the batch, shape (batch_size,).
+    """
     embeddings = teacher[indices.to(teacher.device)].to(hidden.dtype)
     present = embeddings[:, 0].isfinite()
     return hidden[present], embeddings[present]
 
 
 def standardize(embeddings: GenericArray) -> Tensor:
-    """Center each column and scale to an overall mean square of 1, ignoring rows with NaN."""
+    """Center each column and scale to an overall mean square of 1, ignoring rows with NaN.
+
+    Args:
+        embeddings: One teacher's embeddings, shape (num_samples, teacher_dim).
+    """
     values = np.asarray(embeddings, np.float64)
     present = ~np.isnan(values).any(axis=1)
     if present.any():

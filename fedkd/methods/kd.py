@@ -101,13 +101,26 @@ class KD(ConsensusMethod, TunableMixin):
         return SoftTargets.from_consensus(self.consensus(predictions), self.temperature or 1.0)
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the batch mean of the cross-entropy at temperature τ, times τ²."""
+        """Return the batch mean of the cross-entropy at temperature τ, times τ².
+
+        Args:
+            logits: Student outputs, shape (batch_size, num_classes).
+            targets: Result of ``build_targets``, for the whole transfer set.
+            indices: Transfer set indices of the batch, shape (batch_size,).
+        """
         return soft_cross_entropy(logits, targets, indices, self.temperature or 1.0)
 
 
 def soft_cross_entropy(
     logits: Tensor, targets: Targets, indices: Tensor, temperature: float
 ) -> Tensor:
-    """Return τ² times the cross-entropy of softmax(logits / τ) to the batch's soft targets."""
+    """Return τ² times the cross-entropy of softmax(logits / τ) to the batch's soft targets.
+
+    Args:
+        logits: Student outputs, shape (batch_size, num_classes).
+        targets: Result of ``build_targets``, for the whole transfer set.
+        indices: Transfer set indices of the batch, shape (batch_size,).
+        temperature: The temperature τ.
+    """
     assert isinstance(targets, SoftTargets)
     return temperature**2 * tempered_cross_entropy(logits, targets.soft_probs[indices], temperature)

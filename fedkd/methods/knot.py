@@ -121,7 +121,11 @@ class KNOT(Method):
         if self.objective == "barycenter" and self.solver == "geomloss_compat":
             message = "$key cannot be $value with `objective = 'barycenter'`."
             raise ScenarioError(message, key="solver", value=self.solver)
-        key = "debias" if self.debias else "reach" if self.reach is not None else None
+        key = None
+        if self.debias:
+            key = "debias"
+        elif self.reach is not None:
+            key = "reach"
         if key and (self.objective == "barycenter" or self.solver not in ("auto", "sinkhorn")):
             message = "$key needs the `auto` or `sinkhorn` solver and a non-barycenter objective."
             raise ScenarioError(message, key=key, value=getattr(self, key), hint="Remove it.")
@@ -163,7 +167,8 @@ class KNOT(Method):
             reach=self.reach,
         )
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
-        groups, transport = predictions.groups, build(space.cost)
+        groups = predictions.groups
+        transport = build(space.cost)
         if groups is not None and space.geometry != "onehot" and predictions.robust == "none":
             pools = None
             if self.objective == "mixture":  # Only teachers with the same classes can be mixed.
@@ -189,6 +194,11 @@ class KNOT(Method):
 
         The gradient with respect to the student's probabilities is the dual potential (envelope
         theorem, Cuturi and Doucet, 2014), so solver iterations are not unrolled.
+
+        Args:
+            logits: Student outputs, shape (batch_size, num_classes).
+            targets: Result of ``build_targets``, for the whole transfer set.
+            indices: Transfer set indices of the batch, shape (batch_size,).
         """
         if not isinstance(targets, TransportTargets) or not len(logits):
             return cross_entropy(logits, targets.probs[indices])
@@ -225,7 +235,9 @@ class KNOT(Method):
             if prepared is None:
                 prepared = _allocate(predictions, chunk.shape[1:])
             rows = slice(start, start + len(chunk))
-            prepared[rows], weights[rows], start = chunk, chunk_weights, rows.stop
+            prepared[rows] = chunk
+            weights[rows] = chunk_weights
+            start = rows.stop
         assert prepared is not None
         return torch.from_numpy(prepared), torch.from_numpy(weights)
 

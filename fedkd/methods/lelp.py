@@ -205,12 +205,20 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
-        """Return the mean LELP loss, using cross-entropy for KL (they differ by a constant)."""
+        """Return the mean LELP loss, using cross-entropy for KL (they differ by a constant).
+
+        Args:
+            logits: Student outputs, shape (batch_size, num_outputs).
+            targets: Result of ``build_targets``, for the whole transfer set.
+            indices: Transfer set indices of the batch, shape (batch_size,).
+        """
         assert isinstance(targets, SubclassTargets)
         if not len(logits):
             return logits.sum()
-        outputs, temperature = targets.layout.subclass_logits(logits), self.temperature
-        p, q = targets.soft_probs[indices].to(outputs), targets.subclasses[indices].to(outputs)
+        outputs = targets.layout.subclass_logits(logits)
+        temperature = self.temperature
+        p = targets.soft_probs[indices].to(outputs)
+        q = targets.subclasses[indices].to(outputs)
         if targets.layout.label_head:
             class_logits = targets.layout.class_logits(logits)
             within = -(q * outputs.log_softmax(dim=3)).sum() / len(outputs)

@@ -204,7 +204,8 @@ def _score(method: Method, predictions: Ensemble, space: LabelSpace, setup: Stud
     trial = replace(setup, model=deepcopy(setup.model))  # a user's module is trained in place
     targets = checked_targets(method, predictions, space)
     student, _ = fit_student(method, targets, predictions, space, trial, subset=train)
-    if labeled_loss := setup.labeled_loss(student):
+    labeled_loss = setup.labeled_loss(student)
+    if labeled_loss:
         return labeled_loss()
     probs = predict_proba(student, setup.transfer_inputs(student, val))
     consensus = targets.probs.double().numpy()[val]

@@ -17,7 +17,8 @@ from fedkd.aggregation.open_set import known_samples
 from fedkd.data.types.base import Inputs
 from fedkd.models.training.trainer import MIN_VALIDATION_SAMPLES
 
-AUGMENTATION_RATIO, MAX_AUGMENTED = 4, 8000
+AUGMENTATION_RATIO = 4
+MAX_AUGMENTED = 8000
 MAX_AUGMENTED_TEACHERS = 100  # every teacher predicts, and its client uploads, the extra samples
 MAX_VALIDATION_SAMPLES = 500
 

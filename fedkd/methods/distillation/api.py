@@ -88,7 +88,8 @@ class DistillResult:
 
     def save(self, folder: str | Path) -> None:
         """Save a built-in student for ``load_student``, or your module's weights as safetensors."""
-        folder, trained = Path(folder), self._classifier
+        folder = Path(folder)
+        trained = self._classifier
         (folder / LAYOUT_FILE).unlink(missing_ok=True)  # of an earlier LELP student
         if isinstance(self.student, nn.Module):
             ModuleClassifier(len(self.class_names), self.student).save(folder, self.class_names)
@@ -188,8 +189,10 @@ def distill(
     columns = default_columns(transfer, input_column)
     is_fixed = num_given or any(value is not None for value in (odds, *follow_ups.values()))
     added = _augment(transfer, num_augmented, teachers, columns, seed=seed, is_fixed=bool(is_fixed))
-    transfer, num_generated = added.samples, num_given + added.num_augmented
-    if not len(inputs := read_inputs(transfer, columns, "transfer")):
+    transfer = added.samples
+    num_generated = num_given + added.num_augmented
+    inputs = read_inputs(transfer, columns, "transfer")
+    if not len(inputs):
         raise ArgumentError("$key must not be empty.", key="transfer")
     training = {"epochs": epochs, "learning_rate": learning_rate, "batch_size": batch_size}
     data = transfer if isinstance(transfer, Inputs) else inputs
@@ -231,10 +234,8 @@ def distill(
             label_sets=groups,
             num_augmented=num_generated,
         )
-        ensemble, space = (
-            apply_aggregation_config(ensemble, aggregation),
-            label_space(cost, classes),
-        )
+        ensemble = apply_aggregation_config(ensemble, aggregation)
+        space = label_space(cost, classes)
         if follow_up is not None:
             answers = {q.name: follow_up(q) for q in follow_up_queries(method, ensemble, space)}
             ensemble = replace(ensemble, follow_ups=answers)
@@ -356,7 +357,8 @@ def _query(
     order_matters: bool,
 ) -> tuple[Names, Float32Array, dict[str, tuple[int, ...]]]:
     """Run all teachers; return classes, probabilities [sample, teacher, class] and label sets."""
-    if unknown := [name for name in label_sets if name not in teachers]:
+    unknown = [name for name in label_sets if name not in teachers]
+    if unknown:
         raise ArgumentError(
             "$key names the unknown teachers $value.", key="label_sets", value=unknown
         )
@@ -369,7 +371,8 @@ def _query(
         model = teacher._classifier if isinstance(teacher, DistillResult) else teacher
         outputs[key] = predict_teacher(model, inputs, transfer, key)
     classes = classes or infer_classes(outputs, order_matters=order_matters)
-    aligned, groups = [], {}
+    aligned = []
+    groups = {}
     for name, (key, output) in zip(teachers, outputs.items(), strict=True):
         if name in label_sets:
             probs, groups[str(name)] = align_label_set(

@@ -108,7 +108,8 @@ def try_augment(
     if not len(samples) or (isinstance(samples, np.ndarray) and samples.ndim > 2):
         return None
     count = default_num_augmented(len(samples)) if count is None else count
-    inputs, is_frame = to_inputs(samples), isinstance(transfer, pd.DataFrame)
+    inputs = to_inputs(samples)
+    is_frame = isinstance(transfer, pd.DataFrame)
     result: Any
     if inputs.name == "table" and inputs is not transfer:
         if is_frame and len(columns) > 1:
@@ -116,9 +117,11 @@ def try_augment(
         else:
             result = _augment_table(pd.DataFrame(samples), count, seed).to_numpy(copy=True)
             result = torch.from_numpy(result) if isinstance(transfer, torch.Tensor) else result
-    elif (new := augmented_samples(inputs, count, seed)) is None:
+        return AugmentedSet(result, len(result) - len(samples))
+    new = augmented_samples(inputs, count, seed)
+    if new is None:
         return None
-    elif inputs is transfer:
+    if inputs is transfer:
         result = inputs.concat([new])
     else:
         result = [*samples, *new.to_python()]

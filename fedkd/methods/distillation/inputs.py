@@ -43,7 +43,8 @@ def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSp
     """Return the samples for a built-in model, and the specification for reading similar ones."""
     if isinstance(data, Inputs):
         return data, InputSpec.of(data, columns)
-    inputs = to_inputs(samples := read_inputs(data, columns, key), key)
+    samples = read_inputs(data, columns, key)
+    inputs = to_inputs(samples, key)
     if "columns" not in inputs.schema or columns == ["text"]:
         return inputs, InputSpec.of(inputs, columns)
     inputs = InputSpec(inputs.name, columns).read(samples, key)

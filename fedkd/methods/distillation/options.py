@@ -89,7 +89,8 @@ def _check_requirements(method: Method, aggregation: AggregationConfig) -> None:
     if needs.geometry not in (None, "onehot"):
         message = "$key only applies to scenarios. Pass the ground cost as `cost`."
         raise ArgumentError(message, key="geometry", value=needs.geometry)
-    if (splitter := dict(method).get("splitter")) in ("learned", "oracle"):
+    splitter = dict(method).get("splitter")
+    if splitter in ("learned", "oracle"):
         message = "$key is $value, which needs the teachers and data of a scenario."
         raise ArgumentError(message, key="splitter", value=splitter, hint="Use 'pca'.")
 
@@ -98,7 +99,8 @@ def label_space(cost: Any, classes: Names) -> LabelSpace:
     """Return the classes with ``cost``, shape (num_classes, num_classes), or a uniform cost."""
     if isinstance(cost, pd.DataFrame):
         cost = pd.DataFrame(cost.to_numpy(), *(as_names(axis, "cost") for axis in cost.axes))
-        if missing := [name for name in classes if name not in cost or name not in cost.index]:
+        missing = [name for name in classes if name not in cost or name not in cost.index]
+        if missing:
             raise ArgumentError("$key lacks the classes $value.", key="cost", value=missing)
         cost = cost.loc[list(classes), list(classes)]
     if cost is not None:

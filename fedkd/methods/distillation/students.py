@@ -25,6 +25,8 @@ from fedkd.models.base import Epochs, LearningRate, Patience
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.student import Prediction
+from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE, predict_proba
 
 
@@ -39,7 +41,11 @@ class RawInputs:
         return len(self.values)
 
     def batch(self, indices: Int64Array) -> Any:
-        """Return a copy of the samples at ``indices``."""
+        """Return a copy of the samples at ``indices``.
+
+        Args:
+            indices: Sample indices, shape (batch_size,).
+        """
         values = self.values
         return [values[i] for i in indices] if isinstance(values, list) else values[indices]
 
@@ -55,7 +61,10 @@ class TrainedClassifier:
 
     def predict(self, inputs: Any) -> Prediction:
         """Return the class probabilities of each sample."""
-        if isinstance(getattr(self.model, "inner", self.model), ModuleClassifier):
+        model = self.model
+        if isinstance(model, FeatureDistillationWrapper | MarginalizedClassifier):
+            model = model.inner
+        if isinstance(model, ModuleClassifier):
             inputs = read_inputs(inputs, self.spec.columns, "inputs")
         else:
             inputs = self.spec.read(inputs, "inputs")
@@ -67,10 +76,12 @@ class TrainedClassifier:
 def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
     """Return a module's logits for a list of texts or an array, which is moved to its device."""
     if not isinstance(batch, list):
-        if not np.isfinite(batch := np.asarray(batch)).all():
+        batch = np.asarray(batch)
+        if not np.isfinite(batch).all():
             message = "The inputs of $key contain NaN or infinity."
             raise ArgumentError(message, key=key, code="not_finite")
-        batch, like = torch.from_numpy(batch.copy()), next(module.parameters(), torch.empty(0))
+        batch = torch.from_numpy(batch.copy())
+        like = next(module.parameters(), torch.empty(0))
         batch = batch.to(like) if batch.is_floating_point() else batch.to(like.device)
     try:
         output = module(batch)
@@ -149,7 +160,8 @@ class ModuleConfig(TrainableModel):
 
     def build(self, num_classes: int, *, fit_inputs: Any, **_: Any) -> Classifier:
         """Wrap the module after checking its outputs on a few samples."""
-        if (width := eval_logits(self.model, fit_inputs[:8], "student").shape[1]) != num_classes:
+        width = eval_logits(self.model, fit_inputs[:8], "student").shape[1]
+        if width != num_classes:
             message = f"$key must have {num_classes} outputs, but it has $value."
             raise ArgumentError(message, key="student", value=width)
         return ModuleClassifier(num_classes, self.model)
@@ -163,7 +175,14 @@ class ModuleConfig(TrainableModel):
 def parse_student(
     student: Any, data: Any, columns: list[str], **overrides: Any
 ) -> tuple[TrainableModel, Any, InputSpec]:
-    """Return the ``student`` with all set ``overrides``, its inputs and their specification."""
+    """Return the ``student`` with all set ``overrides``, its inputs and their specification.
+
+    Args:
+        student: A module, the name of a model type, or a table of model settings.
+        data: The user's transfer set.
+        columns: The input columns, if ``data`` is a table.
+        **overrides: Settings that replace those of ``student``, unless they are None.
+    """
     given = student if isinstance(student, Mapping) else {"model": student}
     table = {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
     if "num_subclasses" in table:

@@ -61,7 +61,11 @@ def as_names(classes: Iterable[Any], key: str) -> Names:
 def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> NamedProbs:
     """Return a teacher's class names, if any, and probabilities, shape (num_samples, num_outputs).
 
-    ``inputs`` are the texts or array that were read from the user's ``transfer`` argument.
+    Args:
+        teacher: A model, the name or path of one, a function, or precomputed probabilities.
+        inputs: The texts or array that were read from ``transfer``.
+        transfer: The transfer set as the user passed it.
+        key: Name of the teacher in errors.
     """
     teacher = _unwrap(teacher)
     names: Any = None
@@ -76,7 +80,9 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
             names, probs = FrozenTeacher(name=fspath(teacher)).predict_raw(samples)
     elif isinstance(teacher, nn.Module):
         probs = eval_logits(teacher, inputs, key).softmax(dim=1).numpy()
-        if labels := getattr(getattr(teacher, "config", None), "id2label", None):
+        config = getattr(teacher, "config", None)  # Transformers models name their classes here.
+        labels = getattr(config, "id2label", None)
+        if labels:
             names = [labels[index] for index in range(len(labels))]
     elif hasattr(teacher, "predict_proba"):
         by_name = isinstance(transfer, pd.DataFrame) and hasattr(teacher, "feature_names_in_")
@@ -143,19 +149,23 @@ def infer_classes(outputs: Mapping[str, NamedProbs], *, order_matters: bool) -> 
     widths = [probs.shape[1] for names, probs in outputs.values() if names is None]
     union = set().union(*named)
     if widths:
-        if union <= set(indices := tuple(map(str, range(widths[0])))):
+        indices = tuple(map(str, range(widths[0])))
+        if union <= set(indices):
             return indices
     elif all(name.removeprefix("-").isdecimal() for name in union):
         return tuple(sorted(union, key=int))
-    elif len(longest := max(named, key=len)) == len(union) and not order_matters:
-        return longest
+    else:
+        longest = max(named, key=len)
+        if len(longest) == len(union) and not order_matters:
+            return longest
     message = "$key is required to define the classes and their order. The teachers have $value."
     raise ArgumentError(message, key="class_names", value=sorted(union))
 
 
 def align_classes(output: NamedProbs, classes: Names, key: str) -> Float32Array:
     """Reorder a teacher's columns to match ``classes``, with zeros for the classes it lacks."""
-    names, probs = output[0] or classes, output[1]
+    names = output[0] or classes
+    probs = output[1]
     if probs.shape[1] != len(names):
         message = f"$key must have one column for each of {len(names)} classes, but it has $value."
         raise ArgumentError(message, key=key, value=probs.shape[1])
@@ -164,7 +174,8 @@ def align_classes(output: NamedProbs, classes: Names, key: str) -> Float32Array:
         columns = {f"LABEL_{index}": index for index in range(len(classes))}
         if not any(re.fullmatch(r"[-.\d]+", name) for name in classes):
             columns |= {str(index): index for index in range(len(classes))}
-    if unknown := [name for name in names if name not in columns]:
+    unknown = [name for name in names if name not in columns]
+    if unknown:
         message = "$key has the classes $value, which are not in `class_names`."
         raise ArgumentError(message, key=key, value=unknown, code="unmapped_classes")
     aligned = np.zeros((len(probs), len(classes)), np.float32)

@@ -37,7 +37,8 @@ def subclass_balance(soft: Tensor, subclasses: Tensor, temperature: float) -> fl
         subclasses: Subclass targets, shape (num_samples, num_heads, num_classes, num_subclasses).
         temperature: Distillation temperature τ.
     """
-    soft, subclasses = soft.double(), subclasses.double()
+    soft = soft.double()
+    subclasses = subclasses.double()
     class_info = temperature**2 * (entropy(soft.mean(dim=0)) - entropy(soft) / len(soft))
     marginal, joint = [
         entropy(masses) - entropy(masses.sum(dim=-1))
@@ -48,5 +49,9 @@ def subclass_balance(soft: Tensor, subclasses: Tensor, temperature: float) -> fl
 
 
 def entropy(masses: Tensor) -> Tensor:
-    """Return the entropy −Σ m log m summed over all elements, with 0 log 0 = 0."""
+    """Return the entropy −Σ m log m summed over all elements, with 0 log 0 = 0.
+
+    Args:
+        masses: Non-negative probability masses of any shape.
+    """
     return -torch.xlogy(masses, masses).sum()

@@ -81,14 +81,24 @@ def describe_query(kind: str, split: SubclassConfig, num_samples: int) -> str:
 
 
 def query_name(kind: str, split: SubclassConfig, membership: Float16Array) -> str:
-    """Return the storage key of a request for teacher embeddings or LELP pseudo-subclasses."""
+    """Return the storage key of a request for teacher embeddings or LELP pseudo-subclasses.
+
+    Args:
+        kind: The kind of release to request.
+        split: How classes are split into subclasses.
+        membership: Soft class labels of the transfer set, shape (num_samples, num_classes).
+    """
     hasher = hashlib.sha256(json.dumps(split.to_fields(), sort_keys=True).encode())
     hasher.update(np.ascontiguousarray(membership, np.float16).tobytes())
     return f"{kind}-{hasher.hexdigest()[:12]}"
 
 
 def encode_membership(membership: Float16Array) -> str:
-    """Encode the soft class labels for LELP clustering as a base64 string of float16 values."""
+    """Encode the soft class labels for LELP clustering as a base64 string of float16 values.
+
+    Args:
+        membership: Soft class labels, shape (chunk_size, num_classes).
+    """
     return base64.b64encode(np.ascontiguousarray(membership, np.float16).tobytes()).decode("ascii")
 
 

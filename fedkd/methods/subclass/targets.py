@@ -50,6 +50,12 @@ def split_embeddings(
     """Compute LELP pseudo-subclass probabilities on the server from the clients' embeddings.
 
     The shape is (num_samples, num_teachers, num_classes, num_subclasses), with NaN if missing.
+
+    Args:
+        predictions: The ensemble, which holds the replies to ``query``.
+        query: The request for embeddings.
+        consensus: Soft class labels, shape (num_samples, num_classes).
+        split: How classes are split into subclasses.
     """
     split = replace(split, null_projection=False)
     shape = (predictions.num_samples, predictions.num_teachers, predictions.num_classes)
@@ -70,7 +76,12 @@ def split_embeddings(
 def oracle_subclasses(
     predictions: Ensemble, consensus: Float64Array
 ) -> tuple[Float64Array, tuple[str, ...]]:
-    """Return true fine-grained labels as one-hot LELP pseudo-subclass targets, and a warning."""
+    """Return true fine-grained labels as one-hot LELP pseudo-subclass targets, and a warning.
+
+    Args:
+        predictions: The ensemble, which holds the fine-grained labels.
+        consensus: Soft class labels, shape (num_samples, num_classes).
+    """
     if predictions.fine_labels is None:
         raise ScenarioError(
             "$key is $value, which requires fine-grained labels for the transfer set.",
@@ -93,7 +104,13 @@ def oracle_subclasses(
 def missing_subclass_warnings(
     predictions: Ensemble, replies: Sequence[Float64Array]
 ) -> tuple[str, ...]:
-    """Return a warning per teacher and class with too few samples for LELP's pseudo-subclasses."""
+    """Return a warning per teacher and class with too few samples for LELP's pseudo-subclasses.
+
+    Args:
+        predictions: The ensemble, which names the teachers.
+        replies: Each teacher's subclass probabilities,
+            shape (num_samples, num_classes, num_subclasses).
+    """
     notes = []
     for client, reply in zip(predictions.teacher_names, replies, strict=True):
         counts = (np.nan_to_num(reply).max(axis=0) > 0).sum(axis=1)
