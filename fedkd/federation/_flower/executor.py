@@ -150,7 +150,8 @@ class LongPollingGrid(HttpGrid):
     def _send(self, messages: Sequence[Message]) -> None:
         client = self._runtime_client
         batch = [OutgoingMessage.from_message(message) for message in messages]
-        headers, trees = [item.header for item in batch], [item.tree for item in batch]
+        headers = [item.header for item in batch]
+        trees = [item.tree for item in batch]
         response = client.PushMessages(
             PushAppMessagesRequest(messages_list=headers, message_object_trees=trees)
         )

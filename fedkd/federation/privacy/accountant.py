@@ -121,9 +121,11 @@ def calibrate_noise(
         raise FedkdError("$key must be positive, but it is $value.", key="epsilon", value=epsilon)
     if not 0 < delta < 1:
         raise FedkdError("$key must be in (0, 1), but it is $value.", key="delta", value=delta)
-    low, high = 1e-3, 1.0
+    low = 1e-3
+    high = 1.0
     while compute_epsilon([event(high), *other_events], delta) > epsilon:
-        low, high = high, high * 2
+        low = high
+        high = high * 2
         if high > _MAX_NOISE:
             raise FedkdError(
                 f"$key is $value, which is too small for any noise level at delta {delta:g}.",

@@ -136,7 +136,8 @@ class Budget:
         """
         if self.run is None or not private.is_file():
             return
-        root, prefix = self.ledger.path.parent, f"{self.ledger.budget_start}-"
+        root = self.ledger.path.parent
+        prefix = f"{self.ledger.budget_start}-"
         file = root / _HASH_DIR / f"{prefix}{hash_file(private)[:16]}.txt"
         if not file.is_file():
             hashes = _hash_samples(root, read_keys(private))
@@ -207,7 +208,8 @@ def word_release_cost(
 
 def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
     """Summarize a deployed client's budget usage and policy limits for its operator."""
-    ledger, seen = open_budget(root, "").ledger, read_json_or_none(root / SEEN_FILE)
+    ledger = open_budget(root, "").ledger
+    seen = read_json_or_none(root / SEEN_FILE)
     spent = ", ".join(
         f"{used}{'' if limit is None else f' of {limit}'} {name}"
         for used, limit, name in (
@@ -253,7 +255,8 @@ def start_new_budget(root: Path, client: str, reason: str, inputs: Iterable[Any]
         _refuse_per_run_ledgers(root)
         path = (root / LEDGER_FILE).resolve()
         entries = list(iter_entries(path)) if path.is_file() else []
-        spent, seen = _read_spent(root), read_json_or_none(root / SEEN_FILE)
+        spent = _read_spent(root)
+        seen = read_json_or_none(root / SEEN_FILE)
         witnessed = [-1 if spent is None else spent.number, seen if isinstance(seen, int) else -1]
         number = max(*witnessed, *(stored.get("number", -1) for stored in entries), -1) + 1
         totals = Totals(events=[], units=[], num_samples=0, bytes=0)

@@ -184,7 +184,8 @@ class PrivacyPolicy(BaseConfig):
 
     @model_validator(mode="after")
     def _check_unit_epsilon_and_requests(self) -> Self:
-        name, unit = self.mechanism.name, self.mechanism.resolve().unit
+        name = self.mechanism.name
+        unit = self.mechanism.resolve().unit
         if self.unit is not None and unit is not None and self.unit != unit:
             message = f"$key is $value, but the {name!r} mechanism gives {unit}-level privacy."
             raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
@@ -314,18 +315,25 @@ class PrivacyConfig(PrivacyPolicy):
             "privacy.allowed_mechanisms": "gaussian" not in self.allowed_mechanisms,
         }
         is_head = teacher["model"] in ("bow", "encoder", "backbone")
+        ruling_out = [*conflicts, *filter(own.get, own)]
         if self.unit == "client":
-            name, reason = "client-gaussian", "no other mechanism gives client-level DP"
+            name = "client-gaussian"
+            reason = "no other mechanism gives client-level DP"
         elif self.statistics:
-            name, reason = "gaussian", "no other mechanism protects `privacy.statistics`"
-        elif keys := [*conflicts, *filter(own.get, own)]:
-            name, reason = "dp-sgd", f"`{keys[0]}` rules out class prototypes"
+            name = "gaussian"
+            reason = "no other mechanism protects `privacy.statistics`"
+        elif ruling_out:
+            name = "dp-sgd"
+            reason = f"`{ruling_out[0]}` rules out class prototypes"
         elif self.secure_aggregation and (is_head or teacher["model"] == "mlp"):
-            name, reason = "gaussian", "secure aggregation lets the clients share its noise"
+            name = "gaussian"
+            reason = "secure aggregation lets the clients share its noise"
         elif is_head and not teacher.get("hidden_size"):
-            name, reason = "gaussian", "noisy class sums suit a linear model on frozen features"
+            name = "gaussian"
+            reason = "noisy class sums suit a linear model on frozen features"
         else:
-            name, reason = "dp-sgd", "the teacher is not a linear model on frozen features"
+            name = "dp-sgd"
+            reason = "the teacher is not a linear model on frozen features"
         selected = self.model_copy(update={"mechanism": MechanismSpec(name=name)})
         selected.model_fields_set.remove("mechanism")  # A saved, then edited copy selects anew.
         selected._reason = reason

@@ -30,7 +30,8 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
     count = int(entry["row_range"][1]) - int(entry["row_range"][0])
     if "frequencies" in entry["arrays"]:
         count = int(entry["arrays"]["frequencies"]["shape"][0])
-    parameters, trust = entry["parameters"], ""
+    parameters = entry["parameters"]
+    trust = ""
     if "num_honest" in parameters:
         trust = ", if at most {num_colluding:d} clients collude in a sum of {min_survivors:d}+"
     if parameters.get("epsilon_unmasked"):

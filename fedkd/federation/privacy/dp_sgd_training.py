@@ -32,7 +32,8 @@ logging.getLogger("opacus").setLevel(logging.WARNING)
 BASE_DIM = 32  # Components at a signal-to-noise ratio of 1, growing with its square root.
 BIAS_FEATURE = 0.15  # A constant of 1 would dominate the clipped gradients.
 # The learning rate is set so that each trained weight accumulates noise of this standard deviation.
-LINEAR_WEIGHT_NOISE, HIDDEN_WEIGHT_NOISE = 1.0, 0.5
+LINEAR_WEIGHT_NOISE = 1.0
+HIDDEN_WEIGHT_NOISE = 0.5
 MAX_STEP_PER_CLASS = 20.0  # Keeps training stable when there is little noise.
 MOMENTUM = 0.8
 MICROBATCH_SIZE = 1024
@@ -66,7 +67,8 @@ def fit_dp_sgd(
     """
     first, *rest = network.layers
     assert isinstance(first, nn.Linear)
-    size, num_classes = declared_samples or len(label), len([*network.layers.parameters()][-1])
+    size = declared_samples or len(label)
+    num_classes = len([*network.layers.parameters()][-1])
     snr = signal_to_noise(size, num_classes, event.noise / math.sqrt(event.count))
     dim = round(BASE_DIM * math.sqrt(max(snr, 1)))
     adapter = _Adapter(first, *_fit_components(sample_features(network, public), dim))
@@ -117,8 +119,10 @@ class _Adapter(nn.Module):
 
     def __init__(self, layer: nn.Linear, matrix: Tensor, shift: Tensor) -> None:
         super().__init__()
-        self.weight, self.bias = layer.weight.detach(), layer.bias.detach()
-        self.matrix, self.shift = matrix, shift
+        self.weight = layer.weight.detach()
+        self.bias = layer.bias.detach()
+        self.matrix = matrix
+        self.shift = shift
         self.update = nn.Linear(len(shift), layer.out_features, bias=False)
         nn.init.zeros_(self.update.weight)
 
@@ -145,7 +149,8 @@ def _fit_components(features: Tensor, dim: int) -> tuple[Tensor, Tensor]:
         features = features @ basis
     mean, matrix = (torch.from_numpy(a).float() for a in fit_projection(features.numpy(), dim))
     matrix /= ((features - mean) @ matrix).norm(dim=1).mean().clamp(min=1e-3)
-    shift, matrix = F.pad(-mean @ matrix, (0, 1), value=BIAS_FEATURE), F.pad(matrix, (0, 1))
+    shift = F.pad(-mean @ matrix, (0, 1), value=BIAS_FEATURE)
+    matrix = F.pad(matrix, (0, 1))
     return matrix if basis is None else basis @ matrix, shift
 
 

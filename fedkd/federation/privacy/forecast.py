@@ -35,14 +35,18 @@ def describe_signal(
         num_classes: Number of classes.
         shared: Whether the clients share the noise under secure aggregation.
     """
-    count, size, unit = len(sizes), sum(sizes) / len(sizes), get_mechanism(policy).unit
+    count = len(sizes)
+    size = sum(sizes) / len(sizes)
+    unit = get_mechanism(policy).unit
 
     def snr(count: int, size: float) -> float:
         num_honest = plan_tolerance(policy, count).num_honest if shared else 1
-        total, clients = noise * (count / num_honest) ** 0.5, count if unit == "client" else None
+        total = noise * (count / num_honest) ** 0.5
+        clients = count if unit == "client" else None
         return signal_to_noise(count * size, num_classes, total, clients)
 
-    text = f"The DP signal-to-noise ratio per class is {(ratio := snr(count, size)):.1f}"
+    ratio = snr(count, size)
+    text = f"The DP signal-to-noise ratio per class is {ratio:.1f}"
     if ratio >= MIN_SNR:
         return Notice(f"{text} (at least {MIN_SNR:g} is useful).", code="signal", snr=ratio)
     candidates = range(10**12)
@@ -73,7 +77,8 @@ def expected_vote_accuracy(
     """
     num_samples = max(1, min(num_samples, _MAX_DRAWS // (num_clients * num_classes)))
     y_true = np.arange(num_samples) % num_classes
-    probs, total = np.eye(num_classes)[y_true], np.zeros((num_samples, num_classes))
+    probs = np.eye(num_classes)[y_true]
+    total = np.zeros((num_samples, num_classes))
     for client in range(num_clients):
         total += mechanism.apply(probs, NoiseKey(0, str(client)).stream("forecast", "signal"))
     return float(np.mean(total.argmax(axis=1) == y_true))  # Balanced labels make ties fair.
@@ -97,7 +102,8 @@ def plan_spending(
     Raises:
         BudgetError: If the remaining budget does not cover the work.
     """
-    mechanism, spent = get_mechanism(policy), compute_epsilon(ledger.events, policy.delta)
+    mechanism = get_mechanism(policy)
+    spent = compute_epsilon(ledger.events, policy.delta)
     if not (mechanism.spends_per_release or isinstance(mechanism, DPSGD)):
         return mechanism, None
     if not num_trainings:
@@ -106,10 +112,12 @@ def plan_spending(
     event = partial(mechanism.planned_event, num_queries, num_classes)
     if isinstance(mechanism, DPSGD):
         event = partial(mechanism.steps_event, num_trainings=num_trainings)
-    noise, exhausted = 1.0, False
+    noise = 1.0
+    exhausted = False
     if not mechanism.is_calibrated:
         budget = require_epsilon(policy.epsilon, mechanism.name)
-        if not (exhausted := spent > _EXHAUSTED_FRACTION * budget):
+        exhausted = spent > _EXHAUSTED_FRACTION * budget
+        if not exhausted:
             noise = calibrate_noise(event, budget, policy.delta, ledger.events)
     total = compute_epsilon([*ledger.events, event(noise)], policy.delta)
     if exhausted or total > (policy.epsilon or total):

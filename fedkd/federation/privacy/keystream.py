@@ -85,7 +85,8 @@ class NoiseStream:
         check_stddev(stddev)
         encryptor = Cipher(ChaCha20(self.key, bytes(16)), mode=None).encryptor()
         shift = 63 - math.ceil(TAIL_STDDEVS * stddev).bit_length()
-        values, filled = np.empty(math.prod(shape), np.int64), 0
+        values = np.empty(math.prod(shape), np.int64)
+        filled = 0
         while filled < len(values):
             data = encryptor.update(bytes(16 * _PROPOSALS_PER_BATCH))
             bits, coins = np.frombuffer(data, "<u8").reshape(2, -1)
@@ -105,7 +106,11 @@ def check_stddev(stddev: float) -> None:
 
 
 def bits_to_uniform(bits: UInt64Array) -> Float64Array:
-    """Map the upper 53 bits of each integer to the open interval (0, 1)."""
+    """Map the upper 53 bits of each integer to the open interval (0, 1).
+
+    Args:
+        bits: Uniformly random integers of any shape. The result has the same shape.
+    """
     values = ((bits >> np.uint64(11)).astype(np.float64) + 0.5) * 2.0**-53
     # The largest value would round up to 1 and produce infinite noise.
     return np.minimum(values, 1 - 2.0**-53)

@@ -53,5 +53,10 @@ class WordNoise:
         return PrivacyEvent(NAME, 1 / self.epsilon, delta=self.delta)
 
     def add_noise(self, counts: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Add Laplace noise of scale ``max_words_per_doc / epsilon`` to document frequencies."""
+        """Add Laplace noise of scale ``max_words_per_doc / epsilon`` to document frequencies.
+
+        Args:
+            counts: Number of documents that contain each word, shape (num_words,).
+            stream: Source of the noise.
+        """
         return counts + self.max_words_per_doc / self.epsilon * stream.laplace(counts.shape)

@@ -324,7 +324,8 @@ class Ledger:
 
 def get_ledger_path(folder: Path) -> Path:
     """Return a client's ledger path. In a deployment, all runs share a ledger two levels up."""
-    local, shared = folder / LEDGER_FILE, folder.resolve().parent.parent / LEDGER_FILE
+    local = folder / LEDGER_FILE
+    shared = folder.resolve().parent.parent / LEDGER_FILE
     simulated = folder.resolve().parent.name == "clients"
     return local if simulated or local.is_file() or not shared.is_file() else shared
 
@@ -365,7 +366,8 @@ def _read(path: Path, offset: int, number: int, previous: str) -> Iterator[tuple
                     value=number + 1,
                     hint="The file was modified. Consult the matching client or server ledger.",
                 )
-            number, previous = entry["number"], entry["hash"]
+            number = entry["number"]
+            previous = entry["hash"]
             yield entry, offset
 
 

@@ -133,7 +133,8 @@ def _read_extra_ledger(path: Path) -> list[LedgerEntry]:
 
 def check_ledgers_match(comparison: LedgerComparison) -> None:
     """Raise a :class:`LedgerError` listing any mismatches between client and server ledgers."""
-    if differences := comparison.differences:
+    differences = comparison.differences
+    if differences:
         more = len(differences) - _MAX_SHOWN
         lines = [*differences[:_MAX_SHOWN], *([f"… and {more} more"] if more > 0 else [])]
         message = "\n  ".join(("The client and server ledgers differ:", *lines))
@@ -190,7 +191,8 @@ def _differences(
             text = f"{_name(entry)}: recorded by the server but not by the client"
             lines.append(Notice(text, "missing_at_client", request=entry["request"]))
             continue
-        sent, received = comparable_fields(client_entries[key]), comparable_fields(entry)
+        sent = comparable_fields(client_entries[key])
+        received = comparable_fields(entry)
         if sent != received:
             names = [name for name in received if received[name] != sent.get(name)]
             text = f"{_name(entry)}: the entries differ in {', '.join(names)}"

@@ -72,7 +72,8 @@ def scenario_error_paths(privacy: PrivacyConfig, index: int, name: str) -> Itera
     except PolicyError as error:
         key = (error.key or "").removeprefix("privacy.")
         if error.file is None and key in PrivacyPolicy.model_fields:
-            keys, client = (key, "mechanism"), (index, name)
+            keys = (key, "mechanism")
+            client = (index, name)
             error.key = client_key_path("privacy", privacy, privacy.override, keys, client)
         raise
 
@@ -109,7 +110,8 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
             key="privacy.unit",
             value=scenario_policy.unit,
         )
-    unit, requested = client_policy.unit or scenario_policy.unit, scenario_policy.mechanism
+    unit = client_policy.unit or scenario_policy.unit
+    requested = scenario_policy.mechanism
     if client_policy.needs_selection and requested.name == "none":
         if uses_prototypes(scenario_policy):
             requested = MechanismSpec(name="client-gaussian" if unit == "client" else "gaussian")
@@ -216,7 +218,8 @@ def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> 
 
     An unset value counts as disabled in deployments and as enabled in simulations.
     """
-    if (allowed := getattr(policy, key)) is False or (allowed is None and deployed):
+    allowed = getattr(policy, key)
+    if allowed is False or (allowed is None and deployed):
         raise PolicyError("This client declines because $key is off.", key=key, value=allowed)
 
 

@@ -17,10 +17,15 @@ from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM, scale_t
 
 SENSITIVITY = FIXED_POINT_NORM  # L2 norm of one contribution, in fixed point
 COUNT_FEATURE = 0.2  # A constant first feature, whose sum estimates the class sizes.
-MIN_DIM, MAX_DIM, DIM_PER_SNR = 32, 4096, 8
+MIN_DIM = 32
+MAX_DIM = 4096
+DIM_PER_SNR = 8
 MIN_STDDEV = 0.01 * SENSITIVITY  # The head is fitted in units of the noise, so it cannot be 0.
-WHITENING, MIN_RELATIVE_NORM = 0.25, 1e-3
-MAX_SHRINKAGE, SHRINKAGE_POWER, SINKHORN_STEPS = 0.9, 4, 15
+WHITENING = 0.25
+MIN_RELATIVE_NORM = 1e-3
+MAX_SHRINKAGE = 0.9
+SHRINKAGE_POWER = 4
+SINKHORN_STEPS = 15
 
 
 class Projection(NamedTuple):
@@ -56,7 +61,12 @@ def projection_dim(snr: float) -> int:
 
 
 def fit_projection(public: FloatArray, dim: int) -> Projection:
-    """Fit at most ``dim`` partly whitened principal components to (num_samples, num_features)."""
+    """Fit partly whitened principal components to public features.
+
+    Args:
+        public: Features of the transfer set, shape (num_samples, num_features).
+        dim: Maximum number of components.
+    """
     mean = public.mean(axis=0, dtype=np.float64)
     centered = public - mean
     variances, axes = np.linalg.eigh(centered.T @ centered / len(public))
@@ -119,10 +129,13 @@ def fit_head(
         array([0, 1, 0, 1])
     """
     stddev = max(stddev, MIN_STDDEV)
-    sums, counts = total[:, 1:] / stddev, total[:, 0] / stddev  # The noise now has variance 1.
+    # After this scaling, the noise has variance 1.
+    sums = total[:, 1:] / stddev
+    counts = total[:, 0] / stddev
     counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))
     counts = counts.clip(0.05 * max(counts.mean(), 1)) / COUNT_FEATURE
-    prior, projected = counts / counts.sum(), (public - projection.mean) @ projection.matrix
+    prior = counts / counts.sum()
+    projected = (public - projection.mean) @ projection.matrix
     directions = _normalize(projected)
     prototypes = _normalize(_denoise(sums, directions, prior))
     scale, bias = _calibrate(sums, counts, prototypes, directions)
@@ -147,7 +160,8 @@ def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> F
         means = _normalize(probs.T @ public)
         return np.asarray(means * (means * noisy).sum(axis=1, keepdims=True).clip(0))
 
-    target, probe = centroids(sums), np.random.default_rng(0).normal(0, 0.05, sums.shape)
+    target = centroids(sums)
+    probe = np.random.default_rng(0).normal(0, 0.05, sums.shape)
     divergence = np.vdot(centroids(sums + probe) - target, probe) / np.mean(probe**2)
     weight = np.clip((sums.size - divergence) / (np.square(sums - target).sum() or 1), 0, 1)
     # Accuracy suffers more from bias than the squared error does, hence the power.
@@ -161,9 +175,11 @@ def _calibrate(
 
     ``reliability`` is the fraction of a sum's squared norm that is not noise.
     """
-    dim, prior = sums.shape[1], counts / counts.sum()
+    dim = sums.shape[1]
+    prior = counts / counts.sum()
     signal = (np.square(sums).sum(axis=1) - dim).clip(0.05 * dim)
-    reliability, lengths = signal / (signal + dim), np.sqrt(signal) / counts
+    reliability = signal / (signal + dim)
+    lengths = np.sqrt(signal) / counts
     means = prototypes * (lengths * np.sqrt(reliability))[:, None]
     axes = (prototypes - prototypes.mean(axis=0)).T
     within = (public @ axes).var(axis=0) - prior @ np.square((means - prior @ means) @ axes)

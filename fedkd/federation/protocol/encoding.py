@@ -58,14 +58,26 @@ def encode(probs: AnyArray, encoding: Encoding, top_k: int) -> dict[str, AnyArra
 
 
 def quantize_sqrt(probs: FloatArray) -> UInt8Array:
-    """Quantize each probability p to the uint8 value round(255 √p)."""
+    """Quantize each probability p to the uint8 value round(255 √p).
+
+    Args:
+        probs: Probabilities of any shape. The result has the same shape.
+    """
     roots = np.sqrt(np.asarray(probs, np.float64))
     codes: UInt8Array = np.rint(QUANTIZATION_LEVELS * roots).astype(np.uint8)
     return codes
 
 
 def encode_top_k(probs: FloatArray, count: int) -> AnyArray:
-    """Quantize each sample's ``count`` largest probabilities into a :func:`top_k_dtype` record."""
+    """Quantize each sample's ``count`` largest probabilities into a :func:`top_k_dtype` record.
+
+    Args:
+        probs: Class probabilities, shape (num_samples, num_classes).
+        count: Number of classes to keep per sample.
+
+    Returns:
+        One record per sample, shape (num_samples,).
+    """
     probs = np.asarray(probs, np.float64)
     top = np.argsort(-probs, axis=1, kind="stable")[:, :count]
     rows = np.empty(len(probs), top_k_dtype(count))
@@ -81,7 +93,8 @@ def max_quantization_error(num_classes: int) -> float:
     is the decoded row sum, the error of class i is ((1 − p_i) e_i − p_i Σ_{j≠i} e_j) / S. Both
     (1 − p)√p and p√(1 − p) are at most 2/√27. The bound grows with the number of classes.
     """
-    half, others = 0.5 / QUANTIZATION_LEVELS, math.sqrt(num_classes - 1)
+    half = 0.5 / QUANTIZATION_LEVELS
+    others = math.sqrt(num_classes - 1)
     numerator = 4 / math.sqrt(27) * half * (1 + others) + num_classes * half**2
     return numerator / (1 - 2 * half * math.sqrt(num_classes) - num_classes * half**2)
 
@@ -102,12 +115,22 @@ def describe_encoding(mechanism: str, encoding: Encoding, top_k: int, num_classe
 
 
 def to_storage_format(arrays: Mapping[str, AnyArray]) -> AnyArray:
-    """Combine a client's encoded probabilities and any top-k class indices into one array."""
-    codes, top = arrays["probs"], arrays.get("top")
+    """Combine a client's encoded probabilities and any top-k class indices into one array.
+
+    Args:
+        arrays: ``probs`` of shape (num_samples, num_classes), or ``probs`` and ``top`` of
+            shape (num_samples, k).
+
+    Returns:
+        ``probs`` itself, or top-k records of shape (num_samples,).
+    """
+    codes = arrays["probs"]
+    top = arrays.get("top")
     if top is None:
         return codes
     rows = np.empty(len(codes), top_k_dtype(codes.shape[1]))
-    rows["code"], rows["label"] = codes, top
+    rows["code"] = codes
+    rows["label"] = top
     return rows
 
 
@@ -118,7 +141,8 @@ def decode(stored: AnyArray, num_classes: int) -> Float32Array:
     if stored.dtype == np.uint8:
         roots = np.asarray(stored, np.float32) / np.float32(QUANTIZATION_LEVELS)
         return np.asarray(roots * roots, np.float32)
-    top, codes = stored["label"], decode(stored["code"], num_classes)
+    top = stored["label"]
+    codes = decode(stored["code"], num_classes)
     rest = np.maximum(1 - codes.sum(axis=1, keepdims=True), 0) / max(num_classes - top.shape[1], 1)
     probs = np.repeat(rest.astype(np.float32), num_classes, axis=1)
     np.put_along_axis(probs, top.astype(np.int64), codes, axis=1)
@@ -126,19 +150,38 @@ def decode(stored: AnyArray, num_classes: int) -> Float32Array:
 
 
 def prediction_mask(stored: AnyArray) -> BoolArray:
-    """Return a boolean mask of the samples that have a prediction, for any encoding."""
+    """Return a boolean mask of the samples that have a prediction, for any encoding.
+
+    Args:
+        stored: Probabilities or their codes, shape (num_samples, num_classes), or top-k records,
+            shape (num_samples,).
+
+    Returns:
+        False for the all-zero rows, shape (num_samples,).
+    """
     codes = stored["code"] if stored.dtype.names else stored
     return np.asarray(codes.any(axis=1), np.bool_)
 
 
 def is_quantized(arrays: Mapping[str, AnyArray]) -> bool:
-    """Return whether a release uses the "uint8" or "top-k" encoding."""
+    """Return whether a release uses the "uint8" or "top-k" encoding.
+
+    Args:
+        arrays: The release's arrays by name, of any shape.
+    """
     return "top" in arrays or ("probs" in arrays and arrays["probs"].dtype == np.uint8)
 
 
 def check_quantized(arrays: Mapping[str, AnyArray], num_classes: int) -> None:
-    """Raise ``ReleaseError`` unless ``probs`` and any ``top`` (n, k) encode n distributions."""
-    codes, top = arrays["probs"], arrays.get("top")
+    """Raise ``ReleaseError`` unless the arrays encode one distribution per sample.
+
+    Args:
+        arrays: Codes ``probs`` of shape (num_samples, num_classes), or ``probs`` and class indices
+            ``top`` of shape (num_samples, k).
+        num_classes: Number of classes in the federation.
+    """
+    codes = arrays["probs"]
+    top = arrays.get("top")
     width = codes.shape[1]
     squares = codes[prediction_mask(codes)].astype(np.float64) ** 2
     sums = squares.sum(axis=1) / QUANTIZATION_LEVELS**2

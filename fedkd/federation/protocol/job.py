@@ -24,7 +24,8 @@ from fedkd.errors import DeployError, ScenarioError
 from fedkd.federation.client_settings import ClientName
 
 JOB_FILE = "job.json"
-MAX_SEEDS, MAX_CLASSES = 100, 10_000
+MAX_SEEDS = 100
+MAX_CLASSES = 10_000
 JobInputs = Annotated[Inputs, PlainValidator(decode_inputs), PlainSerializer(encode_inputs)]
 
 

@@ -80,7 +80,8 @@ class Failure:
     @classmethod
     def from_error(cls, error: FedkdError) -> Failure:
         """Describe an error whose message is safe to disclose."""
-        name, first = type(error).__name__, error.flatten()[0]
+        name = type(error).__name__
+        first = error.flatten()[0]
         return cls(f"{name}: {error}", name, first.key, first.code)
 
 

@@ -47,7 +47,8 @@ class Receipt(BaseConfig):
 
 def receipt_signer(folder: Path, root: Path) -> EntrySigner:
     """Return a function that signs a run's privacy ledger entries with the client's private key."""
-    run, key = run_name(folder), root.resolve().parent / NODE_KEY_FILE
+    run = run_name(folder)
+    key = root.resolve().parent / NODE_KEY_FILE
 
     def sign_entry(fields: EntryFields, number: int, entry_hash: str) -> dict[str, Any]:
         signature = sign(key, _signed_payload(fields, run, number, entry_hash))

@@ -24,7 +24,8 @@ from cryptography.hazmat.primitives.serialization import (
 
 from fedkd.errors import DeployError
 
-PEERS_DIR, NODE_KEY_FILE = "peers", "node.key"
+PEERS_DIR = "peers"
+NODE_KEY_FILE = "node.key"
 
 
 def read_private_key(key: Path) -> EllipticCurvePrivateKey:

@@ -44,7 +44,8 @@ class ClassSums(Statistic):
         Raises:
             PolicyError: If the projection is invalid, or the server computes other features.
         """
-        public, rows = query.public, _decode_rows(query.parameters)
+        public = query.public
+        rows = _decode_rows(query.parameters)
         own = frozen_features(data.teacher, public, public[:NUM_REFERENCES], data.public_cache_dir)
         own = np.resize(own, (NUM_REFERENCES, own.shape[1]))  # Tiny public sets repeat.
         references = rows[:NUM_REFERENCES]
@@ -76,7 +77,12 @@ class ClassSums(Statistic):
 
 
 def projection_parameters(public: FloatArray, projection: Projection) -> Fields:
-    """Encode a projection and the first of the ``public`` features (num_samples, num_features)."""
+    """Encode a projection and the first few public features as request fields.
+
+    Args:
+        public: Features of the transfer set, shape (num_samples, num_features).
+        projection: The projection that was fitted to them.
+    """
     references = np.resize(public[:NUM_REFERENCES], (NUM_REFERENCES, public.shape[1]))
     rows = np.vstack([references, projection.mean, projection.matrix.T], dtype="<f4")
     return {"num_features": rows.shape[1], "projection": base64.b64encode(rows.tobytes()).decode()}

@@ -141,7 +141,8 @@ class Statistic(BaseConfig, Declaration):
 
     def unflatten(self, values: AnyArray, query: Query) -> dict[str, AnyArray]:
         """Split a vector of shape (num_values,) into the declared arrays."""
-        arrays, start = {}, 0
+        arrays = {}
+        start = 0
         for name, shape in self.shapes(query).items():
             stop = start + math.prod(shape)
             arrays[name] = values[start:stop].reshape(shape)

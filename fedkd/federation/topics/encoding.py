@@ -98,6 +98,10 @@ def pack_words(words: Sequence[str]) -> UInt8Array:
 
 
 def unpack_words(packed: GenericArray) -> list[str]:
-    """Decode the output of :func:`pack_words`. Raises ``UnicodeDecodeError`` for invalid UTF-8."""
+    """Decode the output of :func:`pack_words`. Raises ``UnicodeDecodeError`` for invalid UTF-8.
+
+    Args:
+        packed: UTF-8 bytes of the words and their separators, shape (num_bytes,).
+    """
     data = np.asarray(packed, np.uint8).tobytes()
     return [word.decode() for word in data.split(SEPARATOR)] if data else []

@@ -25,7 +25,8 @@ def check_training_metrics(metrics: Mapping[str, float], vocab_size: int) -> Non
         value = metrics.get(name)
         if value is None or value != int(value) or value < 0:
             raise ReleaseError("$key must be an integer >= 0, got $value.", key=name, value=value)
-    topics, limit = int(metrics["num_topics"]), min(vocab_size, MAX_TOPICS)
+    topics = int(metrics["num_topics"])
+    limit = min(vocab_size, MAX_TOPICS)
     if not 2 <= topics <= limit:
         raise ReleaseError(
             f"$key must be from 2 to {limit}, got $value.", key="num_topics", value=topics
@@ -36,7 +37,8 @@ def check_evaluation_metrics(metrics: Mapping[str, float]) -> None:
     """Check that a client's test metrics are finite and imply a finite perplexity."""
     _check_finite(metrics)
     for prefix in ("", "local_"):
-        total, words = metrics.get(f"{prefix}log_likelihood"), metrics.get(f"{prefix}num_tokens")
+        total = metrics.get(f"{prefix}log_likelihood")
+        words = metrics.get(f"{prefix}num_tokens")
         if total is None and words is None:
             continue
         if total is None or words is None or words < 0 or not -MAX_RANGE * words <= total <= 0:
@@ -48,5 +50,6 @@ def check_evaluation_metrics(metrics: Mapping[str, float]) -> None:
 
 
 def _check_finite(metrics: Mapping[str, float]) -> None:
-    if names := sorted(name for name, value in metrics.items() if not math.isfinite(value)):
+    names = sorted(name for name, value in metrics.items() if not math.isfinite(value))
+    if names:
         raise ReleaseError("The metrics $value are NaN or infinite.", key="metrics", value=names)

@@ -75,7 +75,13 @@ def predict_for_query(
 
 
 def decode_word_probs(arrays: Mapping[str, GenericArray], background: Float32Array) -> Float32Array:
-    """Decode dense or top-k word distributions, shape (num_docs, vocab_size)."""
+    """Decode dense or top-k word distributions, shape (num_docs, vocab_size).
+
+    Args:
+        arrays: Dense ``words`` of shape (num_docs, vocab_size), or the arrays of the top-k
+            encoding, with one row per document.
+        background: Distribution that fills in the omitted words, shape (vocab_size,).
+    """
     if "words" in arrays:
         words = np.asarray(arrays["words"], np.float32)
         distributions: Float32Array = words / words.sum(axis=1, keepdims=True)

@@ -43,7 +43,8 @@ def release_word_counts(
         noise: Privacy parameters and source of randomness, or None for exact counts.
     """
     counts = document_frequencies(texts, None if noise is None else noise[0].max_words_per_doc)
-    names, cutoff = sorted(counts), float(max(min_df, 1))
+    names = sorted(counts)
+    cutoff = float(max(min_df, 1))
     values = np.array([counts[name] for name in names], np.float64)
     if noise is not None:
         settings, stream = noise
@@ -69,7 +70,8 @@ def build_vocabulary(
     public_counts = document_frequencies(public)
     total: Counter[str] = Counter(public_counts)
     if config.strategy == "public":
-        counts, num_documents = (), len(public)
+        counts = ()
+        num_documents = len(public)
     for released in counts:
         total.update(released)
     words = set(total)
@@ -102,7 +104,8 @@ def _most_frequent(
         if support[word] == 1 and word not in public
     }
     quota = Counter(dict.fromkeys(range(len(counts)), max(size // max(len(counts), 1), 1)))
-    preferred, overflow = list[str](), list[str]()
+    preferred = list[str]()
+    overflow = list[str]()
     for word in ranked:
         client = sole_source.get(word)
         if client is not None:
@@ -139,7 +142,8 @@ def build_shared_vocabulary(
     config = topics.vocabulary
     num_documents = len(public) + sum(sizes[client] for client in counts)
     vocabulary = build_vocabulary(capped, public, config, num_documents)
-    full_size, warnings = len(vocabulary.words), []
+    full_size = len(vocabulary.words)
+    warnings = []
     if full_size > MAX_VOCAB_SIZE:
         support = Counter(word for words in capped for word in words)
         common = document_frequencies(public).keys() | {w for w, n in support.items() if n > 1}
@@ -153,7 +157,8 @@ def build_shared_vocabulary(
                 count=dropped,
             )
         )
-    size, minimum = len(vocabulary.words), max(TOP_WORDS, topics.student.num_topics or 20)
+    size = len(vocabulary.words)
+    minimum = max(TOP_WORDS, topics.student.num_topics or 20)
     if size < minimum:
         raise QuorumError(
             f"The shared vocabulary has only {size} words, but the student needs {minimum}.",

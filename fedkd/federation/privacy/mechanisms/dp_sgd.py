@@ -99,7 +99,8 @@ class DPSGD(Mechanism):
             public_inputs = load(setup.public_cache_dir).featurize(public)
             teacher = load(setup.cache_dir)
             if not isinstance(teacher, DenseClassifier):
-                message, hint = "DP-SGD cannot train $key = $value.", "Use a frozen encoder."
+                message = "DP-SGD cannot train $key = $value."
+                hint = "Use a frozen encoder."
                 raise ModelError(message, key="teacher.model", value=setup.model.model, hint=hint)
             fit_dp_sgd(
                 teacher.as_dense(),

@@ -40,7 +40,12 @@ class Gaussian(Mechanism):
         return PrivacyEvent("gaussian", self.scale, num_samples)
 
     def apply(self, probs: Float64Array, stream: NoiseStream) -> Float64Array:
-        """Refuse, since nothing would protect a teacher's predictions."""
+        """Refuse, since nothing would protect a teacher's predictions.
+
+        Args:
+            probs: Class probabilities, shape (num_samples, num_classes).
+            stream: Unused source of noise.
+        """
         raise PolicyError("$key $value releases no predictions.", key="mechanism", value=self.name)
 
 

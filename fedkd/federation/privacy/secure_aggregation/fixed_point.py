@@ -104,9 +104,15 @@ def fixed_point_scale(num_clients: int, weighting: WeightingScheme) -> int:
 
 
 def weighted_mean(total: UInt32Array) -> Float64Array:
-    """Return weighted mean probabilities from the aggregate, (num_samples, num_classes + 1).
+    """Return the weighted mean probabilities from the aggregate.
 
     Samples with zero total weight get the uniform distribution.
+
+    Args:
+        total: Sum of the clients' fixed-point contributions, shape (num_samples, num_classes + 1).
+
+    Returns:
+        Probabilities, shape (num_samples, num_classes).
     """
     sums = total[:, :-1].astype(np.float64)
     sums[sums.sum(axis=1) == 0] = 1.0

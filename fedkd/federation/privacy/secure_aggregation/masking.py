@@ -34,7 +34,9 @@ from fedkd._utils.arrays import UInt32Array
 from fedkd.errors import ReleaseError
 
 AGGREGATE_NAME = "sum"
-SECRET_BYTES, SHARE_BYTES, TAG_BYTES = 32, 64, 16
+SECRET_BYTES = 32
+SHARE_BYTES = 64
+TAG_BYTES = 16
 Mask = tuple[bytes, bool]  # A seed, and whether its keystream is added or subtracted.
 
 
@@ -59,7 +61,8 @@ def derive_shared_keys(
         peers: Public keys by peer name.
         context: Digest of the terms, to which the keys are bound.
     """
-    own, keys = X25519PrivateKey.from_private_bytes(private), {}
+    own = X25519PrivateKey.from_private_bytes(private)
+    keys = {}
     for peer, public in peers.items():
         try:
             shared = own.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(public)))
@@ -112,8 +115,15 @@ def pairwise_masks(client: str, seeds: Mapping[str, str]) -> list[Mask]:
 
 
 def apply_masks(values: UInt32Array, start: int, masks: Iterable[Mask]) -> UInt32Array:
-    """Add or subtract keystreams modulo 2^32, for the chunk that begins at row ``start``."""
-    result, zeros = values.copy(), bytes(values.nbytes)
+    """Add or subtract keystreams modulo 2^32.
+
+    Args:
+        values: One chunk of integers, shape (chunk_size, ...). It is not modified.
+        start: Index of the chunk's first row, which is the nonce of the keystreams.
+        masks: The seed of each keystream, and whether to add rather than subtract it.
+    """
+    result = values.copy()
+    zeros = bytes(values.nbytes)
     nonce = bytes(4) + start.to_bytes(12, "little")
     for seed, plus in masks:
         data = Cipher(ChaCha20(seed, nonce), mode=None).encryptor().update(zeros)
