@@ -30,7 +30,9 @@ from fedkd.models import is_pretrained, parse_teacher
 from fedkd.models.spec import ModelSpec
 from fedkd.models.teachers.base import PretrainedTeacher
 
-VERSION_FILE, DATA_DIR, TEACHERS_DIR = "data-version.json", "data", "teachers"
+VERSION_FILE = "data-version.json"
+DATA_DIR = "data"
+TEACHERS_DIR = "teachers"
 
 
 def load_settings(folder: Path) -> ClientSettings:
@@ -68,7 +70,8 @@ def refresh_data(folder: Path) -> int:
 
     This withdraws all approvals and deletes the old data's copy, teachers and cached features.
     """
-    state, actual = folder / STATE_DIR, _hash_inputs(folder, load_settings(folder))
+    state = folder / STATE_DIR
+    actual = _hash_inputs(folder, load_settings(folder))
     with file_lock(state / LOCK_FILE):
         (state / AGREEMENT_FILE).unlink(missing_ok=True)
         number: int = (read_json_or_none(state / VERSION_FILE) or (0,))[0] + 1

@@ -37,7 +37,9 @@ from fedkd.models import is_pretrained, parse_teacher
 logger = logging.getLogger(__name__)
 
 DECISIONS_FILE = "approvals.jsonl"
-MAX_ROUTINE_EPOCHS, MAX_ROUTINE_STEPS = 1000, 2000  # Per job, over all seeds and rounds.
+# Per job, over all seeds and rounds.
+MAX_ROUTINE_EPOCHS = 1000
+MAX_ROUTINE_STEPS = 2000
 
 
 def receive_job(folder: Path, data: bytes) -> bool:
@@ -48,7 +50,8 @@ def receive_job(folder: Path, data: bytes) -> bool:
     Raises:
         DeployError: If the job is malformed.
     """
-    job, state = Job.from_bytes(data), folder / STATE_DIR
+    job = Job.from_bytes(data)
+    state = folder / STATE_DIR
     file = state / job.id / JOB_FILE
     if not file.is_file():  # Never replace what the operator may have reviewed.
         write_text(file, job.to_bytes().decode())
@@ -65,7 +68,8 @@ def receive_job(folder: Path, data: bytes) -> bool:
 def pending_jobs(folder: Path) -> list[str]:
     """Return the IDs of the open jobs that are neither approved nor rejected, oldest first."""
     read_client_settings(folder)  # A mistyped directory must not look like an empty queue.
-    decided, listed = _decisions(folder), read_json_or_none(folder / OPEN_JOBS_FILE)
+    decided = _decisions(folder)
+    listed = read_json_or_none(folder / OPEN_JOBS_FILE)
     jobs = (job for job in _received(folder) if listed is None or job in listed)
     return [j for j in jobs if decided.get(j, True) and not is_approved(folder / STATE_DIR, j)]
 
@@ -90,7 +94,8 @@ def approve_job(folder: Path, job_id: str, *, automatic: bool = False) -> list[s
     Raises:
         FedkdError: If the job is unknown, the policy forbids it or the private data is unusable.
     """
-    job, state = _read_job(folder, job_id), folder / STATE_DIR
+    job = _read_job(folder, job_id)
+    state = folder / STATE_DIR
     with file_lock(state / budget.LOCK_FILE):
         plan = JobPlan(folder, job)
         if automatic:
@@ -106,7 +111,8 @@ def approve_job(folder: Path, job_id: str, *, automatic: bool = False) -> list[s
 def reject_job(folder: Path, job_id: str) -> None:
     """Refuse a job, or withdraw its approval. The standing policy does not override this."""
     _read_job(folder, job_id)
-    state, policy = folder / STATE_DIR, read_text_or_none(folder / POLICY_FILE)
+    state = folder / STATE_DIR
+    policy = read_text_or_none(folder / POLICY_FILE)
     with file_lock(state / budget.LOCK_FILE):
         _log_decision(folder, job_id, approved=False, by="operator")
         runs = [run for run in approved_runs(state, policy) if not run.startswith(job_id)]
@@ -115,7 +121,8 @@ def reject_job(folder: Path, job_id: str) -> None:
 
 def check_client(folder: Path) -> list[str]:
     """Validate a client's settings and policy, and resume it if paused. This approves nothing."""
-    settings, policy = load_settings(folder), read_client_policy(folder)
+    settings = load_settings(folder)
+    policy = read_client_policy(folder)
     if settings.data.path or not is_pretrained(settings.teacher.model):
         PrivateFile.find(folder, "data.path", settings.data.path)
     teacher = parse_teacher(settings.teacher, "teacher")
@@ -133,10 +140,12 @@ def check_client(folder: Path) -> list[str]:
 
 def start_new_budget(folder: Path, reason: str) -> str:
     """Start a new privacy budget for the client's current data and describe the outcome."""
-    settings, texts = load_settings(folder), tuple[str, ...]()
+    settings = load_settings(folder)
+    texts = tuple[str, ...]()
     approved = [job_id for job_id, yes in _decisions(folder).items() if yes]
     if settings.data.path:
-        if not (jobs := approved or _received(folder)):
+        jobs = approved or _received(folder)
+        if not jobs:
             raise DeployError("This client has not received a job yet.", code="no_jobs")
         job = _read_job(folder, jobs[-1])
         scenario = parse_job(job, folder)
@@ -167,7 +176,8 @@ def _check_routine(plan: JobPlan) -> None:
     for model in set(plan.models).difference(*latest.values()):
         message = "The job loads the model $value, which needs explicit approval once."
         raise PolicyError(message, value=model, code="new_model")
-    rounds, seeds = plan.scenario.effective_rounds, len(plan.seeds)
+    rounds = plan.scenario.effective_rounds
+    seeds = len(plan.seeds)
     epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
     steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)
     if epochs > MAX_ROUTINE_EPOCHS or steps > MAX_ROUTINE_STEPS:
@@ -185,7 +195,8 @@ def _received(folder: Path) -> list[str]:
 
 
 def _read_job(folder: Path, job_id: str) -> Job:
-    if job_id not in (received := _received(folder)):
+    received = _received(folder)
+    if job_id not in received:
         raise DeployError(
             "This client has not received job $value.",
             key="JOB",
@@ -198,7 +209,8 @@ def _read_job(folder: Path, job_id: str) -> Job:
 
 def _decisions(folder: Path) -> dict[str, bool]:
     """Return whether the latest decision on each stored job was an approval."""
-    log, received = read_jsonl(folder / STATE_DIR / DECISIONS_FILE), set(_received(folder))
+    log = read_jsonl(folder / STATE_DIR / DECISIONS_FILE)
+    received = set(_received(folder))
     return {entry["job"]: entry["approved"] for entry in log if entry["job"] in received}
 
 

@@ -58,7 +58,8 @@ from fedkd.federation.rounds import RoundsConfig
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.base import TrainableModel
 
-TEXTS_DIR, MECHANISM_FILE = "texts", "mechanism.json"
+TEXTS_DIR = "texts"
+MECHANISM_FILE = "mechanism.json"
 _MIN_TEST_SAMPLES = 20
 # Jobs that differ only in these fields of `ClientConfig` share a teacher and its noisy releases.
 _JOB_FIELDS = {"encoding", "top_k", "bias_estimator", "num_bias_inputs", "secure_aggregation"}
@@ -98,14 +99,18 @@ class JobPlan:
     """
 
     def __init__(self, folder: Path, job: Job) -> None:
-        self.folder, self.state, self.job = folder.resolve(), folder.resolve() / STATE_DIR, job
+        self.folder = folder.resolve()
+        self.state = folder.resolve() / STATE_DIR
+        self.job = job
         self.settings = settings = load_settings(folder)
         self.policy_text = read_text_or_none(folder / policies.POLICY_FILE)
         self.scenario = scenario = parse_job(job, folder)
-        task, privacy = get_task(scenario), scenario.privacy or PrivacyConfig()
+        task = get_task(scenario)
+        privacy = scenario.privacy or PrivacyConfig()
         check_model_section(settings, task.client_config_key)
         setups = {s: task.client_setup(scenario, settings, p) for s, p in job.public.items()}
-        first, self.requested = setups[scenario.seeds[0]], privacy.for_client(-1, settings.name)
+        first = setups[scenario.seeds[0]]
+        self.requested = privacy.for_client(-1, settings.name)
         self.own_policy = policies.read_client_policy(folder)
         self.policy = first.resolve_policy(policies.merge_policies(self.own_policy, self.requested))
         self._check_policy(secure=privacy.secure_aggregation)
@@ -126,7 +131,8 @@ class JobPlan:
     @property
     def models(self) -> list[str]:
         """Hub IDs, paths and custom sizes of the models that the job makes this client load."""
-        student, topics = self.seeds[0].config.student, self.scenario.topics
+        student = self.seeds[0].config.student
+        topics = self.scenario.topics
         if topics:
             return [] if re.fullmatch(r"lsa:\d+", topics.encoder) else [topics.encoder]
         values = student.settings if student and self.policy.allow_student_evaluation else {}
@@ -136,7 +142,8 @@ class JobPlan:
     def write(self) -> None:
         """Validate the teacher and write each seed's directory. Hold the client's lock."""
         for seed in self.seeds:
-            run_dir, config = seed.run_dir, seed.config
+            run_dir = seed.run_dir
+            config = seed.config
             with chdir(self.folder):
                 self.notes += seed.setup.write(run_dir, config, self.private, self.test)
             public = self.job.public[config.seed]
@@ -157,7 +164,9 @@ class JobPlan:
         write_json(self.state / VERSION_FILE, self.version)
 
     def _check_policy(self, *, secure: bool) -> None:
-        rules, settings, topics = self.own_policy.approval, self.settings, self.scenario.topics
+        rules = self.own_policy.approval
+        settings = self.settings
+        topics = self.scenario.topics
         policies.check_teacher(self.policy, settings.teacher)
         policies.check_statistics(self.policy, deployed=True)
         if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
@@ -181,14 +190,16 @@ class JobPlan:
         words = topics.vocabulary if topics and topics.vocabulary.strategy != "public" else None
         if words and words.min_client_df < rules.min_client_df:
             message = f"$key is $value, but the client's policy requires {rules.min_client_df}."
-            key, hint = "topics.vocabulary.min_client_df", "See [approval] in policy.toml."
+            key = "topics.vocabulary.min_client_df"
+            hint = "See [approval] in policy.toml."
             raise PolicyError(message, key=key, value=words.min_client_df, hint=hint)
         if words and words.epsilon and words.delta > self.policy.delta:  # Noise lifts rare words.
             message = f"$key is $value, but the client's policy allows {self.policy.delta:g}."
             raise PolicyError(message, key="topics.vocabulary.delta", value=words.delta)
 
     def _read_data(self, setup: ClientSetup) -> None:
-        data, size = self.settings.data, self.settings.data.num_samples
+        data = self.settings.data
+        size = self.settings.data.num_samples
         self.private = self.test = Samples.of(Texts())
         if data.path or not is_pretrained(self.settings.teacher.model):
             uses_dp = get_mechanism(self.policy).unit or self.policy.vocabulary_epsilon
@@ -206,7 +217,8 @@ class JobPlan:
         if data.test is not None:
             file = PrivateFile.find(self.folder, "data.test", data.test)
             self.test = self._read_file(setup, file, "test")
-            if (count := len(self.test)) < _MIN_TEST_SAMPLES:
+            count = len(self.test)
+            if count < _MIN_TEST_SAMPLES:
                 text = f"Metrics over only {count} test samples can reveal individual predictions."
                 self.notes.append(Notice(text, code="small_test_set", count=count))
 
@@ -215,7 +227,8 @@ class JobPlan:
         self.notes += notes
         # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
         self._keys[name] = samples.inputs.content_keys()
-        inputs, public = samples.inputs, self.job.public[self.scenario.seeds[0]].transfer
+        inputs = samples.inputs
+        public = self.job.public[self.scenario.seeds[0]].transfer
         if isinstance(inputs, TableRows) and isinstance(public, TableRows):
             inputs, invalid = inputs.with_numeric(public.numeric)
             for column in invalid:  # Under DP, a refusal would reveal a single cell.
@@ -237,7 +250,8 @@ class JobPlan:
             link.with_suffix(part.suffix).symlink_to(os.path.relpath(part, link.parent))
 
     def _plan_seed(self, seed: int, setup: ClientSetup) -> SeedPlan:
-        settings, public = self.settings, self.job.public[seed]
+        settings = self.settings
+        public = self.job.public[seed]
         config = build_client_config(
             self.scenario,
             seed,
@@ -269,7 +283,8 @@ class JobPlan:
 
     def _teacher_id(self, config: ClientConfig, setup: ClientSetup) -> str:
         """Name a teacher after its public inputs and the data version, never the data itself."""
-        mechanism, rounds = get_mechanism(self.policy), config.rounds or RoundsConfig(count=1)
+        mechanism = get_mechanism(self.policy)
+        rounds = config.rounds or RoundsConfig(count=1)
         num_charged = rounds.count if mechanism.spends_per_release else rounds.num_trainings
         inputs = [
             self.version[0],

@@ -24,7 +24,8 @@ from fedkd.federation.requests import REQUESTS
 
 def describe_plan(plan: JobPlan) -> Iterator[str]:
     """List every reply that a job can obtain, its privacy cost and any warnings."""
-    policy, config = plan.policy, plan.seeds[0].config
+    policy = plan.policy
+    config = plan.seeds[0].config
     details = [seed.setup.describe_releases() for seed in plan.seeds]
     yield f"The server can ask for{f', in each of {len(details)} seeds' if details[1:] else ''}:"
     for kind in policy.effective_requests:
@@ -81,7 +82,8 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
 
 def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:
     """List the settings and public datasets that differ from ``previous``, or all of them."""
-    new, old = _terms(job), _terms(previous) if previous else {}
+    new = _terms(job)
+    old = _terms(previous) if previous else {}
     keys = [key for key in new | old if new.get(key) != old.get(key)]
     since = f"Changes since approved job {previous.id}" if previous else "Settings"
     yield f"{since}:{'' if keys else ' none'}"
@@ -94,7 +96,8 @@ def _terms(job: Job) -> dict[str, str]:
     terms = {k: json.dumps(value, ensure_ascii=False) for k, value in flatten_keys(job.scenario)}
     terms["participants"] = ", ".join(job.clients)
     for seed, public in job.public.items():
-        if schema := public.transfer.schema:
+        schema = public.transfer.schema
+        if schema:
             terms["input schema"] = json.dumps(schema, ensure_ascii=False)
         for name, value in public.model_dump(exclude_defaults=True).items():
             is_long = isinstance(value, tuple | str) and name != "class_names"

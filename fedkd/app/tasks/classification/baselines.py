@@ -89,8 +89,10 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     for key, probs in baselines.items():
         predictions[f"probs/{key}"] = probs.astype(np.float16)
     write_arrays(folder.predictions_file, predictions)
-    result, space = read_result(folder), read_json(folder.root / "labels.json")
-    cost, points = np.asarray(space["cost"]), space["coordinates"]
+    result = read_result(folder)
+    space = read_json(folder.root / "labels.json")
+    cost = np.asarray(space["cost"])
+    points = space["coordinates"]
     coordinates = None if points is None else np.asarray(points)
     annotations = folder.test_annotations()
     target = annotations.get("target")
@@ -101,7 +103,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         methods,
         make_bootstrap(y_true, cost, coordinates, **annotations),
     )
-    scores, per_class = dict(result.baselines), dict(result.per_class)
+    scores = dict(result.baselines)
+    per_class = dict(result.per_class)
     if local:  # the mean of the clients' scores, not the score of their ensemble
         rows = []
         for probs in (read_arrays(files[key])["test"].astype(np.float64) for key in local):
@@ -161,7 +164,8 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     num_classes = len(folder.read_manifest().class_names)
     init_seed = student_seed(seed)
     public = folder.public_inputs("transfer")
-    model, output = parse_model(model_spec, "student"), f"baselines/{key}.npz"
+    model = parse_model(model_spec, "student")
+    output = f"baselines/{key}.npz"
 
     @single_thread()
     @checkpointing(folder.root, lambda: data.inputs)

@@ -81,7 +81,8 @@ def calibrate_student(
         )
     names = classifier.load_class_names(student)
     data = DataConfig(source=source, text_column=text, label_column=label, on_bad_rows="drop")
-    if (spec := InputSpec.load(student)).input_type != "text":
+    spec = InputSpec.load(student)
+    if spec.input_type != "text":
         data = data.model_copy(
             update={"input_type": spec.input_type, "input_columns": spec.columns}
         )
@@ -93,14 +94,16 @@ def calibrate_student(
         rescope_error_key("data.label_column", "--label"),
     ):
         dataset, warnings = load_labeled(source, data, labels, names, spec)
-    if (num_classes := len(set(dataset.label))) < 2 or len(dataset) < MIN_SAMPLES:
+    num_classes = len(set(dataset.label))
+    if num_classes < 2 or len(dataset) < MIN_SAMPLES:
         message = (
             f"Calibration needs at least {MIN_SAMPLES} samples from two or more of the student's "
             f"classes, but $key has $value from {num_classes}."
         )
         raise DataError(message, key="DATA", value=len(dataset), hint=" ".join(warnings))
     with tempfile.TemporaryDirectory() as folder:
-        staging, saved = Path(folder) / "draft", Path(folder) / "saved"
+        staging = Path(folder) / "draft"
+        saved = Path(folder) / "saved"
         with single_thread():
             model = classifier.load_classifier(student)
             inputs = trainer.as_inputs(model, dataset.inputs)

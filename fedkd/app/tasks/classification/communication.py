@@ -74,7 +74,8 @@ def follow_up_bytes(scenario: Scenario, data: Federation, feature_dim: int | Non
     ``feature_dim`` is the teacher's embedding dimension. If None, the protocol's limit is assumed.
     """
     width = feature_dim or MAX_EMBEDDING_DIM
-    dtype, num_classes = value_dtype(scenario.release.encoding), len(data.class_names)
+    dtype = value_dtype(scenario.release.encoding)
+    num_classes = len(data.class_names)
     total = 0
     for kind, split, _ in distinct_follow_ups(scenario):
         declared = ARRAY_RELEASES[kind](

@@ -74,12 +74,15 @@ class ClassifierClientSetup(ClientSetup):
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read a client's labeled data. The job only determines how the classes are numbered."""
         file.check_suffix(SUFFIXES)
-        data, own = self.settings.data, self.public.label_sets.get(self.settings.name)
+        data = self.settings.data
+        own = self.public.label_sets.get(self.settings.name)
         classes = own.classes if own else {c: i for i, c in enumerate(self.public.class_names)}
-        if missing := sorted(set(data.class_names or ()) - set(classes)):
+        missing = sorted(set(data.class_names or ()) - set(classes))
+        if missing:
             message = "$key in client.toml lists $value, which are not classes of the job."
             raise DataError(message, key="data.class_names", value=missing)
-        if data.context_turns != (turns := self.scenario.data.context_turns):
+        turns = self.scenario.data.context_turns
+        if data.context_turns != turns:
             message = "The job needs $key = $value in client.toml."
             raise DataError(message, key="data.context_turns", value=turns)
         # The client declares its bins, or a job could choose how the labels are read.
@@ -164,7 +167,9 @@ class ClassifierServerSetup(ServerSetup):
 
     def _task_data(self) -> Mapping[str, Any]:
         """Return the ground cost, the label sets and any labeled data for pretraining."""
-        public, labels, server = self.public, self.scenario.labels, self.scenario.server
+        public = self.public
+        labels = self.scenario.labels
+        server = self.scenario.server
         cost = build_label_spaces(labels, (), public)[labels.geometry].cost
         train = self.labeled.train if self.labeled and server and server.pretrain_teachers else None
         named = [str(client) for table in labels.override for client in table.clients]
@@ -188,7 +193,8 @@ class ClassifierServerSetup(ServerSetup):
         methods = parse_methods(self.scenario.method)
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
         resolve_label_sets(self.scenario.labels, self.public, ())
-        server, public = self.scenario.server, self.public
+        server = self.scenario.server
+        public = self.public
         if server is not None and self.labeled is not None:
             evaluate = self.scenario.clients.evaluate_student
             check_server_model(server, student, public.class_names, (), client_evaluation=evaluate)
@@ -199,19 +205,25 @@ class ClassifierServerSetup(ServerSetup):
 
 def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     """Load the transfer set and any test set. The rest of the data is not given to clients."""
-    data, labels, server, labeled = scenario.data, scenario.labels, scenario.server, None
+    data = scenario.data
+    labels = scenario.labels
+    server = scenario.server
+    labeled = None
     if data.labeled:
         corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
         split = split_transfer_set(corpus, data, seed)
-        transfer, warnings = split.transfer, (*corpus.warnings, *split.warnings)
+        transfer = split.transfer
+        warnings = (*corpus.warnings, *split.warnings)
         if server is not None:
             own = split_server_data(corpus, split, data, labels, server, seed=seed)
-            labeled, warnings = own.dataset, (*warnings, *own.warnings)
+            labeled = own.dataset
+            warnings = (*warnings, *own.warnings)
         test = corpus.splits["test"] if data.has_test_set else transfer.select([])
         classes = corpus.class_names, corpus.values, corpus.coordinates
     else:
         transfer, warnings = load_transfer_set(data, seed)
-        test, classes = transfer.select([]), (check_classes(labels.keep or ()), None, None)
+        test = transfer.select([])
+        classes = (check_classes(labels.keep or ()), None, None)
         labeled, notes = load_server_data(scenario, classes[0], transfer, seed)
         warnings = (*warnings, *notes)
     check_samples_per_round(scenario.rounds, len(transfer))

@@ -35,8 +35,10 @@ _DIVERGED = 2.0  # the worst possible Brier score
 
 def tune_learning_rate(score: Callable[[float], float]) -> float:
     """Minimize ``score`` from 0.01 to 0.3, extending each edge that beats its neighbor."""
-    score, rates = cache(score), LEARNING_RATES
-    low, high = rates.index(0.01), rates.index(0.3)
+    score = cache(score)
+    rates = LEARNING_RATES
+    low = rates.index(0.01)
+    high = rates.index(0.3)
     while low > 0 and score(rates[low]) <= score(rates[low + 1]):  # equal if both diverged
         low -= 1
     while high < len(rates) - 1 and score(rates[high]) < score(rates[high - 1]):
@@ -57,10 +59,15 @@ class FedAvgTrainer:
     def __init__(
         self, model: Classifier, settings: TrainableModel, data: Samples, seed: int
     ) -> None:
-        self.model, self.settings, self.seed = model, settings, seed
+        self.model = model
+        self.settings = settings
+        self.seed = seed
         self.initial = deepcopy(model.module.state_dict())
-        self.inputs, self.labels = model.featurize(data.inputs), data.label
-        self.shards, held_out, owners = [], [], np.array(data.domain)
+        self.inputs = model.featurize(data.inputs)
+        self.labels = data.label
+        self.shards = []
+        held_out = []
+        owners = np.array(data.domain)
         for indices in (np.flatnonzero(owners == owner) for owner in np.unique(owners)):
             groups = [data.group[index] for index in indices] if data.group else []
             train, val = trainer.train_val_split(
@@ -90,11 +97,14 @@ class FedAvgTrainer:
         Raises:
             ModelError: If training diverges in the first round.
         """
-        inputs, y_val = self.model.featurize(test), self.labels[self.validation.indices]
+        inputs = self.model.featurize(test)
+        y_val = self.labels[self.validation.indices]
         trials: dict[float, tuple[float, Float64Array, list[dict[str, float]]]] = {}
 
         def run(rate: float) -> float:
-            best, probs, rounds = _DIVERGED, np.empty(0), []
+            best = _DIVERGED
+            probs = np.empty(0)
+            rounds = []
             for traffic in self.rounds(config, rate):
                 val = trainer.predict_proba(self.model, self.validation)
                 if not np.isfinite(val).all():
@@ -102,7 +112,8 @@ class FedAvgTrainer:
                 val[np.arange(len(val)), y_val] -= 1
                 score = float(np.square(val).sum(axis=1).mean())
                 if score < best:
-                    best, probs = score, trainer.predict_proba(self.model, inputs)
+                    best = score
+                    probs = trainer.predict_proba(self.model, inputs)
                 rounds.append(traffic | {"accuracy": float(np.mean(probs.argmax(1) == y_test))})
             trials[rate] = best, probs, rounds
             return best
@@ -117,14 +128,18 @@ class FedAvgTrainer:
 
     def rounds(self, config: BaselineConfig, learning_rate: float) -> Iterator[dict[str, float]]:
         """Train from the initial weights, yielding the cumulative bytes after each aggregation."""
-        module, count = self.model.module, len(self.shards)
+        module = self.model.module
+        count = len(self.shards)
         module.load_state_dict(self.initial)
         optimizer = ProximalSGD(module, learning_rate)
         strategy = FedProx(proximal_mu=config.proximal_mu) if config.name == "fedprox" else FedAvg()
         strategy.min_train_nodes = strategy.min_available_nodes = count
-        grid, rng = InlineGrid(None, count, {}), np.random.default_rng(self.seed)
-        arrays, logger = ArrayRecord(optimizer.weights), logging.getLogger("flwr")
-        loss, settings = trainer.hard_label_loss(self.labels), self.settings
+        grid = InlineGrid(None, count, {})
+        rng = np.random.default_rng(self.seed)
+        arrays = ArrayRecord(optimizer.weights)
+        logger = logging.getLogger("flwr")
+        loss = trainer.hard_label_loss(self.labels)
+        settings = self.settings
 
         def train(message: Message, shard: Int64Array) -> Message:
             mu = cast(float, message.content["config"].get("proximal-mu", 0.0))

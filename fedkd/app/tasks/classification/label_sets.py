@@ -29,7 +29,9 @@ def resolve_label_sets(
 
 def drop_unknown_classes(federation: Federation, label_sets: Mapping[str, LabelSet]) -> Federation:
     """Remove the training samples that simulated clients have no class for, and report it."""
-    clients, notes, names = list(federation.clients), [], federation.class_names
+    clients = list(federation.clients)
+    notes = []
+    names = federation.class_names
     for index, client in enumerate(clients):
         if client.name in label_sets and len(client.train):
             known = np.flatnonzero(np.take(label_sets[client.name].groups, client.train.label) >= 0)
@@ -37,7 +39,8 @@ def drop_unknown_classes(federation: Federation, label_sets: Mapping[str, LabelS
                 message = "$value has no sample of the student classes that $key gives it."
                 raise DataError(message, key="labels.override", value=client.name)
             clients[index] = replace(client, train=client.train.select(known))
-            if count := len(client.train) - len(known):
+            count = len(client.train) - len(known)
+            if count:
                 text = f"Dropped {count} samples of {client.name} that are outside its label set."
                 notes.append(Notice(text, code="outside_label_set", count=count))
     if label_sets and federation.clients[0].train:
@@ -45,7 +48,8 @@ def drop_unknown_classes(federation: Federation, label_sets: Mapping[str, LabelS
         notes.append(Notice(text, code="baselines_use_fine_labels"))
     if len(label_sets) == len(clients):
         codes = list(zip(*(label_set.groups for label_set in label_sets.values()), strict=True))
-        if lost := [names[i] for i, c in enumerate(codes) if codes.count(c) > 1 or max(c) < 0]:
+        lost = [names[i] for i, c in enumerate(codes) if codes.count(c) > 1 or max(c) < 0]
+        if lost:
             text = f"No client's label set distinguishes the classes {', '.join(lost)}."
             notes.append(Notice(text, code="indistinguishable_classes", classes=lost))
     return replace(federation, clients=tuple(clients), warnings=(*federation.warnings, *notes))

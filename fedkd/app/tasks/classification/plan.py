@@ -60,17 +60,7 @@ def plan(scenario: Scenario) -> Plan:
     secagg = scenario.secure_plan
     first, *others = scenario.seeds
     federation = build_federation(scenario, first)
-    smallest = min(len(client.train) for client in federation.clients)
-    at_risk = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
-    by = scenario.clients.partition.by
-    varies = by in ("dirichlet", "custom") or (by in ("domain", "source") and at_risk)
-    for seed in others if varies else ():
-        with add_seed_to_errors(seed):
-            other = split_federation(
-                scenario.data, scenario.labels, scenario.clients, seed, scenario.server
-            )
-            scenario.check_clients([client.name for client in other.clients])
-            check_client_sizes(scenario, other)
+    _check_other_seeds(scenario, federation, others)
     spaces = build_label_spaces(scenario.labels, methods, federation)
     resolved = build_policies(scenario, federation)
     signal = forecast_signal(scenario, federation, resolved)
@@ -80,7 +70,8 @@ def plan(scenario: Scenario) -> Plan:
     rounds = scenario.effective_rounds
     num_test = sum(len(client.test) for client in federation.clients)
     predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
-    num_classes, run = len(federation.class_names), scenario.run
+    num_classes = len(federation.class_names)
+    run = scenario.run
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     byte_counts = {
         purpose: prediction_bytes(
@@ -105,14 +96,16 @@ def plan(scenario: Scenario) -> Plan:
             for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
         )
     queries = _describe_queries(federation, byte_counts["for the transfer set"])
-    if prototypes := uses_prototypes(scenario.privacy):
+    prototypes = uses_prototypes(scenario.privacy)
+    if prototypes:
         byte_counts.clear()
         queries = iter(())
     if scenario.privacy is not None and scenario.privacy.released_statistics:
         names = " and ".join(scenario.privacy.released_statistics).replace("_", " ")
         byte_counts[f"for {names}"] = statistic_bytes(scenario, federation)
     clients = tuple(_plan_clients(scenario, federation, sum(byte_counts.values())))
-    if extra := max(client.sent_bytes for client in clients) - sum(byte_counts.values()):
+    extra = max(client.sent_bytes for client in clients) - sum(byte_counts.values())
+    if extra:
         byte_counts["at most for subclasses or embeddings"] = extra
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     placement = plan_placement(scenario)
@@ -162,10 +155,28 @@ def plan(scenario: Scenario) -> Plan:
     )
 
 
+def _check_other_seeds(scenario: Scenario, federation: Federation, seeds: Sequence[int]) -> None:
+    """Check the partitions of further seeds, if they could fail although the first one passed."""
+    smallest = min(len(client.train) for client in federation.clients)
+    at_risk = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
+    by = scenario.clients.partition.by
+    varies = by in ("dirichlet", "custom") or (by in ("domain", "source") and at_risk)
+    if not varies:
+        return
+    for seed in seeds:
+        with add_seed_to_errors(seed):
+            other = split_federation(
+                scenario.data, scenario.labels, scenario.clients, seed, scenario.server
+            )
+            scenario.check_clients([client.name for client in other.clients])
+            check_client_sizes(scenario, other)
+
+
 def _describe_queries(data: Federation, num_bytes: int) -> Iterator[PlanItem]:
     """Describe what augmentation costs each client."""
     total = len(data.transfer)
-    if count := data.num_augmented:
+    count = data.num_augmented
+    if count:
         cost = f"{count} more queries and {format_bytes(num_bytes * count // total)} per client"
         yield "augmented", f"{cost}; disable with `data.transfer.num_augmented = 0`"
 
@@ -173,7 +184,8 @@ def _describe_queries(data: Federation, num_bytes: int) -> Iterator[PlanItem]:
 def _describe_server(server: ServerConfig | None, data: ServerDataset | None) -> Iterator[PlanItem]:
     if server is None or data is None:
         return
-    num_train, num_val = len(data.train), len(data.validation)
+    num_train = len(data.train)
+    num_val = len(data.validation)
     origin = f"loaded from {server.model_path}" if server.model_path else f"trained on {num_train}"
     roles = {"a teacher": server.use_as_teacher, "a warm start for students": server.warm_start}
     role = " and ".join(name for name, enabled in roles.items() if enabled) or "a baseline"

@@ -67,10 +67,8 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         return resolved
     seeds = seeds_per_budget(scenario)
     required = _required_requests(scenario, parse_methods(scenario.method))
-    queries, num_classes = (
-        count_queries(scenario, len(federation.transfer)),
-        len(federation.class_names),
-    )
+    queries = count_queries(scenario, len(federation.transfer))
+    num_classes = len(federation.class_names)
     rounds = scenario.effective_rounds
     for index, client in enumerate(federation.clients):
         policy = scenario.privacy.for_client(index, client.name)
@@ -161,8 +159,10 @@ def describe_privacy_cost(
     """
     if event is None:
         return
-    mechanism, delta = get_mechanism(policy), policy.delta
-    num_samples, num_classes = len(federation.transfer), len(federation.class_names)
+    mechanism = get_mechanism(policy)
+    delta = policy.delta
+    num_samples = len(federation.transfer)
+    num_classes = len(federation.class_names)
     rounds = scenario.effective_rounds
     num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
     cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
@@ -184,7 +184,8 @@ def describe_privacy_cost(
     else:
         trained = f"training in {num_rounds} rounds" if num_rounds > 1 else "training"
         yield f"{noise}; {trained} costs {spent}; predictions add no privacy cost"
-    covered, budget = num_rounds, policy.epsilon or math.inf
+    covered = num_rounds
+    budget = policy.epsilon or math.inf
     while (
         covered
         and compute_epsilon([event_for_first_rounds(event, covered, num_rounds)], delta) > budget
@@ -213,7 +214,8 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
         for name, event in resolved.events.items()
         if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
     ]
-    privacy, sizes = scenario.privacy, [len(client.train) for client in data.clients]
+    privacy = scenario.privacy
+    sizes = [len(client.train) for client in data.clients]
     if privacy is None or len(noises) < len(sizes) or not any(sizes):
         return []
     shared = privacy.secure_aggregation and uses_prototypes(privacy)
@@ -235,7 +237,8 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
 def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
     """Map each request kind needed for distillation to the setting that requires it."""
     kinds: dict[RequestKind, str] = {"describe": "every scenario"}
-    if not (prototypes := uses_prototypes(scenario.privacy)):
+    prototypes = uses_prototypes(scenario.privacy)
+    if not prototypes:
         kinds["train"] = "every scenario"
     if scenario.rounds is not None and scenario.rounds.count > 1:
         kinds["codistill"] = "[rounds]"
@@ -261,7 +264,8 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
 
 def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federation) -> None:
     """Check that a client's ``max_queries`` and ``max_bytes`` cover all seeds sharing them."""
-    seeds, num_transfer = seeds_per_budget(scenario), len(federation.transfer)
+    seeds = seeds_per_budget(scenario)
+    num_transfer = len(federation.transfer)
     methods = parse_methods(scenario.method)
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     chunk_size = scenario.run.chunk_size

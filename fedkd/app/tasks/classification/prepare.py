@@ -74,10 +74,13 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
 
 def input_hashes(scenario: Scenario) -> dict[str, str]:
     """Hash every input of a run: datasets, cost matrix, models and encoders."""
-    data, labels = scenario.data, scenario.labels
+    data = scenario.data
+    labels = scenario.labels
     files: dict[str, Path] = {}
     commits: dict[str, str] = {}
-    splits, others, saved = {"train", "test", data.transfer.from_}, [data.transfer.source], None
+    splits = {"train", "test", data.transfer.from_}
+    others = [data.transfer.source]
+    saved = None
     if scenario.server is not None:
         splits.add(scenario.server.from_)
         others.append(scenario.server.source)
@@ -136,21 +139,20 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         check_server_model(
             scenario.server, student, federation.class_names, names, client_evaluation=evaluate
         )
-    num_classes, quorum = len(federation.class_names), scenario.clients.quorum or len(names)
+    num_classes = len(federation.class_names)
+    quorum = scenario.clients.quorum or len(names)
     _check_last_layers(
         methods, scenario.teacher, names, student, num_classes=num_classes, quorum=quorum
     )
     trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
     models = dict.fromkeys(trainable.values(), "teacher")
     models.setdefault(student, "student")
-    private = {
-        teacher: mechanism.name
-        for i, teacher in trainable.items()
-        if scenario.privacy is not None
-        if (
-            mechanism := get_mechanism(scenario.privacy.for_client(i, names[i]))
-        ).needs_linear_layers
-    }
+    private: dict[TrainableModel, str] = {}
+    if scenario.privacy is not None:
+        for index, model in trainable.items():
+            mechanism = get_mechanism(scenario.privacy.for_client(index, names[index]))
+            if mechanism.needs_linear_layers:
+                private[model] = mechanism.name
     _check_models(models, inputs, num_classes, private)
     if uses_prototypes(scenario.privacy):
         count_features(scenario, federation.transfer.inputs)
@@ -160,9 +162,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             estimator.check_files()
     _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
     notes = [
-        Notice(
-            f"{client.name}: {note}", **getattr(note, "details", {}), code=getattr(note, "code", "")
-        )
+        _name_client(client.name, note)
         for client, teacher in zip(federation.clients, teachers, strict=True)
         if isinstance(teacher, PretrainedTeacher)
         for note in check_pretrained_teacher(
@@ -191,6 +191,13 @@ def _warn_about_group_privacy(scenario: Scenario, federation: Federation) -> Fed
     if max(sizes, default=1) == 1:
         return federation
     return replace(federation, warnings=(*federation.warnings, describe_group_privacy(max(sizes))))
+
+
+def _name_client(name: str, note: str) -> Notice:
+    """Prefix a warning with a client's name, keeping any code and details."""
+    if isinstance(note, Notice):
+        return Notice(f"{name}: {note}", code=note.code, **note.details)
+    return Notice(f"{name}: {note}")
 
 
 def _text_losses(
@@ -247,14 +254,15 @@ def _check_last_layers(
     teachers = parse_teachers(table, names)
     for method in methods:
         for _, split in method.requirements.follow_ups:
-            errors = {
-                index: error
-                for index, teacher in enumerate(teachers)
-                if (error := _follow_up_error(teacher, method, split, num_classes))
-            }
+            errors: dict[int, ModelError] = {}
+            for index, teacher in enumerate(teachers):
+                error = _follow_up_error(teacher, method, split, num_classes)
+                if error:
+                    errors[index] = error
             if len(teachers) - len(errors) < quorum:
                 index, error = next(iter(errors.items()))
-                keys, client = (str(error.key), "model"), (index, names[index])
+                keys = (str(error.key), "model")
+                client = (index, names[index])
                 error.key = client_key_path("teacher", table, table.override, keys, client)
                 raise error
         if isinstance(method, FeatureMethod) and _is_linear(student):
@@ -298,7 +306,8 @@ _smoke_tests: dict[object, bool] = {}  # seeds and sweep trials share models and
 
 def _smoke_test(model: TrainableModel, inputs: Inputs, num_classes: int) -> bool:
     """Run the untrained model on ``inputs``; return whether it consists of linear layers."""
-    if (key := (model, digest(inputs), num_classes)) not in _smoke_tests:
+    key = (model, digest(inputs), num_classes)
+    if key not in _smoke_tests:
         with model_errors(model):
             classifier = model.build(num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs)
             trainer.predict_proba(classifier, inputs)
@@ -308,7 +317,8 @@ def _smoke_test(model: TrainableModel, inputs: Inputs, num_classes: int) -> bool
 
 def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario: Scenario) -> None:
     """Check that pretrained teachers support class-bias estimation and size weights, if used."""
-    methods, count = parse_methods(scenario.method), scenario.clients.count
+    methods = parse_methods(scenario.method)
+    count = scenario.clients.count
     num_capable = count - sum(not teacher.accepts_any_text for teacher in pretrained)
     if needs_bias(methods, scenario.aggregation) and num_capable < (
         scenario.clients.quorum or count

@@ -60,7 +60,8 @@ def expected_snr(
 def statistic_bytes(scenario: Scenario, data: Federation) -> int:
     """Return the size of one client's upload of all statistics."""
     privacy = scenario.privacy or PrivacyConfig()
-    num_classes, public = len(data.class_names), data.transfer.inputs
+    num_classes = len(data.class_names)
+    public = data.transfer.inputs
     total = 0
     for name, statistic in privacy.released_statistics.items():
         if name == CLASS_SUMS:  # Its shape depends on a projection that is not fitted yet.

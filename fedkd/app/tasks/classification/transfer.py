@@ -96,7 +96,8 @@ def _has_cheap_queries(scenario: Scenario) -> bool:
     """Whether more queries cost little time and no money, privacy budget or quota."""
     if scenario.clients.count > MAX_AUGMENTED_TEACHERS:
         return False
-    if privacy := scenario.privacy:
+    privacy = scenario.privacy
+    if privacy:
         policies: list[PrivacyPolicy | PrivacyOverride] = [privacy, *privacy.override]
         for policy in policies:
             if policy.max_queries or (policy.mechanism and policy.mechanism.resolve().unit):

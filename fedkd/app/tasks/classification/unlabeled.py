@@ -35,7 +35,8 @@ def check_held_out(scenario: Scenario, num_transfer: int) -> None:
 
 def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
     """Use the distinct texts of ``data.source`` as the transfer set. Clients get no data."""
-    data, names = scenario.data, numbered_clients(scenario.clients.count)
+    data = scenario.data
+    names = numbered_clients(scenario.clients.count)
     teachers = parse_teachers(scenario.teacher, names)
     for teacher in teachers:
         if not isinstance(teacher, PretrainedTeacher) and scenario.run.backend != "remote":

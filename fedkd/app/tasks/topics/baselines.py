@@ -54,7 +54,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """Train any missing baselines and add their metrics to the result of a completed seed."""
     if has_baselines(scenario, folder):
         return
-    topics, methods = scenario.topics or TopicsConfig(), parse_topic_methods(scenario.method)
+    topics = scenario.topics or TopicsConfig()
+    methods = parse_topic_methods(scenario.method)
     method = next((method for method in methods if method.alpha), TopicMethod())
     trainer = _build_trainer(topics, seed, folder)
     task = partial(Task, trainer.evaluate_cached, model=TOPIC_MODEL, reads=[folder.clients])
@@ -155,7 +156,8 @@ class BaselineTrainer:
         return network
 
     def _documents(self, settings: TopicModelSettings, split: str) -> DocumentInputs:
-        bags, public = self.vocabulary.to_bow(self.texts[split]), self.texts["transfer"]
+        bags = self.vocabulary.to_bow(self.texts[split])
+        public = self.texts["transfer"]
         if split != "private":
             folder = self.folder.public
             vectors = load_embeddings(settings, folder, split, self.texts[split], public)

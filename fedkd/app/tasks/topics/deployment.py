@@ -88,7 +88,8 @@ class TopicClientSetup(ClientSetup):
         if is_octis(file.path):
             corpus = build_corpus(*read_octis(file.path, file.raw_path))
             in_split = (corpus.splits == "test") == (file.key == "data.test")
-            texts, notices = list(compress(corpus.texts, in_split)), list(corpus.warnings)
+            texts = list(compress(corpus.texts, in_split))
+            notices = list(corpus.warnings)
         else:
             file.check_suffix(SUFFIXES)
             data = self.settings.data
@@ -97,7 +98,8 @@ class TopicClientSetup(ClientSetup):
             )
             table, warnings = read_table(file.path, file.raw_path, columns)
             documents = [" ".join(self.tokenize(text)) for text in table.inputs]
-            texts, notices = [text for text in documents if text], list(warnings)
+            texts = [text for text in documents if text]
+            notices = list(warnings)
             numbered = zip(table.row_numbers, documents, strict=True)
             empty = [number for number, text in numbered if not text]
             if empty:
@@ -125,7 +127,8 @@ class TopicClientSetup(ClientSetup):
 
     def describe_releases(self) -> Mapping[RequestKind, str]:
         """Describe the topic model's outputs and the private words that leave the client."""
-        words, count = self.config.vocabulary, len(self.public.transfer)
+        words = self.config.vocabulary
+        count = len(self.public.transfer)
         text = f"{TopicOutputs.reveals} ({count}); {TopicSummary.reveals}"
         if words.strategy != "public":
             noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
@@ -137,7 +140,8 @@ class TopicClientSetup(ClientSetup):
         self, folder: Path, config: ClientConfig, private: Samples, test: Samples
     ) -> Sequence[str]:
         """Validate the topic model, precompute its embeddings and write its settings."""
-        model, public = teacher_settings(self.config.model, self.config.encoder), self.public
+        model = teacher_settings(self.config.model, self.config.encoder)
+        public = self.public
         _check_topics(model, private.text, "private documents", "topics.num_topics")
         sets = {"private": private.text, "own-test": test.text}
         sets |= {"transfer": tuple(public.transfer), "test": tuple(public.test)}
@@ -160,7 +164,8 @@ class TopicServerSetup(ServerSetup):
 
         Coherence is computed on the transfer and test documents, since the server has no others.
         """
-        transfer, test = self.public.transfer, self.public.test
+        transfer = self.public.transfer
+        test = self.public.test
         topics = self.scenario.topics or TopicsConfig()
         student = student_settings(topics.student, topics.encoder)
         _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
@@ -180,7 +185,8 @@ def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[
 def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
     """Load the public corpus and sample the transfer and test documents."""
     corpus = read_corpus(scenario, seed)
-    split, dataset = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
+    split = split_corpus(scenario, corpus, seed)
+    dataset = corpus_to_dataset(corpus)
     public = PublicSets(
         class_names=corpus_class_names(corpus),
         values=None,

@@ -28,9 +28,11 @@ class TopicGraph(nn.Module):
 
     def __init__(self, model: TopicPredictor, words: tuple[str, ...]) -> None:
         super().__init__()
-        self.network, self.noise = model.network, torch.tensor(model.noise).float()
+        self.network = model.network
+        self.noise = torch.tensor(model.noise).float()
         self.projection = None
-        if model.encoder is not None and (lsa := model.encoder.lsa) is not None:
+        lsa = None if model.encoder is None else model.encoder.lsa
+        if lsa is not None:
             # LSA is case-insensitive. Words that it lacks map to an extra row of zeros.
             row_of = {word: row for row, word in enumerate(lsa.words)}
             self.rows = torch.tensor([row_of.get(word.lower(), len(row_of)) for word in words])
@@ -74,7 +76,8 @@ def export_topic_model(student: Path, file: Path) -> ExportResult:
         encoder = load_sentence_encoder(model.encoder.name)
         inputs["embeddings"] = model.encoder.embed(texts).astype(np.float32)
     snippet = render_template("topic_inputs.py.jinja", text=text, encoder=encoder)
-    expected, description = model.predict(texts), f"word {' and text '.join(inputs)}"
+    expected = model.predict(texts)
+    description = f"word {' and text '.join(inputs)}"
     names = expected.classes
     examples = {name: torch.from_numpy(value) for name, value in inputs.items()}
     spec = ExportSpec(TopicGraph(model, words), examples, description, snippet)

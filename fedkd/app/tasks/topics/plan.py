@@ -58,10 +58,12 @@ _MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word 
 
 def plan(scenario: Scenario) -> Plan:
     """Validate a topic scenario without training and describe the run for its first random seed."""
-    topics, count = scenario.topics or TopicsConfig(), scenario.clients.count
+    topics = scenario.topics or TopicsConfig()
+    count = scenario.clients.count
     seed, *other_seeds = scenario.seeds
     methods = parse_topic_methods(scenario.method)
-    queries, rounds = len(distinct_queries(methods)), scenario.effective_rounds
+    queries = len(distinct_queries(methods))
+    rounds = scenario.effective_rounds
     run = scenario.run
     engine = plan_placement(scenario)
     corpus, documents = _load_corpus(scenario, seed)
@@ -75,9 +77,10 @@ def plan(scenario: Scenario) -> Plan:
         warnings = (*corpus.warnings, *documents.warnings, *baseline_warnings(topics))
     else:
         federation, teachers, warnings = _check_seed(scenario, corpus, seed)
-        for other_seed in other_seeds if len(corpus) < SMALL_CORPUS else ():
-            with add_seed_to_errors(other_seed):
-                _check_seed(scenario, _load_corpus(scenario, other_seed)[0], other_seed)
+        if len(corpus) < SMALL_CORPUS:
+            for other_seed in other_seeds:
+                with add_seed_to_errors(other_seed):
+                    _check_seed(scenario, _load_corpus(scenario, other_seed)[0], other_seed)
         names = [client.name for client in federation.clients]
         sampled = [rounds.sample_clients(names, seed, index) for index in range(rounds.count)]
         query_counts = [queries * sum(name in selected for selected in sampled) for name in names]
@@ -113,7 +116,8 @@ def _check_seed(
     scenario: Scenario, corpus: TopicCorpus, seed: int
 ) -> tuple[Federation, list[TopicModelSettings], tuple[str, ...]]:
     """Validate one random seed's data partition; return clients, teacher settings and warnings."""
-    topics, count = scenario.topics or TopicsConfig(), scenario.clients.count
+    topics = scenario.topics or TopicsConfig()
+    count = scenario.clients.count
     federation = check_encoders(topics, build_topic_federation(scenario, corpus, seed))
     build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
@@ -154,7 +158,8 @@ def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSpli
     """Load and split the corpus, and check that it is large enough for the student."""
     corpus = read_corpus(scenario, seed)
     split = split_corpus(scenario, corpus, seed)
-    topics, public = scenario.topics or TopicsConfig(), len(split.public)
+    topics = scenario.topics or TopicsConfig()
+    public = len(split.public)
     student = student_settings(topics.student, topics.encoder)
     sizes = {"words": len(corpus.vocabulary), "documents": len(corpus)}
     check_num_topics(student.num_topics, sizes, "topics.student.num_topics")
@@ -241,7 +246,9 @@ def _estimate_vocabulary(
 
     A vocabulary that is too small raises an error, or only warns if DP noise could enlarge it.
     """
-    config, min_df, min_true_df = topics.vocabulary, topics.vocabulary.min_client_df, math.inf
+    config = topics.vocabulary
+    min_df = topics.vocabulary.min_client_df
+    min_true_df = math.inf
     max_docs = max(len(client.train) for client in federation.clients)
     if config.epsilon is not None and config.strategy != "public":
         if config.delta * max_docs >= 1:
@@ -296,7 +303,8 @@ def _describe_targets(method: TopicMethod) -> str:
 def _describe_privacy(settings: VocabularyConfig) -> str:
     if settings.strategy == "public":
         return "clients send no word counts; predictions have no DP guarantee"
-    threshold, guarantee = float(settings.min_client_df), "no DP guarantee"
+    threshold = float(settings.min_client_df)
+    guarantee = "no DP guarantee"
     if settings.epsilon is not None:
         noise = WordNoise(settings.epsilon, settings.delta, settings.max_words_per_doc)
         threshold = max(noise.threshold, threshold)

@@ -51,7 +51,8 @@ _BASE_REQUESTS: tuple[RequestKind, ...] = ("describe", "predict_transfer", "trai
 
 def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
     """Load the corpus of a topic modeling scenario."""
-    topics, data = scenario.topics or TopicsConfig(), scenario.data
+    topics = scenario.topics or TopicsConfig()
+    data = scenario.data
     return load_corpus(
         data.source,
         text=data.text_column,
@@ -89,7 +90,8 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     is relative to the whole corpus. Duplicates of test documents are dropped to prevent leakage.
     With ``topics.centralized``, all documents are public and private, so metrics are in-sample.
     """
-    topics, count = scenario.topics or TopicsConfig(), len(corpus.texts)
+    topics = scenario.topics or TopicsConfig()
+    count = len(corpus.texts)
     generator = make_rng(seed, "", 0, "public documents")
     if not scenario.data.has_test_set:  # Only in a deployment, whose whole corpus is public.
         public = np.sort(generator.permutation(count)[: scenario.data.transfer.max_samples])
@@ -148,8 +150,10 @@ def _test_indices(
 
 def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -> Federation:
     """Sample the public documents and partition the remaining ones across clients."""
-    split, dataset = split_corpus(scenario, corpus, seed), corpus_to_dataset(corpus)
-    clients, warnings = scenario.clients, [*corpus.warnings, *split.warnings]
+    split = split_corpus(scenario, corpus, seed)
+    dataset = corpus_to_dataset(corpus)
+    clients = scenario.clients
+    warnings = [*corpus.warnings, *split.warnings]
     if clients.partition.by == "source":
         if not corpus.sources:
             message = "$key = $value needs a list of raw text files in `data.source`."
@@ -160,7 +164,8 @@ def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -
         clients = clients.model_copy(update={"names": names})
         message = f"{len(split.public)} documents from the clients' files are treated as public."
         warnings.append(Notice(message, code="public_from_client_files", count=len(split.public)))
-    private, test = dataset.select(split.private), dataset.select(split.test)
+    private = dataset.select(split.private)
+    test = dataset.select(split.test)
     shards = partition(private, test, clients, seed)
     scenario.check_clients([shard.name for shard in shards])
     return Federation(
@@ -191,7 +196,8 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     """Partition the corpus and write client configs, policies, embeddings and evaluation data."""
     corpus = read_corpus(scenario, seed)
     federation = build_topic_federation(scenario, corpus, seed)
-    topics, public = scenario.topics or TopicsConfig(), federation.transfer.text
+    topics = scenario.topics or TopicsConfig()
+    public = federation.transfer.text
     policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
     encoders = {student_settings(topics.student, topics.encoder).encoder}
@@ -222,7 +228,8 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
     """Resolve each client's privacy policy and check that it permits the run."""
     if scenario.privacy is None:
         return {}
-    policies, requests = {}, dict.fromkeys(_BASE_REQUESTS, "every scenario")
+    policies = {}
+    requests = dict.fromkeys(_BASE_REQUESTS, "every scenario")
     rounds = scenario.effective_rounds.count
     if rounds > 1:
         requests["codistill"] = "[rounds]"
@@ -274,7 +281,8 @@ def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
     """Check the text encoders of the student and all teachers, and record their text loss."""
     student = student_settings(topics.student, topics.encoder)
     teachers = (t for t in resolve_teachers(topics, federation) if t.inputs != "bow")
-    names, texts = dict.fromkeys(m.encoder for m in (student, *teachers)), federation.transfer.text
+    names = dict.fromkeys(m.encoder for m in (student, *teachers))
+    texts = federation.transfer.text
     return federation.with_text_loss([n for name in names for n in check_encoder(name, texts)])
 
 

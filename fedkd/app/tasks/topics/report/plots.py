@@ -15,7 +15,8 @@ from fedkd.app.report.charts.svg import BACKGROUND_COLOR, MUTED_COLOR, TEXT_COLO
 from fedkd.app.report.formatting import format_number, shorten
 from fedkd.app.report.layout import SvgFigure
 
-MAX_NUMBERED, MAX_PANELS = 16, 12
+MAX_NUMBERED = 16
+MAX_PANELS = 12
 SIMILARITY_CAPTION = "1 − Hellinger distance between the topics’ mean word distributions"
 _COLORS = LinearSegmentedColormap.from_list("similarity", ["#eef2f6", "#8fb6dc", "#1f5c99"])
 

@@ -24,7 +24,8 @@ TOPIC_METRIC_SPECS = {
     "perplexity": Metric("Perplexity", higher_is_better=False, decimals=0),
     "accuracy": Metric("Accuracy of θ", short_name="acc"),
 }
-BEST_TEACHERS, MEAN_TEACHERS = "teachers: best", "teachers: mean"
+BEST_TEACHERS = "teachers: best"
+MEAN_TEACHERS = "teachers: mean"
 
 
 def summarize_topics(results: Sequence[SeedResult]) -> Summary:
@@ -38,9 +39,11 @@ def summarize_topics(results: Sequence[SeedResult]) -> Summary:
 def _add_teacher_rows(result: SeedResult) -> SeedResult:
     """Add baseline rows with the best and the mean value of each metric across teachers."""
     teachers = [row for name, row in result.baselines.items() if name.startswith(TEACHER_PREFIX)]
-    best, mean = {}, {}
+    best = {}
+    mean = {}
     for name, metric in TOPIC_METRIC_SPECS.items():
-        if values := [row[name] for row in teachers if row.get(name) is not None]:
+        values = [row[name] for row in teachers if row.get(name) is not None]
+        if values:
             best[name] = max(values) if metric.higher_is_better else min(values)
             mean[name] = statistics.fmean(values)
     return replace(result, baselines={**result.baselines, BEST_TEACHERS: best, MEAN_TEACHERS: mean})
@@ -51,7 +54,8 @@ def headline(summary: Summary) -> tuple[str, ...]:
     student = summary.students[0]
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
     sentences = [f"The {student.name} student has {_describe(student)} {seeds}."]
-    if (control := summary.row("student-alone")) and control is not student:
+    control = summary.row("student-alone")
+    if control and control is not student:
         p_values = holm_correction([d.p_value for d in control.paired.values()])
         tests = zip(control.paired.items(), p_values, strict=True)
         effects = [(summary.titles[name], d) for (name, d), p in tests if p <= 1 - CONFIDENCE_LEVEL]
@@ -64,7 +68,8 @@ def headline(summary: Summary) -> tuple[str, ...]:
             text += f"The teachers significantly improve {join_words(gains) or 'no metric'}"
             text += f", and worsen {join_words(losses)}." if losses else "."
         sentences.append(Notice(text, code="no_teacher_control", gains=gains, losses=losses))
-    if teachers := summary.row(MEAN_TEACHERS):
+    teachers = summary.row(MEAN_TEACHERS)
+    if teachers:
         sentences.append(f"The average teacher has {_describe(teachers)}.")
     return tuple(sentences)
 
