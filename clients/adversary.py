@@ -30,14 +30,26 @@ def poison_probabilities(probs: Float64Array, config: ClientConfig, set_name: st
 
 
 def poison_odds(odds: Float64Array, config: ClientConfig, set_name: str) -> Float64Array:
-    """Claim the largest open-set odds for the poisoned samples."""
+    """Claim the largest open-set odds for the poisoned samples.
+
+    Args:
+        odds: The honest odds, shape (num_samples,).
+        config: The client's configuration, with any attack.
+        set_name: Name of the public dataset, which seeds the choice of samples.
+    """
     if config.adversary is None:
         return odds
     return np.where(_poison_mask(len(odds), config.adversary, config, set_name), MAX_ODDS, odds)
 
 
 def poison_follow_up(values: Float64Array, config: ClientConfig, query: str) -> Float64Array:
-    """Shuffle embeddings or LELP pseudo-subclass probabilities among the poisoned samples."""
+    """Shuffle embeddings or LELP pseudo-subclass probabilities among the poisoned samples.
+
+    Args:
+        values: The honest reply, shape (num_samples, ...).
+        config: The client's configuration, with any attack.
+        query: Name of the query, which seeds the choice of samples.
+    """
     if config.adversary is None:
         return values
     indices = np.flatnonzero(_poison_mask(len(values), config.adversary, config, query))
@@ -50,7 +62,8 @@ def _apply_attack(
     probs: Float64Array, attack: AttackConfig, config: ClientConfig, set_name: str
 ) -> Float64Array:
     num_samples, num_classes = probs.shape
-    generator, predicted = _generator(attack, config, set_name), probs.argmax(axis=1)
+    generator = _generator(attack, config, set_name)
+    predicted = probs.argmax(axis=1)
     match attack.kind:
         case "flip":
             return probs[:, ::-1]
@@ -67,7 +80,8 @@ def _apply_attack(
         case "collude":
             # Colluders share a random class order and pick the first class they did not predict.
             order = generator.random((num_samples, num_classes)).argsort(axis=1)
-            first, second = order[:, 0], order[:, min(1, num_classes - 1)]
+            first = order[:, 0]
+            second = order[:, min(1, num_classes - 1)]
             target = np.where(first == predicted, second, first)
     return np.eye(num_classes)[target]
 

@@ -64,7 +64,8 @@ def client_folder(context: Context) -> Path:
         config = tuple(sorted(context.run_config.items()))
         folder = Path(run_folder) if run_folder else _resolve_run_dir(context.run_id, config)
         return folder / "clients" / f"{index:04d}"
-    state, run = Path(str(data_dir)), "/".join(run_folder.split("/")[-2:])
+    state = Path(str(data_dir))
+    run = "/".join(run_folder.split("/")[-2:])
     check_agreement(state, run)
     return state / run
 
@@ -95,7 +96,8 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
 
 
 def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
-    message_type, fields = message.metadata.message_type, parse_request(message.content)
+    message_type = message.metadata.message_type
+    fields = parse_request(message.content)
     spec = REQUESTS[request_kind(message_type)]
     if client.config.secure_aggregation and spec.is_individual:
         raise ReleaseError(

@@ -158,7 +158,8 @@ class Client:
     def noise_key(self) -> NoiseKey:
         """Key for DP noise: new on every access if deployed, else fixed by the seed and round."""
         secret = secrets.token_bytes(32) if self.config.deployed else b""
-        seed, name = self.config.seed, self.config.name
+        seed = self.config.seed
+        name = self.config.name
         return NoiseKey(
             derive_seed(seed, name, self.round, "noise") if self.round else seed, name, secret
         )
@@ -190,7 +191,8 @@ class Client:
     @property
     def teacher_setup(self) -> TeacherSetup:
         """Training context for privacy mechanisms that train the teacher."""
-        policy, rounds = self.policy, self.config.rounds
+        policy = self.policy
+        rounds = self.config.rounds
         return TeacherSetup(
             folder=self.round_dir,
             model=self.config.teacher,
@@ -213,7 +215,8 @@ class Client:
     @property
     def pretrains(self) -> bool:
         """Whether the scenario, policy and teacher allow pretraining on the server's data."""
-        config, mechanism = self.config, get_mechanism(self.policy)
+        config = self.config
+        mechanism = get_mechanism(self.policy)
         allowed = self.policy.allow_pretraining
         return (
             config.pretrain_teacher
@@ -238,7 +241,8 @@ class Client:
     def load_private_data(self, name: str) -> StoredDataset:
         """Load the columns of the "private" training set or of the optional local "test" set."""
         file = self.folder / "test.jsonl" if name == "test" else self._private_file(name)
-        columns, own = load_dataset(file, missing_ok=name == "test"), self.config.label_set
+        columns = load_dataset(file, missing_ok=name == "test")
+        own = self.config.label_set
         if own:  # Simulations store fine-grained labels, for the baselines.
             return columns | {"label": [own.groups[label] for label in columns["label"]]}
         return columns

@@ -23,7 +23,8 @@ from fedkd.federation.requests import REQUESTS, RequestKind
 
 def check_scalars(kind: RequestKind, content: RecordDict, policy: PrivacyPolicy) -> None:
     """Refuse a reply of scalars with a field that is undeclared or that DP does not cover."""
-    declared, mechanism = REQUESTS[kind].scalar_reply, get_mechanism(policy)
+    declared = REQUESTS[kind].scalar_reply
+    mechanism = get_mechanism(policy)
     if declared is None or content.array_records or set(content) - {METRICS, DESCRIPTION}:
         raise _undeclared(kind, "records")
     _check_protection(kind, declared.protected_by, mechanism)
@@ -47,7 +48,8 @@ def check_arrays(
     Returns:
         The declared arrays that still have to pass through the mechanism.
     """
-    declared, mechanism = _find_declaration(release.kind, policy), get_mechanism(policy)
+    declared = _find_declaration(release.kind, policy)
+    mechanism = get_mechanism(policy)
     _check_protection(release.kind, declared.protected_by, mechanism)
     if declared.additive:
         # Noise cannot be added under a mask, so the handler must have applied the mechanism.

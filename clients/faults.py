@@ -46,7 +46,8 @@ def sample_fault(
 
 def inject_fault(client: Client, fault: FaultKind, content: RecordDict) -> RecordDict:
     """Delay, replay or corrupt a reply, or raise :class:`ClientCrashError` to drop it."""
-    original, last = encode_content(content), client.folder / "last-reply.bin"
+    original = encode_content(content)
+    last = client.folder / "last-reply.bin"
     match fault:
         case "drop" | "crash-after":
             raise ClientCrashError(fault)

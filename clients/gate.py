@@ -96,7 +96,8 @@ class Gate:
                 conflicts with an earlier release.
             ReleaseError: If it does not match its declaration.
         """
-        request, name = str(fields.get("request_id", "")), self.client.config.name
+        request = str(fields.get("request_id", ""))
+        name = self.client.config.name
         policy = self.policy or PrivacyPolicy()
         if isinstance(reply, Release):
             check_answers(kind, reply, policy)
@@ -151,7 +152,8 @@ class Gate:
             noisy = _protect(mechanism, np.atleast_2d(np.asarray(raw, np.float64)), stream)
             return {name: noisy.reshape(raw.shape)}  # A later job may ask for a higher precision.
 
-        arrays, origin = dict(release.arrays), release.origin
+        arrays = dict(release.arrays)
+        origin = release.origin
         for name in pending:
             noisy, noise = self.draw_once(release, name, partial(draw, name))
             arrays[name] = noisy[name].astype(arrays[name].dtype)
@@ -192,7 +194,9 @@ class Gate:
 
     def _reserve(self, purpose: str, count: int) -> None:
         """Count new noisy predictions against those that the teacher's review forecast."""
-        if forecast := read_json_or_none(file := self.client.teacher_dir / FORECAST_FILE):
+        file = self.client.teacher_dir / FORECAST_FILE
+        forecast = read_json_or_none(file)
+        if forecast:
             forecast["drawn"][f"{self.client.round} {purpose}"] = count
             if sum(forecast["drawn"].values()) > forecast["approved"]:
                 message = "This request exceeds the $value predictions approved for the teacher."
@@ -203,7 +207,8 @@ class Gate:
     def _encode(self, release: Release) -> Release:
         if release.kind != Probabilities.kind:
             return release
-        encoding, top_k = self.client.config.encoding, self.client.config.top_k
+        encoding = self.client.config.encoding
+        top_k = self.client.config.top_k
         probs = np.asarray(release.arrays["probs"])
         processing = describe_encoding(release.mechanism, encoding, top_k, probs.shape[1])
         arrays = {**release.arrays, **encode(probs, encoding, top_k)}
@@ -211,7 +216,8 @@ class Gate:
 
     def _account(self, release: Release, draft: LedgerEntry) -> PrivacyCost:
         """Return a release's privacy cost, raising :class:`BudgetError` if it is over budget."""
-        policy, ledger = self.policy, self.budget.ledger
+        policy = self.policy
+        ledger = self.budget.ledger
         repeated = ledger.has_released(draft)  # The same noise on the same values is charged once.
         if release.privacy_cost.mechanism == laplace_threshold.NAME:
             return word_release_cost(release.privacy_cost, ledger.events, policy, repeated=repeated)
@@ -259,7 +265,8 @@ class Gate:
         This includes teachers of earlier rounds that never released anything, since each round's
         teacher is initialized from the previous one.
         """
-        client, cost = self.client.last_trained, None
+        client = self.client.last_trained
+        cost = None
         while True:
             event = mechanism.training_event(client.teacher_setup)
             if event is None or self.budget.is_accounted(event, _teacher_origin(client)):
@@ -270,7 +277,8 @@ class Gate:
             client = client.at_round(client.round - 1)
 
     def _check_budget(self, event: PrivacyEvent) -> None:
-        policy, ledger = self.policy, self.budget.ledger
+        policy = self.policy
+        ledger = self.budget.ledger
         if policy is None or policy.epsilon is None:
             return
         if UNPROTECTED in ledger.units:
@@ -307,7 +315,8 @@ class Gate:
 
     def _was_released(self, fields: Fields, row_range: RowRange) -> bool:
         """Return whether the client already sent predictions for these samples in any run."""
-        key, released = str(fields.get("transfer_id")), self.budget.ledger.chunks.items()
+        key = str(fields.get("transfer_id"))
+        released = self.budget.ledger.chunks.items()
         return any(row_range in chunks for (_, _, name), chunks in released if name == key)
 
     def _check_max_queries(self, row_range: RowRange, *, repeated: bool) -> None:

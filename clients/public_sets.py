@@ -51,7 +51,8 @@ def store_array_chunk(
         ReleaseError: If the chunk is outside ``row_range`` or partially overlaps a stored chunk.
             Overlapping chunks would let the server fill the disk.
     """
-    stop, (first, last) = start + len(values), row_range
+    stop = start + len(values)
+    (first, last) = row_range
     if not first <= start < stop <= last:
         raise ReleaseError(
             f"The chunk at $value is outside samples {first}–{last}.", key="start", value=start

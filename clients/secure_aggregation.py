@@ -61,14 +61,16 @@ class SecureAggregationClient:
         """Return the public keys for masking and encryption, signed in deployments."""
         keys = {name: masking.public_key(self._secrets[name]) for name in _KEY_PAIRS}
         if self.client.config.deployed:
-            key, text = self.client.root.parent / NODE_KEY_FILE, self._signed_text(self._name, keys)
+            key = self.client.root.parent / NODE_KEY_FILE
+            text = self._signed_text(self._name, keys)
             keys["signature"] = self.stored("signature", lambda: sign(key, text))
         return keys
 
     def share_secrets(self, fields: Fields) -> dict[str, str]:
         """Verify the neighbors' public ``keys``, and return secret shares for the committee."""
         self.stored("neighbors", lambda: self._agree_on_keys(json.loads(str(fields["keys"]))))
-        secrets, holders = self._secrets, self._committee.members
+        secrets = self._secrets
+        holders = self._committee.members
 
         def split() -> dict[str, str]:
             secret = secrets["self"] + secrets["mask"]
@@ -83,7 +85,8 @@ class SecureAggregationClient:
         names: list[str] = json.loads(str(fields[step]))
         eligible = self.stored("participants") if step == "survivors" else self.terms.members
         self._check_members(step, names, eligible)
-        committee, listed = self._committee, set(names)
+        committee = self._committee
+        listed = set(names)
         if len(listed.intersection(committee.members)) < committee.threshold:
             raise ReleaseError("$key has too few committee members.", key=step, code="no_committee")
         if set(committee.neighbors(self._name, listed)).difference(self._shared_keys["mask"]):
@@ -94,13 +97,20 @@ class SecureAggregationClient:
         return self._encrypt(step, dict.fromkeys(committee.members, _digest(names)))
 
     def mask(self, release: Release, values: AnyArray) -> Release:
-        """Replace a release's arrays by masked integers. A retry must pass the same ``values``."""
-        masked, processing = values.astype(np.uint32), "masks skipped in simulation"
+        """Replace a release's arrays by masked integers. A retry must pass the same ``values``.
+
+        Args:
+            release: The release, whose first row selects the masks.
+            values: Its contribution to the sum as integers, shape (chunk_size, ...).
+        """
+        masked = values.astype(np.uint32)
+        processing = "masks skipped in simulation"
         if self.terms.masked:
             names = self._committee.neighbors(self._name, set(self.stored("participants")))
             seeds = {name: self._shared_keys["mask"][name] for name in names}
             masks = [(self._secrets["self"], True), *masking.pairwise_masks(self._name, seeds)]
-            masked, processing = masking.apply_masks(masked, release.row_range[0], masks), "masked"
+            masked = masking.apply_masks(masked, release.row_range[0], masks)
+            processing = "masked"
         mechanism = f"{release.mechanism}, {processing} for a sum over {len(self.terms.members)}"
         return replace(release, arrays={"masked": masked}, mechanism=mechanism)
 
@@ -111,7 +121,8 @@ class SecureAggregationClient:
         They must prove that every survivor masked for the same participants, and that so many
         clients pinned these survivors that no other list can be unmasked.
         """
-        participants, survivors = self.stored("participants"), set(self.stored("survivors"))
+        participants = self.stored("participants")
+        survivors = set(self.stored("survivors"))
         confirmed = sorted(json.loads(str(fields["survivors"])))
         self._check_members("survivors", confirmed, survivors)
         for step, senders in (("participants", survivors), ("survivors", confirmed)):
@@ -171,7 +182,9 @@ class SecureAggregationClient:
 
     def _accept_terms(self) -> dict[str, Any]:
         """Check the terms against the policy and the enrolled peers, and select the committee."""
-        client, terms, deployed = self.client, self.terms, self.client.config.deployed
+        client = self.client
+        terms = self.terms
+        deployed = self.client.config.deployed
         peers = {file.stem: file for file in self._peers_dir.glob("*.pub")} if deployed else {}
         self._check_members("members", terms.members, peers if deployed else terms.members)
         terms.tolerance.check(client.policy, len(terms.members), len(peers))
@@ -185,7 +198,8 @@ class SecureAggregationClient:
 
     def _check_members(self, field: str, names: list[str], eligible: Collection[str]) -> None:
         """Check that a list of clients is valid and long enough to hide each client's input."""
-        minimum, distinct = self.terms.tolerance.min_survivors, sorted(set(names) & set(eligible))
+        minimum = self.terms.tolerance.min_survivors
+        distinct = sorted(set(names) & set(eligible))
         if names != distinct or len(distinct) < minimum or self._name not in distinct:
             raise ReleaseError(
                 f"$key must be a sorted list of at least {minimum} distinct session members "
@@ -209,7 +223,8 @@ class SecureAggregationClient:
         }
 
     def _is_signed(self, name: str, keys: Mapping[str, str]) -> bool:
-        file, text = self._peers_dir / f"{name}.pub", self._signed_text(name, keys)
+        file = self._peers_dir / f"{name}.pub"
+        text = self._signed_text(name, keys)
         signature = keys.get("signature", "")
         return not self.client.config.deployed or verify_signature(file, text, signature)
 
@@ -226,7 +241,8 @@ class SecureAggregationClient:
         return {"messages": json.dumps(inputs)}
 
     def _decrypt(self, step: str, fields: Fields, senders: Collection[str]) -> dict[str, bytes]:
-        keys, inputs = self._shared_keys["seal"], json.loads(str(fields[step]))
+        keys = self._shared_keys["seal"]
+        inputs = json.loads(str(fields[step]))
         return {n: masking.decrypt(keys.get(n, ""), inputs.get(n, ""), n, step) for n in senders}
 
 

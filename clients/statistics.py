@@ -36,7 +36,8 @@ class StatisticRequest:
     @classmethod
     def parse(cls, client: Client, fields: Fields) -> StatisticRequest:
         """Read a request, raising ``PolicyError`` unless the policy lists and covers it."""
-        name, policy = str(fields["statistic"]), client.policy
+        name = str(fields["statistic"])
+        policy = client.policy
         statistic = policy.released_statistics.get(name)
         if statistic is None:
             message = "This client has not agreed to release the statistic $value."
@@ -62,7 +63,8 @@ class StatisticRequest:
 
     def compute(self) -> Int64Array:
         """Return the exact values in fixed point, shape (num_values,)."""
-        client, mechanism = self.client, get_mechanism(self.client.policy)
+        client = self.client
+        mechanism = get_mechanism(self.client.policy)
         client.check_public_set("transfer", self.public_id)
         declared = self.statistic.declare(self.query)
         columns = client.load_private_data("private")
@@ -86,7 +88,9 @@ class StatisticRequest:
 def release_statistic(client: Client, fields: Fields) -> Release:
     """Release a statistic without masks, with all the noise that the client's policy requires."""
     request = StatisticRequest.parse(client, fields)
-    client, statistic, query = request.client, request.statistic, request.query
+    client = request.client
+    statistic = request.statistic
+    query = request.query
     mechanism = get_mechanism(client.policy)
     exact = request.compute()
     share = NoiseShare(request.noise_multiplier, statistic.sent_sensitivity(query))
@@ -111,7 +115,8 @@ def contribute_statistic(
     They include this client's share of the noise, which is new for every sum.
     """
     request = StatisticRequest.parse(session.client, fields)
-    client, terms = request.client, session.terms
+    client = request.client
+    terms = session.terms
     share = _noise_share(request, session)
     for name in request.statistic.parameter_names:
         if fingerprint([str(fields.get(name))]) != terms.settings.get(name):
@@ -135,7 +140,8 @@ def contribute_statistic(
 
 def _noise_share(request: StatisticRequest, session: SecureAggregationClient) -> NoiseShare:
     """Return the noise in the signed terms. Peers rely on it, even if this client needs less."""
-    terms, required = session.terms, request.noise_multiplier
+    terms = session.terms
+    required = request.noise_multiplier
     noise = float(terms.settings.get("noise_multiplier", 0))
     if not noise >= required:
         message = "The sum's $key is below the $value that this client's budget requires."

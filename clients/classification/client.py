@@ -84,7 +84,8 @@ class ClassifierClient:
 
     def train(self) -> Metrics:
         """Train the teacher if it is not already saved, and return the training metrics."""
-        client, file = self.client, self.client.round_dir / "teacher.json"
+        client = self.client
+        file = self.client.round_dir / "teacher.json"
         if not file.is_file():
             # Discard models derived from a previous teacher, which may not have been private.
             (client.folder / PERSONALIZED_LINK).unlink(missing_ok=True)
@@ -130,7 +131,8 @@ class ClassifierClient:
 
         The reply reports the number of soft labels trained on, or 0 while chunks are missing.
         """
-        client, file = self.client, self.client.round_dir / "teacher.json"
+        client = self.client
+        file = self.client.round_dir / "teacher.json"
         # Validate first, or a request for round 0 would return the private training metrics.
         inputs = check_consensus_request(client, fields)
         if not file.is_file():
@@ -158,7 +160,8 @@ class ClassifierClient:
     def release_predictions(self, set_name: str, row_range: RowRange, public_id: str) -> Release:
         """Release the teacher's class probabilities for a range of the transfer or test set."""
         inputs = self.client.check_public_set(set_name, public_id, row_range)
-        name, rows = f"{set_name}-{public_id[:16]}", slice(*row_range)
+        name = f"{set_name}-{public_id[:16]}"
+        rows = slice(*row_range)
         probs = self._probabilities(name, inputs)
         arrays = {"probs": np.ascontiguousarray(probs[rows])}
         if has_open_set(self.client):
@@ -219,7 +222,8 @@ class ClassifierClient:
         the result is post-processing of the teacher.
         """
         inputs = self.client.check_public_set("transfer", public_id, row_range)
-        kind, name = str(fields["kind"]), str(fields["name"])
+        kind = str(fields["kind"])
+        name = str(fields["name"])
         split = SubclassConfig.from_fields(dict(fields))
         if kind not in FOLLOW_UP_KINDS:
             raise ReleaseError("Unknown kind of teacher output $value.", key="kind", value=kind)
@@ -282,15 +286,18 @@ class ClassifierClient:
         pretrained = get_pretrained_teacher(self.client)
         if pretrained is not None:
             return prepare_pretrained(self.client, pretrained)
-        client, config = self.client, self.client.config
-        data, public = client.load_private_data("private"), client.public_inputs("transfer")
+        client = self.client
+        config = self.client.config
+        data = client.load_private_data("private")
+        public = client.public_inputs("transfer")
         label = np.asarray(data["label"], np.int64)
         setup = replace(
             client.teacher_setup, init_from=pretrain(client), groups=data.get("group", ())
         )
         if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
             return {"num_samples": len(label)}
-        model, num_classes = parse_teacher(config.teacher, "teacher"), len(config.class_names)
+        model = parse_teacher(config.teacher, "teacher")
+        num_classes = len(config.class_names)
         if isinstance(model, EstimatorModel):
             fitted = model.fit(data["inputs"], label, num_classes, public=public, seed=setup.seed)
             fitted.save(client.round_dir / "teacher", config.class_names)
@@ -379,7 +386,13 @@ class ClassifierClient:
 
 
 def score_predictions(probs: Float64Array, label: Sequence[int], own: LabelSet | None) -> Metrics:
-    """Compute classification metrics, skipping samples without a prediction (all-zero rows)."""
+    """Compute classification metrics, skipping samples without a prediction (all-zero rows).
+
+    Args:
+        probs: Class probabilities, shape (num_samples, num_classes).
+        label: True class of each sample. Negative labels are skipped.
+        own: The client's label set, within whose groups probabilities are summed, or None.
+    """
     y_true = np.asarray(label, np.int64)
     if own is not None:
         probs = probs @ np.equal.outer(own.groups, range(len(own.groups)))

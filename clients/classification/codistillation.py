@@ -98,9 +98,11 @@ def train_on_consensus(
     Returns:
         The updated teacher, or None if the privacy mechanism has already trained and saved it.
     """
-    config, rounds = client.config, client.config.rounds or RoundsConfig()
+    config = client.config
+    rounds = client.config.rounds or RoundsConfig()
     model = parse_model(config.teacher, "teacher")
-    mechanism, last = get_mechanism(client.policy), client.at_round(client.round - 1)
+    mechanism = get_mechanism(client.policy)
+    last = client.at_round(client.round - 1)
     cache_dir = client.public_cache_dir if mechanism.trains_teacher else client.cache_dir
     teacher = load_with_extended_vocab(last.round_dir / "teacher", samples, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
@@ -141,18 +143,22 @@ def select_personalized_model(client: Client) -> None:
     previous model is kept if it leads by more than one standard deviation. The ``personal`` symlink
     in the client's directory points to the selected model.
     """
-    last, chosen = client.at_round(client.round - 1), client.round
-    data, mechanism = client.load_private_data("private"), get_mechanism(client.policy)
+    last = client.at_round(client.round - 1)
+    chosen = client.round
+    data = client.load_private_data("private")
+    mechanism = get_mechanism(client.policy)
     setup = replace(client.teacher_setup, groups=data.get("group", ()))
     validation = mechanism.validation_indices(setup, data["inputs"])
     if len(validation):
-        inputs, label = data["inputs"][validation], np.array(data["label"])[validation]
+        inputs = data["inputs"][validation]
+        label = np.array(data["label"])[validation]
         with single_thread():
             new, old = (
                 _predict_classes(replace(client, round=index), inputs) == label
                 for index in (client.round, get_personalized_round(last))
             )
-        lost, gained = int((old & ~new).sum()), int((new & ~old).sum())
+        lost = int((old & ~new).sum())
+        gained = int((new & ~old).sum())
         if lost - gained > (lost + gained) ** 0.5:
             chosen = get_personalized_round(last)
     write_json(client.round_dir / PERSONALIZED_FILE, {"round": chosen})

@@ -46,7 +46,8 @@ def compute_follow_up(
     split = query.split
     if query.kind == "subclasses" and split.splitter == "learned":
         return learned_conditionals(teacher, inputs, split.subclasses, split.beta)
-    embeddings, head = embed(teacher, inputs), head_weights(teacher)
+    embeddings = embed(teacher, inputs)
+    head = head_weights(teacher)
     return answer_query(query, embeddings, head, config.name, config.seed)
 
 

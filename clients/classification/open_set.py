@@ -28,12 +28,15 @@ def train_open_set(client: Client) -> None:
     """Train and save the open-set model, if the client sends instance weights and has data."""
     if not client.sends_instance_weights or not (client.folder / "private.jsonl").is_file():
         return
-    if not (data := client.load_private_data("private"))["inputs"]:
+    data = client.load_private_data("private")
+    if not data["inputs"]:
         return
     public = client.public_inputs("transfer")
     public = public[: len(public) - client.config.num_augmented]
     config = open_set_config(parse_teacher(client.config.teacher, "teacher"), public)
-    label, seed, cache = np.array(data["label"]), client.teacher_setup.seed, client.cache_dir
+    label = np.array(data["label"])
+    seed = client.teacher_setup.seed
+    cache = client.cache_dir
     with single_thread():
         model = fit_open_set(config, data["inputs"], label, public, seed=seed, cache_dir=cache)
     model.save(_folder(client), [str(index) for index in range(model.num_classes)])
@@ -53,7 +56,15 @@ def open_set_odds(client: Client, inputs: Sequence[Any]) -> Float64Array:
 
 
 def class_prior(client: Client, probs: AnyArray) -> Float32Array:
-    """Return the private class frequencies. An adversary reports those of its ``probs``."""
+    """Return the private class frequencies. An adversary reports those of its ``probs``.
+
+    Args:
+        client: The client.
+        probs: Its predictions, shape (num_samples, num_classes).
+
+    Returns:
+        Frequencies that sum to 1, shape (num_classes,).
+    """
     counts = np.bincount(np.load(_folder(client) / "labels.npy"), minlength=probs.shape[1])
     if client.config.adversary is not None:
         counts = probs.sum(axis=0, dtype=np.float64)

@@ -74,7 +74,8 @@ def few_shot_examples(
     """Return the index, text and label of each private few-shot example, in prompt order."""
     if not teacher.num_shots:
         return ()
-    file, seed = client.folder / "private.jsonl", client.teacher_setup.seed
+    file = client.folder / "private.jsonl"
+    seed = client.teacher_setup.seed
     mtime = file.stat().st_mtime_ns
     return _sample_examples(file, mtime, teacher.num_shots, len(client.config.class_names), seed)
 

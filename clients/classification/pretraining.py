@@ -34,7 +34,8 @@ def pretrain(client: Client) -> Path | None:
     """
     if not client.pretrains:
         return None
-    config, folder = client.config, client.folder / PRETRAINED_DIR
+    config = client.config
+    folder = client.folder / PRETRAINED_DIR
     uses_dp = get_mechanism(client.policy).trains_teacher
     labeled = Samples.of(**load_dataset(client.public_folder / LABELED_FILE))
     if not uses_dp:

@@ -59,8 +59,10 @@ def _weighted_predictions(
     session: SecureAggregationClient, fields: Fields
 ) -> tuple[Release, AnyArray]:
     """Return a chunk of predictions, and its weighted values in fixed point."""
-    client, teacher = session.client, ClassifierClient(session.client)
-    set_name, public_id = str(fields["set"]), str(fields["transfer_id"])
+    client = session.client
+    teacher = ClassifierClient(session.client)
+    set_name = str(fields["set"])
+    public_id = str(fields["transfer_id"])
     scheme, strength, fraction = _parse_settings(client, session.terms.settings, set_name)
     if session.stored("overlap", lambda: _public_sets_overlap(client)):
         raise ReleaseError("The transfer and test sets must not overlap.", key="session")
@@ -74,7 +76,9 @@ def _weighted_predictions(
     session.pin("teacher", [client.teacher_hash, has_open_set(client)])
     rows = int(fields["start"]), int(fields["stop"])
     chunk = get_gate(client).apply_mechanism(teacher.release_predictions(set_name, rows, public_id))
-    bias, factors, weights = None, None, np.ones(1, np.float32)
+    bias = None
+    factors = None
+    weights = np.ones(1, np.float32)
     if scheme == "bias":
         bias = np.asarray(teacher.release_bias(public_id).arrays["bias"], np.float64)
     if "log_odds" in chunk.arrays:
@@ -111,7 +115,8 @@ def _parse_settings(
         raise ReleaseError(message, key="weights" if scheme == "bias" else "prior_strength")
     if scheme != "size":
         return scheme, strength, 0.0
-    size, total = client.num_teacher_samples, float(settings["total_samples"])
+    size = client.num_teacher_samples
+    total = float(settings["total_samples"])
     if size is None:
         raise ReleaseError("Weighting by size requires $key.", key="teacher.num_train_samples")
     smallest_total = max(size, 1) if approved.max_client_weight == 1 else 1

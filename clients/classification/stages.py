@@ -47,8 +47,10 @@ def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) 
 
 def cached_outputs(client: Client, name: str, compute: Callable[[], GenericArray]) -> GenericArray:
     """Memory-map an output of the trained teacher. ``name`` must identify the query."""
-    cache, key = client.cache, [_settings(client), client.round_dir / "teacher"]
-    if (teacher := get_pretrained_teacher(client)) is not None:
+    cache = client.cache
+    key = [_settings(client), client.round_dir / "teacher"]
+    teacher = get_pretrained_teacher(client)
+    if teacher is not None:
         key.append(few_shot_examples(client, teacher))
         # Endpoints cache single responses instead, so that failed ones are requested again.
         if teacher.sends_texts or not (teacher.is_self_contained or client.config.code_version):
@@ -61,8 +63,10 @@ def cached_outputs(client: Client, name: str, compute: Callable[[], GenericArray
 
 
 def _settings(client: Client, *ignored: str) -> object:
-    config, policy = client.config, client.policy
-    teacher, mechanism = parse_teacher(config.teacher, "teacher"), get_mechanism(policy)
+    config = client.config
+    policy = client.policy
+    teacher = parse_teacher(config.teacher, "teacher")
+    mechanism = get_mechanism(policy)
     is_custom = teacher.model not in MODELS.builtin_paths or teacher.model == "callable"
     return (
         (teacher, config.code_version if is_custom or config.plugins else None, client.round),

@@ -47,7 +47,9 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
         PolicyError: If the policy forbids evaluation or another student was already received.
         ReleaseError: If the data are not valid weights for the student in the accepted scenario.
     """
-    model, sha256, size = _student_config(client), str(fields["sha256"]), int(fields["size"])
+    model = _student_config(client)
+    sha256 = str(fields["sha256"])
+    size = int(fields["size"])
     try:
         chunk = base64.b64decode(str(fields["block"]), validate=True)
     except ValueError as error:
@@ -127,7 +129,8 @@ def _build_student(client: Client, model: TrainableModel, data: bytes, fields: F
 
 
 def _build_untrained(client: Client, model: TrainableModel) -> Classifier:
-    num_classes, inputs = len(client.config.class_names), client.public_inputs("transfer")
+    num_classes = len(client.config.class_names)
+    inputs = client.public_inputs("transfer")
     try:
         return model.build(
             num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs, cache_dir=client.cache_dir

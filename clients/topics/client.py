@@ -61,12 +61,15 @@ class TopicClient:
         """
         public_id = str(fields["transfer_id"])
         self.client.check_public_set("transfer", public_id)
-        texts, min_df = self.client.inputs("private"), self.config.vocabulary.min_client_df
+        texts = self.client.inputs("private")
+        min_df = self.config.vocabulary.min_client_df
         mechanism = f"words in at least {min_df} private documents"
-        cost, origin = PrivacyCost(), ""
+        cost = PrivacyCost()
+        origin = ""
         settings: WordNoise | None = None
         if self.config.vocabulary.strategy == "public":
-            texts, mechanism = [], "no words (public vocabulary only)"
+            texts = []
+            mechanism = "no words (public vocabulary only)"
         else:
             settings = self._word_noise(self.client.num_teacher_samples or 0)
 
@@ -129,7 +132,8 @@ class TopicClient:
 
     def release_predictions(self, fields: Fields) -> Release:
         """Release topic posteriors and word distributions for a chunk of public documents."""
-        start, stop = int(fields["start"]), int(fields["stop"])
+        start = int(fields["start"])
+        stop = int(fields["stop"])
         public = self.client.check_public_set("transfer", str(fields["transfer_id"]), (start, stop))
         _, arrays = self._predict(fields, public)
         chunk = {name: np.ascontiguousarray(array[start:stop]) for name, array in arrays.items()}
@@ -197,7 +201,8 @@ class TopicClient:
 
     def _word_noise(self, num_documents: int) -> WordNoise | None:
         """Return the vocabulary's DP settings, if any, after checking them against the policy."""
-        settings, limit = self.config.vocabulary, self.client.policy.vocabulary_epsilon
+        settings = self.config.vocabulary
+        limit = self.client.policy.vocabulary_epsilon
         if settings.epsilon is None:
             if limit is not None:
                 raise PolicyError(
@@ -217,7 +222,8 @@ class TopicClient:
         self, documents: DocumentInputs, vocabulary: Vocabulary, folder: Path, fields: Fields
     ) -> Metrics:
         """Train and save the topic model, and return the metrics to send to the server."""
-        config, beta = self.client.config, None
+        config = self.client.config
+        beta = None
         if "beta" in fields:
             beta = decode_beta(str(fields["beta"]), len(vocabulary.words))
         network, history = train_model(
@@ -239,13 +245,15 @@ class TopicClient:
 
     def _predict(self, fields: Fields, public: Sequence[str]) -> tuple[NamedArrays, NamedArrays]:
         """Return the topic model's corpus-level statistics and per-document outputs (cached)."""
-        folder, query = self._round_folder(fields), _read_query(fields)
+        folder = self._round_folder(fields)
+        query = _read_query(fields)
         if self.client.config.deployed:
             allowed = read_allowed_queries(self.client.folder)
             if query.model_dump() not in allowed:
                 raise ReleaseError("The approved scenario forbids this topic output.", key="query")
         files = [folder / f"{part}-{query.name}.npz" for part in ("summary", "rows")]
-        upload, config = self.config.upload, self.client.config
+        upload = self.config.upload
+        config = self.client.config
 
         def predict() -> None:
             network, words = _load_model(folder)
@@ -279,7 +287,8 @@ class TopicClient:
         return DocumentInputs(vocabulary.to_bow(texts), embeddings)
 
     def _round_folder(self, fields: Fields) -> Path:
-        vocabulary_id, round_index = str(fields["vocabulary_id"]), int(fields["round"])
+        vocabulary_id = str(fields["vocabulary_id"])
+        round_index = int(fields["round"])
         if not vocabulary_id.isalnum():
             raise ReleaseError("$key must be a hash.", key="vocabulary_id", value=vocabulary_id)
         root = self.client.folder if round_index else self.client.teacher_dir
