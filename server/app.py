@@ -30,7 +30,8 @@ def main(grid: Grid, context: Context) -> None:
     the directory is prepared here.
     """
     config = context.run_config
-    seed, root = int(str(config["seed"])), str(config.get("run-folder", ""))
+    seed = int(str(config["seed"]))
+    root = str(config.get("run-folder", ""))
     if root:
         folder = RunDirectory(Path(root))
         folder.check_format()

@@ -67,7 +67,8 @@ def discover_clients(
     ]
     dispatcher.send(requests, accept)
     require_quorum("describe", len(sizes), quorum)
-    if unknown := sorted(name for name, count in sizes.items() if not count):
+    unknown = sorted(name for name, count in sizes.items() if not count)
+    if unknown:
         dispatcher.folder.log("events", {"event": "unknown_sizes", "clients": unknown})
     reported = [count for count in sizes.values() if count]
     median = round(statistics.median(reported)) if reported else 1
@@ -187,7 +188,8 @@ def offer_consensus(
             return parse(content)
         return Failure(fields[REFUSED], key=fields.get(REFUSED_KEY), code=fields.get(REFUSED_CODE))
 
-    metrics, declined = {}, []
+    metrics = {}
+    declined = []
     for client, reply in collect_replies(dispatcher, requests, metrics_or_reason, title).items():
         if isinstance(reply, Failure):
             text = f"{client} declined to train on the consensus: {reply.reason}"
@@ -213,7 +215,8 @@ def _check_description(fields: dict[str, Scalar], label_id: str) -> None:
     if not isinstance(size, int) or not 0 <= size <= MAX_SAMPLES:
         message = f"$key must be an integer between 0 and {MAX_SAMPLES:,}, got $value."
         raise ReleaseError(message, key="num_samples", value=size)
-    if isinstance(noise := fields.get("noise_multiplier", 0), str) or noise < 0:
+    noise = fields.get("noise_multiplier", 0)
+    if isinstance(noise, str) or noise < 0:
         message = "$key must be a non-negative number, got $value."
         raise ReleaseError(message, key="noise_multiplier", value=noise)
     check_field("label_id", fields["label_id"], label_id)

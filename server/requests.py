@@ -61,7 +61,8 @@ from .store import ReleaseStore
 logger = logging.getLogger(__name__)
 
 NODE_WAIT_SECONDS = 120.0
-_MAX_REASONS, _MAX_REASON_LENGTH = 3, 1000
+_MAX_REASONS = 3
+_MAX_REASON_LENGTH = 1000
 _TIMEOUT = Failure("no reply before the timeout", code="timeout")
 ReplyHandler = Callable[["Request", RecordDict], Callable[[], None] | None]
 """Validates a reply and may return a callback that stores it after it is added to the ledger."""
@@ -218,7 +219,8 @@ class RequestDispatcher:
             else:
                 failures[request.request_id] = _sanitize(failure)
         for request in requests:
-            if failure := failures.get(request.request_id):
+            failure = failures.get(request.request_id)
+            if failure:
                 self._log_failure("unusable reply", request, failure, attempt=attempt)
         return failures
 
@@ -325,10 +327,12 @@ def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
             )
         except (KeyError, TypeError, ValueError) as error:
             raise malformed("privacy_cost", error) from error
-    client, kind = request.client, request_kind(request.message_type)
+    client = request.client
+    kind = request_kind(request.message_type)
     if kind == "describe":  # the request was addressed to a node alias
         client = str(parse_description(content).get("client"))
-    names, declared = get_metric_names(content), REQUESTS[kind].scalar_reply
+    names = get_metric_names(content)
+    declared = REQUESTS[kind].scalar_reply
     if declared is not None:
         declared.check_fields(names)
     return metrics_entry(client, request.request_id, kind, names, encode_content(content))

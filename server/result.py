@@ -17,7 +17,8 @@ from .task import RunContext
 
 def write_result(result: SeedResult, context: RunContext) -> None:
     """Complete a task's result from the manifest and the run logs, and write ``result.json``."""
-    folder, manifest = result.folder, context.manifest
+    folder = result.folder
+    manifest = context.manifest
     traffic = bytes_by_round(folder, len(result.rounds))
     # A deployed server only learns from the clients that their teachers are pretrained.
     events = (e for e in folder.records("events") if e.get("event") == "unknown_sizes")

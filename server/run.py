@@ -19,6 +19,12 @@ from .task import ClientSample, OutcomeT, RunContext, ServerTask
 def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """Run one seed in a prepared run directory, resuming if it was interrupted.
 
+    Args:
+        grid: Flower's connection to the clients.
+        scenario: The scenario to run.
+        seed: Seed of the run.
+        folder: Run directory of this seed.
+
     Raises:
         QuorumError: If too few clients reply.
     """
@@ -44,7 +50,8 @@ def _create_task(context: RunContext) -> ServerTask[Any]:
 
 def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[OutcomeT]:
     """Run all rounds, unless early stopping or exhausted privacy budgets end the run first."""
-    rounds, dispatcher = context.rounds, context.dispatcher
+    rounds = context.rounds
+    dispatcher = context.dispatcher
     history: list[OutcomeT] = []
     scores: list[float] = []
     for index in range(rounds.count):

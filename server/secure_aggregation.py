@@ -152,11 +152,13 @@ class SecureAggregationServer:
         return read_json(file)
 
     def _aggregate(self, store: MaskedStore) -> dict[str, Any]:
-        terms, folder = self.terms, self.dispatcher.folder
+        terms = self.terms
+        folder = self.dispatcher.folder
         if terms.masked:
             survivors, masks = self._run_protocol(store)
         else:
-            survivors, masks = self._collect_arrays(store, terms.members), []
+            survivors = self._collect_arrays(store, terms.members)
+            masks = []
         write_array(self._folder / "sum.npy", store.read_sum(survivors, masks))
         dropped = sorted(set(terms.members) - set(survivors))
         summary = {"clients": survivors, "left_out": dropped, "masked": terms.masked}
@@ -197,7 +199,8 @@ class SecureAggregationServer:
 
     def _collect_arrays(self, store: MaskedStore, clients: list[str]) -> list[str]:
         """Collect every chunk. A client that fails on any of them is excluded entirely."""
-        public, terms = self.public, self.terms.model_dump_json()
+        public = self.public
+        terms = self.terms.model_dump_json()
         for chunk in public.chunks:
             start, stop = chunk
             fields = {"terms": terms, "set": public.name, "transfer_id": public.id}
@@ -220,7 +223,8 @@ class SecureAggregationServer:
         self, keys: Reply, shares: Reply, survivors: set[str], revealed: Reply
     ) -> list[masking.Mask]:
         """Reconstruct each survivor's self-mask and each dropout's pairwise masks."""
-        committee, masks = self._committee, list[masking.Mask]()
+        committee = self._committee
+        masks = list[masking.Mask]()
         parts = {
             committee.members.index(name): bytes.fromhex("".join(reply["messages"].values()))
             for name, reply in revealed.items()
@@ -251,7 +255,8 @@ class SecureAggregationServer:
 
     def _request(self, step: str, fields: Reply, parse: Callable[[Reply], Reply]) -> Reply:
         """Send each client its fields as JSON; return the parsed replies sorted by client."""
-        replies, terms = {}, self.terms.model_dump_json()
+        replies = {}
+        terms = self.terms.model_dump_json()
 
         def accept(request: Request, content: RecordDict) -> None:
             replies[request.client] = parse(parse_description(content))

@@ -109,7 +109,8 @@ def _collect_masked(
     sizes: Mapping[str, int],
     fields: Mapping[str, Scalar],
 ) -> Total:
-    dispatcher, privacy = context.dispatcher, context.scenario.privacy or PrivacyConfig()
+    dispatcher = context.dispatcher
+    privacy = context.scenario.privacy or PrivacyConfig()
     members = list(sizes)
     settings: dict[str, Scalar] = {
         "noise_multiplier": max(dispatcher.noise_multipliers[client] for client in sizes),

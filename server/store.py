@@ -70,7 +70,8 @@ def drop_excluded_clients(folder: RunDirectory, clients: Iterable[str]) -> list[
     for client in excluded:
         for directory in (folder.transfer_predictions, folder.test_predictions):
             shutil.rmtree(directory / client, ignore_errors=True)
-    if kept := [client for client in clients if client not in excluded]:
+    kept = [client for client in clients if client not in excluded]
+    if kept:
         return kept
     raise ScenarioError("$key leaves no client with releases.", key="exclude", value=excluded)
 

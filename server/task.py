@@ -21,11 +21,21 @@ OutcomeT = TypeVar("OutcomeT")
 
 
 class RunContext:
-    """The settings, public datasets and client connection of a run with one random seed."""
+    """The settings, public datasets and client connection of a run with one random seed.
+
+    Args:
+        grid: Flower's connection to the clients.
+        scenario: The scenario to run.
+        seed: Seed of the run.
+        folder: Run directory of this seed.
+    """
 
     def __init__(self, grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
-        run, rounds = scenario.run, scenario.rounds
-        self.scenario, self.seed, self.folder = scenario, seed, folder
+        run = scenario.run
+        rounds = scenario.rounds
+        self.scenario = scenario
+        self.seed = seed
+        self.folder = folder
         self.manifest = folder.read_manifest()
         self.clients = tuple(self.manifest.clients)
         self.label_id = fingerprint(self.manifest.class_names)

@@ -53,7 +53,8 @@ def read_checkpoint(folder: RunDirectory, settings: ProtocolSettings) -> ClientR
             raise not_stored_error("the teachers' bias vectors")
         sizes = {client: sizes[client] for client in drop_excluded_clients(folder, sizes)}
         metrics = {c: m for c, m in replies.teacher_metrics.items() if c in sizes}
-        write_checkpoint(folder, replies := read(sizes=sizes, teacher_metrics=metrics))
+        replies = read(sizes=sizes, teacher_metrics=metrics)
+        write_checkpoint(folder, replies)
     if intact:
         return replies
     message = "The stored predictions did not match the checkpoint and were requested again."

@@ -99,7 +99,8 @@ def _send_student(
     dispatcher: RequestDispatcher, student: Path, clients: Sequence[str]
 ) -> list[str]:
     """Send the student's weights in chunks; return the clients that received all of them."""
-    active, step = list(clients), min(MAX_CHUNK_BYTES, MAX_BYTES_IN_FLIGHT // max(len(clients), 1))
+    active = list(clients)
+    step = min(MAX_CHUNK_BYTES, MAX_BYTES_IN_FLIGHT // max(len(clients), 1))
 
     def accept(request: Request, content: RecordDict) -> None:
         sent = min(int(request.fields["start"]) + step, int(request.fields["size"]))

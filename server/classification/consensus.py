@@ -85,7 +85,8 @@ def send_consensus(
         public: The transfer set.
         clients: Names of the clients to ask.
     """
-    active, refusing = list(clients), set[str]()
+    active = list(clients)
+    refusing = set[str]()
     first, last = consensus.row_range
     for start, stop in replace(public, query_range=consensus.row_range).chunks:
         requests = []

@@ -155,7 +155,8 @@ class StudentTrainer:
         )
         setup = self.setup
         trained = train_student(method, predictions, space, setup)
-        if scores := trained.tuning_scores:
+        scores = trained.tuning_scores
+        if scores:
             record = {"event": "chosen", "method": method.key, "candidate": int(np.argmin(scores))}
             self.folder.log("events", record | {"scores": ", ".join(f"{s:.4f}" for s in scores)})
         write_subclasses(
@@ -211,12 +212,20 @@ class StudentTrainer:
 def distill_student(
     trainer: StudentTrainer, method: Method, predictions: TeacherPredictions, space: LabelSpace
 ) -> tuple[list[Record], float]:
-    """Distill or restore a student in a worker; return its log records and the seconds taken."""
+    """Distill or restore a student in a worker; return its log records and the seconds taken.
+
+    Args:
+        trainer: The settings and run directory of this round's students.
+        method: The distillation method.
+        predictions: The teachers' predictions, with the method's aggregation settings.
+        space: The method's classes and ground cost.
+    """
     start = time.perf_counter()
     folder = BufferedRunDirectory(
         **{item.name: getattr(trainer.folder, item.name) for item in fields(RunDirectory)}
     )
-    student, previous = folder.student(method.key), trainer.previous_round
+    student = folder.student(method.key)
+    previous = trainer.previous_round
 
     @checkpointing(folder.root, lambda: digest(key))
     @rescope_error_key("model", "student")

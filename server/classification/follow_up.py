@@ -46,7 +46,8 @@ def request_follow_ups(
                 raise not_stored_error(f"{query.kind} for this method and set of clients")
             continue
         failed = set(unfinished) - set(_send_consensus(dispatcher, store, unfinished))
-        name, kind = query.name, query.kind
+        name = query.name
+        kind = query.kind
         fields: dict[str, Scalar] = {**query.split.to_fields(), "kind": kind, "name": name}
         requests = [Request(c, "query.follow_up", f"further/{name}/{c}", fields) for c in clients]
         title = f"{kind} for transfer samples"
@@ -59,7 +60,8 @@ def _send_consensus(
     dispatcher: RequestDispatcher, store: FollowUpStore, clients: Sequence[str]
 ) -> list[str]:
     """Send the aggregated soft labels in chunks; return the clients that received them all."""
-    active, query = list(clients), store.query
+    active = list(clients)
+    query = store.query
     for start, stop in store.public.chunks:
         fields: dict[str, Scalar] = {
             "name": query.name,

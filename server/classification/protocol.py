@@ -70,7 +70,8 @@ class ProtocolSettings:
 
     def stores(self, folder: RunDirectory) -> tuple[PredictionStore, PredictionStore]:
         """Open a round's prediction stores for the transfer set and the test set."""
-        label_id, num_classes = fingerprint(self.class_names), len(self.class_names)
+        label_id = fingerprint(self.class_names)
+        num_classes = len(self.class_names)
         return (
             PredictionStore(folder.transfer_predictions, self.transfer, label_id, num_classes),
             PredictionStore(folder.test_predictions, self.test, label_id, num_classes),
@@ -130,7 +131,8 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
     sizes = {client: sizes[client] for client in clients}
     for client in sizes:
         missing = sum(stop - start for start, stop in transfer.missing_chunks(client))
-        if count := transfer.count_abstentions(client) + missing:
+        count = transfer.count_abstentions(client) + missing
+        if count:
             total = len(transfer.public)
             text = f"{client} has no prediction for {count} of {total} transfer samples."
             notice = Notice(text, code="missing_predictions", client=client, count=count)

@@ -37,7 +37,8 @@ def save_statistics(context: RunContext) -> None:
 
     A file has the statistic's arrays, and the standard deviation of their noise as ``_stddev``.
     """
-    privacy, folder = context.scenario.privacy or PrivacyConfig(), context.folder
+    privacy = context.scenario.privacy or PrivacyConfig()
+    folder = context.folder
     statistics = {
         folder.root / STATISTICS_DIR / f"{name}.npz": statistic
         for name, statistic in privacy.released_statistics.items()
@@ -61,11 +62,14 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     Raises:
         QuorumError: If too few clients deliver their sums.
     """
-    scenario, dispatcher, inputs = context.scenario, context.dispatcher, settings.transfer.inputs
+    scenario = context.scenario
+    dispatcher = context.dispatcher
+    inputs = settings.transfer.inputs
     sizes = discover_clients(dispatcher, settings.clients, settings.quorum, context.label_id)
     teacher = scenario.teacher.for_client(-1, "")
     embed = partial(frozen_features, teacher, inputs, cache_dir=context.folder.cache.root)
-    public, num_classes = embed(inputs), len(settings.class_names)
+    public = embed(inputs)
+    num_classes = len(settings.class_names)
     noise = float(np.median(list(dispatcher.noise_multipliers.values())))
     dim = projection_dim(expected_snr(scenario, sizes.values(), num_classes, noise))
     projection = fit_projection(public, dim)
@@ -75,7 +79,8 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     total = collect(context, ClassSums(), query, members, secure=secure, downweight_noisy=True)
     weight, bias = fit_head(total.arrays["sums"], total.stddev, public, projection)
     transfer, test = settings.stores(dispatcher.folder)
-    for store in (transfer, test) if settings.evaluate else (transfer,):
+    stores = [transfer, test] if settings.evaluate else [transfer]
+    for store in stores:
         features = public if store is transfer else embed(store.public.inputs)
         probs = scipy.special.softmax(features @ weight.T + bias, axis=1)
         store_aggregate(store, probs.astype(np.float32))
@@ -86,7 +91,8 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
 
 def start_from_prototypes(trainer: StudentTrainer, teacher: TeacherPredictions) -> StudentTrainer:
     """Initialize the students with the prototype head, if they are linear on the same features."""
-    head, student = torch.from_numpy(np.load(teacher.folder / HEAD_FILE)), trainer.setup.build()
+    head = torch.from_numpy(np.load(teacher.folder / HEAD_FILE))
+    student = trainer.setup.build()
     layer = output_layer(student.module)
     if layer is None or layer.bias is None or layer.in_features != head.shape[1] - 1:
         return trainer
@@ -94,5 +100,6 @@ def start_from_prototypes(trainer: StudentTrainer, teacher: TeacherPredictions) 
     probs = predict_proba(student, trainer.transfer[:NUM_REFERENCES])
     if not np.allclose(probs, teacher.read(0, slice(0, len(probs))), atol=1e-3):
         return trainer
-    student.save(folder := trainer.folder.root / "prototypes", trainer.class_names)
+    folder = trainer.folder.root / "prototypes"
+    student.save(folder, trainer.class_names)
     return replace(trainer, init_from=folder)

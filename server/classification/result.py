@@ -42,18 +42,30 @@ def evaluate_classifiers(
     server_predictions: Mapping[str, Float64Array],
     client_evaluation: ClientEvaluation | None,
 ) -> SeedResult:
-    """Score students, teachers and baselines on the test set, and save their predictions."""
+    """Score students, teachers and baselines on the test set, and save their predictions.
+
+    Args:
+        context: The run's settings and datasets.
+        history: The outcome of each round. The last one is evaluated.
+        space: The classes and the ground cost for the metrics.
+        server_predictions: Test probabilities of the server's own models by name,
+            shape (num_samples, num_classes).
+        client_evaluation: The clients' evaluation of the student, if any.
+    """
     outcome = history[-1]
-    folder, replies = outcome.folder, outcome.replies
+    folder = outcome.folder
+    replies = outcome.replies
     students = {**outcome.students, **sharpness_controls(outcome)}
     teachers = teacher_prediction_loaders(replies.test)
     baselines: dict[str, FloatArray] = {**ensemble_predictions(replies.test, teachers)}
     baselines |= server_predictions
-    ensemble, mean = outcome.ensembles.get(outcome.methods[0].key), baselines.get("teachers-mean")
+    ensemble = outcome.ensembles.get(outcome.methods[0].key)
+    mean = baselines.get("teachers-mean")
     if ensemble is not None and (mean is None or not np.allclose(ensemble, mean, atol=1e-6)):
         baselines["ensemble"] = ensemble
     truth = read_arrays(folder.test_labels)
-    y_true, owner = truth["test"].astype(np.int64), truth["client"].astype(np.int64)
+    y_true = truth["test"].astype(np.int64)
+    owner = truth["client"].astype(np.int64)
     annotations = folder.test_annotations()
     names = list(context.clients)
     predictions = LazyPredictions(students, teachers, baselines)
@@ -105,7 +117,8 @@ def check_against_local(metrics: Mapping[str, Mapping[str, Any]], key: str) -> I
     teachers = [[m[n] for n in names] for k, m in metrics.items() if k.startswith("teacher/")]
     if len(teachers) < 2:  # a student is expected to trail its only teacher
         return
-    local, student = np.median(teachers, axis=0), [metrics[key][name] for name in names]
+    local = np.median(teachers, axis=0)
+    student = [metrics[key][name] for name in names]
     if (local - student > LOCAL_TOLERANCE).all():
         yield Notice(
             f"The {key} student (accuracy {student[0]:.3f}) is worse than the median local teacher "
@@ -145,8 +158,9 @@ def client_metrics(
             clients[client]["local_test"] = metrics
             if len(history) > 1 and "personal_accuracy" not in metrics:
                 clients[client].setdefault("local_only", metrics)
-    for client, metrics in client_evaluation.reported.items() if client_evaluation else ():
-        clients[client]["student"] = metrics
+    if client_evaluation:
+        for client, metrics in client_evaluation.reported.items():
+            clients[client]["student"] = metrics
     return clients
 
 
@@ -159,7 +173,8 @@ def describe_rounds(history: Sequence[RoundOutcome], folder: RunDirectory) -> li
     if len(history) == 1:
         return []
     spent = epsilon_by_round(folder, len(history))
-    y_true, metrics = read_arrays(folder.test_labels)["test"].astype(np.int64), []
+    y_true = read_arrays(folder.test_labels)["test"].astype(np.int64)
+    metrics = []
     for index, outcome in enumerate(history):
         cost = 1.0 - np.eye(outcome.replies.transfer.num_classes)
         scores = {
@@ -195,12 +210,14 @@ def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float
     See :class:`~fedkd.aggregation.robust.AgreementScores`. ``influence`` is the leave-one-out
     change of the main method's teacher ensemble.
     """
-    clients, scores = outcome.replies.transfer.clients, outcome.agreement_scores
+    clients = outcome.replies.transfer.clients
+    scores = outcome.agreement_scores
     if len(clients) < 2:
         return {}
     view = outcome.method_predictions[outcome.methods[0].key]
     influences = leave_one_out_influence(view, outcome.methods[0].weights)
-    by_teacher, outliers = dict(zip(view.clients, influences, strict=True)), scores.outliers
+    by_teacher = dict(zip(view.clients, influences, strict=True))
+    outliers = scores.outliers
     return {
         client: {
             "agreement": float(scores.agreement[index]),
@@ -216,6 +233,11 @@ class LazyPredictions(Mapping[str, FloatArray]):
     """Test probabilities by model name, each of shape (num_samples, num_classes).
 
     Teacher predictions are loaded on access, since thousands of them would not fit in memory.
+
+    Args:
+        students: Each student's probabilities, shape (num_samples, num_classes).
+        teachers: Functions that load each teacher's probabilities, of the same shape.
+        baselines: Each baseline's probabilities, of the same shape.
     """
 
     def __init__(
@@ -224,7 +246,8 @@ class LazyPredictions(Mapping[str, FloatArray]):
         teachers: Mapping[str, Callable[[], FloatArray]],
         baselines: Mapping[str, FloatArray],
     ) -> None:
-        self._in_memory, self._teachers = {**students, **baselines}, teachers
+        self._in_memory = {**students, **baselines}
+        self._teachers = teachers
         self._names = (*students, *teachers, *baselines)
 
     def __getitem__(self, name: str) -> FloatArray:
@@ -273,7 +296,8 @@ def sharpness_controls(outcome: RoundOutcome) -> dict[str, Float64Array]:
     so confidence cannot explain any remaining difference. Both students must use the same
     aggregation, and preferably the same weighting.
     """
-    methods, students = outcome.methods, outcome.students
+    methods = outcome.methods
+    students = outcome.students
     ce_methods = [m for m in methods if m.name == "cross-entropy"]
     controls = {}
     for method in methods:

@@ -56,8 +56,13 @@ def method_views(
 ) -> dict[str, TeacherPredictions]:
     """Return the teacher predictions with each distillation method's aggregation settings.
 
-    ``all_teachers`` also includes the server teacher, if any. Methods with follow-up queries use
-    ``clients`` instead, because only clients receive those queries.
+    Args:
+        clients: The clients' predictions. Methods with follow-up queries use these, because only
+            clients receive those queries.
+        all_teachers: The same, plus the server teacher, if any.
+        methods: The distillation methods.
+        settings: The scenario's aggregation settings, which a method may override.
+        agreement_scores: Agreement between the clients.
     """
     same = all_teachers is clients
     variants = {
@@ -105,7 +110,17 @@ def method_ensembles(
     views: Mapping[str, TeacherPredictions],
     spaces: Mapping[str, LabelSpace],
 ) -> dict[str, Float32Array]:
-    """Return the teacher ensemble's test predictions for each distillation method."""
+    """Return the teacher ensemble's test predictions for each distillation method.
+
+    Args:
+        methods: The distillation methods.
+        test: The teachers' predictions on the test set.
+        views: Each method's aggregation of the transfer set, from :func:`method_views`.
+        spaces: Each method's classes and ground cost.
+
+    Returns:
+        Probabilities of shape (num_samples, num_classes), for the methods that define them.
+    """
     ensembles = {}
     for method in methods:
         view = apply_same_aggregation(test, views[method.key])
@@ -125,9 +140,12 @@ def warn_about_untaught_classes(
     if predictions.groups is not None:  # A coarse label is no example of a class that it covers.
         present &= np.array([(row[:, None] == row).sum(axis=1) == 1 for row in predictions.groups])
     clients = "participating client"
-    if (trust := predictions.trust_weights) is not None and not trust.all():
-        present, clients = present[trust > 0], "client that `aggregation.robust` keeps"
-    if names := [class_names[index] for index in np.flatnonzero(~present.any(axis=0)).tolist()]:
+    trust = predictions.trust_weights
+    if trust is not None and not trust.all():
+        present = present[trust > 0]
+        clients = "client that `aggregation.robust` keeps"
+    names = [class_names[index] for index in np.flatnonzero(~present.any(axis=0)).tolist()]
+    if names:
         text = f"No {clients} has samples with these labels: {format_truncated(names)}."
         folder.warn(Notice(text, code="untaught_classes", classes=names))
 

@@ -51,12 +51,15 @@ class ClassificationServer:
     """Implements :class:`server.task.ServerTask` for classifiers."""
 
     def __init__(self, context: RunContext) -> None:
-        scenario, folder = context.scenario, context.folder
-        methods, aggregation = parse_methods(scenario.method), scenario.aggregation
+        scenario = context.scenario
+        folder = context.folder
+        methods = parse_methods(scenario.method)
+        aggregation = scenario.aggregation
         self.secagg = scenario.secure_plan
         if self.secagg is not None:
             methods = adapt_to_secure_aggregation(methods, aggregation, self.secagg)
-        self.context, self.methods = context, methods
+        self.context = context
+        self.methods = methods
         self.uses_prototypes = uses_prototypes(scenario.privacy)
         self.settings = protocol_settings(context, methods)
         spaces = build_label_spaces(scenario.labels, methods, context.manifest, folder.cache.root)
@@ -66,11 +69,9 @@ class ClassificationServer:
         self.label_sets = {client: label_set.groups for client, label_set in own.items()}
         self.method_spaces = {m.key: spaces[m.requirements.geometry or geometry] for m in methods}
         student = parse_model(scenario.student, "student")
-        data, transfer, test = (
-            scenario.data,
-            to_inputs(context.transfer.inputs),
-            context.test.inputs,
-        )
+        data = scenario.data
+        transfer = to_inputs(context.transfer.inputs)
+        test = context.test.inputs
         trainer = StudentTrainer(
             folder, student, self.settings.class_names, context.seed, transfer, test
         )
@@ -84,7 +85,8 @@ class ClassificationServer:
         samples = student_samples(scenario, num_queries, context.manifest.num_augmented)
         self.held_out = samples.held_out  # Indices into the samples of a round.
         trainer = replace(trainer, samples=samples, code_version=scenario.run.code_version)
-        if held_out := samples.held_out:
+        held_out = samples.held_out
+        if held_out:
             train = transfer[[i for i in range(len(transfer)) if i not in held_out]]
             # Clients rebuild the preprocessing of tables and images from the whole transfer set.
             fit_inputs = transfer if transfer.schema else train
@@ -100,7 +102,8 @@ class ClassificationServer:
 
     def run_round(self, sample: ClientSample, history: Sequence[RoundOutcome]) -> RoundOutcome:
         """Collect predictions and distill the students, warm-starting from the previous round."""
-        folder, last = sample.folder, history[-1] if history else None
+        folder = sample.folder
+        last = history[-1] if history else None
         settings = self._round_settings(sample, history)
         with folder.stage("clients"):
             replies, views, agreement = self._collect(settings, folder)
@@ -127,7 +130,8 @@ class ClassificationServer:
 
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""
-        context, scenario = self.context, self.context.scenario
+        context = self.context
+        scenario = self.context.scenario
         for method in self.methods:
             make_standalone(history[-1].folder.student(method.key))
         evaluation = None
@@ -164,10 +168,12 @@ class ClassificationServer:
     def _round_settings(
         self, sample: ClientSample, history: Sequence[RoundOutcome]
     ) -> ProtocolSettings:
-        rounds, size = self.context.rounds, len(self.trainer.transfer)
+        rounds = self.context.rounds
+        size = len(self.trainer.transfer)
         consensus = None
         if history:
-            last, method = history[-1], self.methods[0]
+            last = history[-1]
+            method = self.methods[0]
             probs = method.ensemble(
                 last.method_predictions[method.key], self.method_spaces[method.key]
             )
@@ -190,7 +196,9 @@ class ClassificationServer:
         self, settings: ProtocolSettings, folder: RunDirectory
     ) -> tuple[ClientReplies, dict[str, TeacherPredictions], AgreementScores]:
         """Collect or reload client replies, with per-method predictions and teacher agreement."""
-        methods, teacher, dispatcher = self.methods, self.teacher, self.context.dispatcher
+        methods = self.methods
+        teacher = self.teacher
+        dispatcher = self.context.dispatcher
         checkpoint = read_checkpoint(folder, settings)
         if checkpoint is None:
             save_statistics(self.context)

@@ -59,7 +59,8 @@ def run_secure_protocol(
     Raises:
         QuorumError: If too few clients remain to unmask the aggregate on the transfer set.
     """
-    folder, weighting = dispatcher.folder, plan.weighting
+    folder = dispatcher.folder
+    weighting = plan.weighting
     first = _first_sum(folder)
     if first is not None and settings.consensus is not None:
         trained = frozenset(read_json(first / "opened.json")["clients"])
@@ -158,7 +159,8 @@ def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str
     """
     first = _first_sum(folder) or _first_statistic(folder)
     members = list(sizes) if first is None else read_json(first / "opened.json")["clients"]
-    if missing := sorted(set(members) - set(sizes)):
+    missing = sorted(set(members) - set(sizes))
+    if missing:
         raise QuorumError(
             "Secure aggregation needs the same clients in every round and seed, but $value are "
             "missing.",
@@ -196,7 +198,12 @@ def _consensus_history(folder: RunDirectory, transfer_id: str, consensus: Consen
 
 
 def store_aggregate(store: PredictionStore, probs: Float32Array) -> None:
-    """Store probabilities (num_samples, num_classes) as those of the pseudo-client ``sum``."""
+    """Store probabilities as those of the pseudo-client ``sum``.
+
+    Args:
+        store: The store of one public dataset.
+        probs: Aggregated probabilities, shape (num_samples, num_classes).
+    """
     folder = store.folder / AGGREGATE_NAME
     shutil.rmtree(folder, ignore_errors=True)
     write_array(folder / "probs.npy", probs)

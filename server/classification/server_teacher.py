@@ -33,8 +33,11 @@ class ServerTeacher:
     def __init__(
         self, settings: ServerConfig, release: ReleaseConfig, trainer: StudentTrainer
     ) -> None:
-        self.settings, self.release, self.trainer = settings, release, trainer
-        folder, path = trainer.folder.server, settings.model_path
+        self.settings = settings
+        self.release = release
+        self.trainer = trainer
+        folder = trainer.folder.server
+        path = settings.model_path
         data = ServerDataset.read(folder)
         self.validation = data.validation
         self.dataset = data.train if path is None else data.validation
@@ -72,8 +75,10 @@ class ServerTeacher:
         file.parent.mkdir(parents=True, exist_ok=True)
         write_array(file, probs.astype(np.float32))
         index = sum(client < SERVER for client in predictions.clients)
-        bias, mask = predictions.bias, predictions.mask
-        odds, counts = predictions.odds, predictions.class_counts
+        bias = predictions.bias
+        mask = predictions.mask
+        odds = predictions.odds
+        counts = predictions.class_counts
         return replace(
             predictions,
             clients=(*predictions.clients[:index], SERVER, *predictions.clients[index:]),

@@ -67,12 +67,14 @@ class PredictionStore(ClassificationStore):
 
     def write(self, client: str, release: Release, row_range: RowRange) -> None:
         """Write a chunk of probabilities and update the abstention mask."""
-        path, probs = self.folder / client / "probs.npy", to_storage_format(release.arrays)
+        path = self.folder / client / "probs.npy"
+        probs = to_storage_format(release.arrays)
         if len(probs) == len(self.public):
             write_array(path, np.ascontiguousarray(probs))
         else:
             self._write_rows(path, probs, row_range)
-        mask, mask_file = prediction_mask(probs), path.with_name(MASK_FILE)
+        mask = prediction_mask(probs)
+        mask_file = path.with_name(MASK_FILE)
         if not mask.all() or mask_file.is_file():
             self._write_rows(mask_file, mask, row_range, missing=True)
         if "log_odds" in release.arrays:
@@ -97,7 +99,8 @@ class PredictionStore(ClassificationStore):
         for index, client in enumerate(clients):
             for rows in self.received_chunks(client):
                 present[index, self.public.relative_slice(rows)] = True
-            if (mask_file := self.folder / client / MASK_FILE).is_file():
+            mask_file = self.folder / client / MASK_FILE
+            if mask_file.is_file():
                 present[index] &= np.load(mask_file, allow_pickle=False)
 
         def read(name: str, size: int) -> Float64Array | None:

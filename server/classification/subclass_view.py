@@ -30,8 +30,13 @@ def write_subclasses(
 ) -> None:
     """Write report data on LELP pseudo-subclasses, if any, to ``subclasses/<key>.json``.
 
-    ``clients`` are in the order of the output heads. ``texts`` are the public transfer texts, or
-    empty if the inputs are not text.
+    Args:
+        folder: The run directory.
+        key: Name of the method in results.
+        targets: The method's distillation targets.
+        class_names: Class names, in the order of the probabilities.
+        clients: Client names, in the order of the output heads.
+        texts: The public transfer texts, or empty if the inputs are not text.
     """
     if not isinstance(targets, SubclassTargets) or targets.layout.num_subclasses < 2:
         return
@@ -105,7 +110,12 @@ def choose_examples(
 ) -> list[list[str]]:
     """Return up to three representative texts for each LELP pseudo-subclass of a class.
 
-    Shapes are as in :func:`project_samples`. Ties are broken by the class probability.
+    Ties are broken by the class probability.
+
+    Args:
+        conditionals: P(subclass | class), shape (num_samples, num_subclasses).
+        probs: Probability of the class, shape (num_samples,).
+        texts: The public transfer texts.
     """
     members = _class_members(probs)
     examples = []

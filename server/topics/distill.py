@@ -108,7 +108,8 @@ class TopicStudentTrainer:
 
     def distill_all(self, methods: Sequence[TopicMethod]) -> dict[str, TopicStudent]:
         """Train one student per method, in parallel if the run has workers."""
-        reads, students = [self.predictions.folder, self.documents.folder], {}
+        reads = [self.predictions.folder, self.documents.folder]
+        students = {}
         task = partial(Task, self._distill, model=TOPIC_MODEL, reads=reads)
         results = run_tasks(task((m,), f"seed {self.seed}, {m.key}") for m in methods)
         for method, seconds in zip(methods, results, strict=True):
@@ -184,7 +185,8 @@ class TopicStudentTrainer:
             if maps is None:
                 aggregator.add(weight, output.word_probs)
                 continue
-            mean, log_variance = output.mean, output.log_variance
+            mean = output.mean
+            log_variance = output.log_variance
             if method.standardize:
                 mean, log_variance = standardize(mean, log_variance)
             mean, std = transport_latents(mean, np.exp(0.5 * log_variance), maps[index])

@@ -71,7 +71,8 @@ class TopicProtocol:
         self, clients: Sequence[str], vocabulary: Vocabulary
     ) -> dict[str, dict[str, float]]:
         """Ask clients to train teachers, unless they already have, and return their metrics."""
-        fields, name = _training_fields(vocabulary, 0), f"{vocabulary.id[:12]}/0"
+        fields = _training_fields(vocabulary, 0)
+        name = f"{vocabulary.id[:12]}/0"
         requests = [Request(c, "train.topics", f"train/{c}/{name}", fields) for c in clients]
         parse = partial(_training_metrics, vocabulary, 0)
         return collect_replies(self.dispatcher, requests, parse, "training topic models")

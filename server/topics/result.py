@@ -56,7 +56,8 @@ class TopicRound:
 def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) -> SeedResult:
     """Evaluate students and teachers, and write their topics to ``topics.json``."""
     outcome = history[-1]
-    folder, store = outcome.folder, outcome.trainer.predictions
+    folder = outcome.folder
+    store = outcome.trainer.predictions
     reference = read_rows(folder.root / "reference.jsonl")["text"]
     evaluator = TopicEvaluator.from_texts(reference, store.vocabulary.words)
     students = {
@@ -99,7 +100,8 @@ def describe_rounds(
         return []
     rounds = []
     for outcome in history:
-        store, public = outcome.trainer.predictions, outcome.trainer.documents
+        store = outcome.trainer.predictions
+        public = outcome.trainer.documents
         students = {
             key: _round_metrics(
                 evaluator,
@@ -138,7 +140,8 @@ def _test_perplexity(metrics: Mapping[str, float]) -> float | None:
 def _evaluate_student(
     outcome: TopicRound, method: TopicMethod, evaluator: TopicEvaluator, clients: Sequence[str]
 ) -> dict[str, Any]:
-    trainer, student = outcome.trainer, outcome.students[method.key]
+    trainer = outcome.trainer
+    student = outcome.students[method.key]
     history = read_json(student.folder / "history.json")
     metrics = evaluator.evaluate(top_words(student.topics)) | {
         "parameters": count_parameters(
@@ -181,7 +184,8 @@ def _evaluate_teacher(
 ) -> dict[str, Any]:
     """Evaluate a teacher from its top words and self-reported likelihoods."""
     word_ids = outcome.trainer.predictions.top_words(client, outcome.methods[0])
-    metrics, reported = evaluator.evaluate(word_ids), outcome.teacher_metrics.get(client, {})
+    metrics = evaluator.evaluate(word_ids)
+    reported = outcome.teacher_metrics.get(client, {})
     test_perplexity = _test_perplexity(reported)
     if test_perplexity is not None:
         metrics["perplexity"] = test_perplexity
@@ -193,7 +197,8 @@ def _evaluate_teacher(
 
 def _match_clients(outcome: TopicRound, method: TopicMethod) -> dict[str, Any]:
     """Return 1 − Hellinger distance per client, shape (num_student_topics, num_client_topics)."""
-    trainer, network = outcome.trainer, outcome.students[method.key].network
+    trainer = outcome.trainer
+    network = outcome.students[method.key].network
     mean, log_variance = infer_posterior(network, trainer.documents.transfer)
     temperature = trainer.predictions.query(method).temperature
     words = word_distributions(

@@ -56,7 +56,8 @@ class TopicServer:
         self.protocol.dispatcher.out_of_budget.update(checkpoint.get("out_of_budget", ()))
         trainer = self._trainer(draw.round_index, history, checkpoint)
         if folder.origin.is_file():
-            write_json(file, checkpoint := self._select_stored(trainer.predictions, checkpoint))
+            checkpoint = self._select_stored(trainer.predictions, checkpoint)
+            write_json(file, checkpoint)
             trainer = self._trainer(draw.round_index, history, checkpoint)
         students = trainer.distill_all(self.methods)
         return TopicRound(folder, self.methods, trainer, checkpoint["teachers"], students)
@@ -90,8 +91,10 @@ class TopicServer:
     def _trainer(
         self, round_index: int, history: Sequence[TopicRound], checkpoint: Mapping[str, Any]
     ) -> TopicStudentTrainer:
-        protocol, vocabulary = self.protocol, Vocabulary(tuple(checkpoint["vocabulary"]))
-        folder, queries = protocol.dispatcher.folder, distinct_queries(self.methods)
+        protocol = self.protocol
+        vocabulary = Vocabulary(tuple(checkpoint["vocabulary"]))
+        folder = protocol.dispatcher.folder
+        queries = distinct_queries(self.methods)
         clients = checkpoint["clients"]
         store = TopicTeacherPredictions(
             protocol.predictions_dir, protocol.public, vocabulary, round_index, clients, queries
@@ -102,7 +105,8 @@ class TopicServer:
             model = student_settings(self.topics.student, self.topics.encoder)
             texts = protocol.public.inputs, self.context.test.inputs
             documents = PublicDocuments(folder.public, model, vocabulary, *texts)
-        seed, max_weight = self.context.seed, self.context.scenario.aggregation.max_client_weight
+        seed = self.context.seed
+        max_weight = self.context.scenario.aggregation.max_client_weight
         return TopicStudentTrainer(folder, self.topics, seed, store, documents, max_weight)
 
     def _query_clients(self, draw: ClientSample, history: Sequence[TopicRound]) -> dict[str, Any]:
