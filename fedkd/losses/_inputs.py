@@ -48,7 +48,14 @@ def as_tensor(key: str, value: TensorLike) -> Tensor:
 
 
 def as_float(key: str, value: TensorLike, *, check: bool, minimum: float = -math.inf) -> Tensor:
-    """Convert to a finite float32 or float64 tensor with at least one axis, keeping gradients."""
+    """Convert to a finite float32 or float64 tensor with at least one axis, keeping gradients.
+
+    Args:
+        key: Name of the argument in errors.
+        value: Values of any shape.
+        check: Whether to check the values, which waits for their GPU.
+        minimum: Smallest allowed value.
+    """
     tensor = as_tensor(key, value)
     tensor = tensor if tensor.dim() else tensor[None]
     result = tensor if tensor.dtype == torch.float64 else tensor.float()
@@ -61,7 +68,14 @@ def as_float(key: str, value: TensorLike, *, check: bool, minimum: float = -math
 
 
 def as_probs(key: str, value: TensorLike, like: Tensor, *, check: bool) -> Tensor:
-    """Convert to detached, renormalized probabilities with the dtype and device of ``like``."""
+    """Convert to detached, renormalized probabilities with the dtype and device of ``like``.
+
+    Args:
+        key: Name of the argument in errors.
+        value: Probabilities, shape (..., num_classes).
+        like: A tensor of any shape.
+        check: Whether to check the values, which waits for their GPU.
+    """
     probs = as_tensor(key, value).detach().to(like)
     total = probs.sum(dim=-1, keepdim=True)
     if check and probs.numel() and not _is_distribution(probs, total):
@@ -76,7 +90,13 @@ def _is_distribution(probs: Tensor, total: Tensor) -> bool:
 
 
 def as_targets(value: TensorLike, logits: Tensor, *, check: bool) -> Tensor:
-    """Convert probabilities or class indices to probabilities over the last axis of ``logits``."""
+    """Convert probabilities or class indices to probabilities over the last axis of ``logits``.
+
+    Args:
+        value: Probabilities, shape (..., num_classes), or class indices, shape (...).
+        logits: Student outputs, shape (..., num_classes).
+        check: Whether to check the values, which waits for their GPU.
+    """
     targets, num_classes = as_tensor("targets", value), logits.shape[-1]
     if not targets.is_floating_point() and targets.dim() < logits.dim():
         indices = targets.long()
@@ -116,7 +136,12 @@ def check_non_negative(**values: float) -> None:
 
 
 def reduce(losses: Tensor, reduction: Reduction) -> Tensor:
-    """Reduce per-sample losses. The mean of an empty batch is 0."""
+    """Reduce per-sample losses. The mean of an empty batch is 0.
+
+    Args:
+        losses: Per-sample losses of any shape.
+        reduction: ``mean``, ``sum`` or ``none``.
+    """
     check_literal("reduction", reduction, Reduction)
     if reduction == "none":
         return losses

@@ -86,18 +86,34 @@ class KDLoss(nn.Module):
 
 
 def soften(probs: Tensor, temperature: float) -> Tensor:
-    """Apply a softmax temperature to probabilities."""
+    """Apply a softmax temperature to probabilities.
+
+    Args:
+        probs: Probabilities, shape (..., num_classes).
+        temperature: Values above 1 flatten the distribution.
+    """
     return torch.softmax(probs.log() / temperature, dim=-1)
 
 
 def entropy(probs: Tensor) -> Tensor:
-    """Return −Σ p log p over the last axis, with 0 log 0 = 0."""
+    """Return −Σ p log p over the last axis, with 0 log 0 = 0.
+
+    Args:
+        probs: Probabilities, shape (..., num_classes).
+    """
     return -torch.xlogy(probs, probs).sum(dim=-1)
 
 
 def tempered_cross_entropy(
     logits: Tensor, probs: Tensor, temperature: float, reduction: Reduction = "mean"
 ) -> Tensor:
-    """Return the cross-entropy of softmax(logits / τ) to softened targets, without validation."""
+    """Return the cross-entropy of softmax(logits / τ) to softened targets, without validation.
+
+    Args:
+        logits: Student outputs, shape (..., num_classes).
+        probs: Targets that are already softened, with the same shape.
+        temperature: The temperature τ.
+        reduction: ``mean``, ``sum``, or ``none`` for losses of shape (...).
+    """
     log_probs = torch.log_softmax(logits / temperature, dim=-1)
     return reduce(-(log_probs * probs.to(logits.dtype)).sum(dim=-1), reduction)

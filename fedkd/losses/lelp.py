@@ -228,8 +228,13 @@ def decoupled_cross_entropy(
 ) -> Tensor:
     """Return per-sample LELP loss (class + within-class terms) up to a constant, unvalidated.
 
-    ``logits`` and ``q`` have shape (batch_size, num_heads, num_classes, num_subclasses), and ``q``
-    sums to the softened class probabilities ``p`` over heads and subclasses.
+    Args:
+        logits: Student outputs, shape (batch_size, num_heads, num_classes, num_subclasses).
+        p: Softened class probabilities, shape (batch_size, num_classes).
+        q: Subclass targets with the shape of ``logits``. They sum to ``p`` over heads and
+            subclasses.
+        temperature: Softmax temperature of the class term.
+        subclass_weight: Weight of the within-class term.
     """
     class_logits = logits.logsumexp(dim=3)
     within = (q * (class_logits.unsqueeze(3) - logits)).sum(dim=(1, 2, 3))
@@ -238,7 +243,16 @@ def decoupled_cross_entropy(
 
 
 def joint_cross_entropy(logits: Tensor, q: Tensor, temperature: float) -> Tensor:
-    """Return each sample's LELP cross-entropy, using one softmax over all pseudo-subclasses."""
+    """Return each sample's LELP cross-entropy, using one softmax over all pseudo-subclasses.
+
+    Args:
+        logits: Student outputs, shape (batch_size, num_heads, num_classes, num_subclasses).
+        q: Softened subclass targets with the shape of ``logits``.
+        temperature: Softmax temperature.
+
+    Returns:
+        Losses of shape (batch_size,) (Loo et al., 2024).
+    """
     losses = tempered_cross_entropy(logits.flatten(2), q.flatten(2), temperature, "none")
     return temperature**2 * losses.sum(dim=1)
 

@@ -45,7 +45,7 @@ def topic_distillation_loss(
         logits: The student decoder's word logits, shape (..., vocab_size).
         targets: The teacher's word probabilities at temperature 1, broadcastable to ``logits``.
         mean: The student's posterior means, shape (..., num_topics).
-        std: The student's posterior standard deviations (not log variances).
+        std: The student's posterior standard deviations (not log variances), of the same shape.
         teacher_mean: The teacher's posterior means, broadcastable to ``mean``.
         teacher_std: The teacher's posterior standard deviations.
         temperature: Softmax temperature τ, applied to both the student and the teacher.
@@ -129,7 +129,7 @@ class TopicDistillationLoss(nn.Module):
             logits: The student decoder's word logits, shape (..., vocab_size).
             targets: The teacher's word probabilities, broadcastable to ``logits``.
             mean: The student's posterior means, shape (..., num_topics).
-            std: The student's posterior standard deviations.
+            std: The student's posterior standard deviations, of the same shape.
             teacher_mean: The teacher's posterior means, broadcastable to ``mean``.
             teacher_std: The teacher's posterior standard deviations.
         """
@@ -183,7 +183,14 @@ def gaussian_w2(
 
 
 def squared_w2(mean: Tensor, std: Tensor, other_mean: Tensor, other_std: Tensor) -> Tensor:
-    """Compute :func:`gaussian_w2` without validation."""
+    """Compute :func:`gaussian_w2` without validation.
+
+    Args:
+        mean: Means of diagonal Gaussians, shape (..., dim).
+        std: Their standard deviations, with the same shape.
+        other_mean: Means of the other Gaussians, with the same shape.
+        other_std: Their standard deviations, with the same shape.
+    """
     return ((mean - other_mean) ** 2).sum(dim=-1) + ((std - other_std) ** 2).sum(dim=-1)
 
 

@@ -120,7 +120,18 @@ def subclass_scores(
     split: SubclassConfig,
     teacher: str,
 ) -> Float64Array:
-    """Compute unscaled LELP pseudo-subclass logits from teacher embeddings, −∞ for unused ones."""
+    """Compute unscaled LELP pseudo-subclass logits from teacher embeddings, −∞ for unused ones.
+
+    Args:
+        embeddings: Teacher embeddings, shape (num_samples, dim).
+        head: Weights of the teacher's output layer, shape (num_outputs, dim).
+        membership: Soft class labels, shape (num_samples, num_classes).
+        split: How classes are split into subclasses.
+        teacher: Name of the teacher, which seeds the random choices.
+
+    Returns:
+        Logits, shape (num_samples, num_classes, num_subclasses).
+    """
     features = project_embeddings(embeddings, head, split)
     if split.splitter != "k-means":
         bases = fit_bases(features, membership, split, teacher)
@@ -133,7 +144,14 @@ def subclass_scores(
 def fit_bases(
     features: Float64Array, membership: Float64Array, split: SubclassConfig, teacher: str
 ) -> list[Basis]:
-    """Fit axes that split classes into LELP pseudo-subclasses, after null-space projection."""
+    """Fit axes that split classes into LELP pseudo-subclasses, after null-space projection.
+
+    Args:
+        features: Projected embeddings, shape (num_samples, dim).
+        membership: Soft class labels, shape (num_samples, num_classes).
+        split: How classes are split into subclasses.
+        teacher: Name of the teacher, which seeds the random choices.
+    """
     moments = class_moments(features, membership) if features.shape[1] <= MAX_EXACT_PCA_DIM else ()
     bases, seed = [], derive_seed(split.seed, "", 0, "low rank")
     for label, (weights, count, generator) in enumerate(_per_class(membership, split, teacher)):
@@ -149,7 +167,12 @@ def fit_bases(
 
 
 def stack_scores(scores: list[Float64Array], num_subclasses: int) -> Float64Array:
-    """Stack LELP pseudo-subclass logits to (samples, classes, subclasses), padding with −∞."""
+    """Stack LELP pseudo-subclass logits to (samples, classes, subclasses), padding with −∞.
+
+    Args:
+        scores: Each class's logits, shape (num_samples, k) with k ≤ ``num_subclasses``.
+        num_subclasses: Size of the result's last axis.
+    """
     stacked = np.full((len(scores[0]), len(scores), num_subclasses), -np.inf)
     for label, values in enumerate(scores):
         stacked[:, label, : values.shape[1]] = values
@@ -168,7 +191,13 @@ def _per_class(
 def project_embeddings(
     embeddings: FloatArray, head: FloatArray, split: SubclassConfig
 ) -> Float64Array:
-    """Validate LELP embeddings; optionally project them onto the classifier head's null space."""
+    """Validate LELP embeddings; optionally project them onto the classifier head's null space.
+
+    Args:
+        embeddings: Teacher embeddings, shape (num_samples, dim).
+        head: Weights of the teacher's output layer, shape (num_outputs, dim).
+        split: How classes are split into subclasses.
+    """
     values = np.asarray(embeddings, np.float64)
     bad = int((~np.isfinite(values)).sum())
     if bad:
@@ -201,6 +230,12 @@ def kmeans_scores(
 
     The logits are −d²/2 for the distance d to each center, divided by the mean squared distance to
     the nearest center. Their softmax gives the responsibilities of an isotropic Gaussian mixture.
+
+    Args:
+        embeddings: Teacher embeddings, shape (num_samples, dim).
+        weights: Non-negative sample weights, shape (num_samples,).
+        num_clusters: Number of subclasses.
+        generator: Source of the seed for k-means.
     """
     from sklearn.cluster import KMeans  # noqa: PLC0415  # slow to import
 

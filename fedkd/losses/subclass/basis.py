@@ -35,7 +35,12 @@ def head_directions(weights: FloatArray) -> Float64Array:
 
 
 def project_out(embeddings: FloatArray, directions: Float64Array) -> Float64Array:
-    """Project embeddings H onto the complement of the orthonormal rows B, as H − (H Bᵀ) B."""
+    """Project embeddings H onto the complement of the orthonormal rows B, as H − (H Bᵀ) B.
+
+    Args:
+        embeddings: Teacher embeddings, shape (num_samples, dim).
+        directions: The orthonormal rows B, shape (num_directions, dim).
+    """
     values = np.asarray(embeddings, np.float64)
     return np.asarray(values - (values @ directions.T) @ directions)
 
@@ -55,7 +60,11 @@ class Basis:
     radius: float
 
     def scores(self, embeddings: FloatArray) -> Float64Array:
-        """Project embeddings to LELP pseudo-subclass logits, (num_samples, num_subclasses)."""
+        """Project embeddings to LELP pseudo-subclass logits, (num_samples, num_subclasses).
+
+        Args:
+            embeddings: Teacher embeddings, shape (num_samples, dim).
+        """
         centered = np.asarray(embeddings, np.float64) - self.mean
         return np.asarray(centered @ self.directions / self.radius)
 
@@ -77,7 +86,14 @@ def pca_basis(moments: Moments, num_components: int) -> Basis:
 def randomized_pca_basis(
     embeddings: FloatArray, weights: FloatArray, num_components: int, seed: int
 ) -> Basis:
-    """Run sample-weighted PCA by randomized SVD, without forming the covariance matrix."""
+    """Run sample-weighted PCA by randomized SVD, without forming the covariance matrix.
+
+    Args:
+        embeddings: Teacher embeddings, shape (num_samples, dim).
+        weights: Non-negative sample weights, shape (num_samples,).
+        num_components: Number of principal axes.
+        seed: Seed of the randomized SVD.
+    """
     from sklearn.utils.extmath import randomized_svd  # noqa: PLC0415  # slow to import
 
     normalized = np.asarray(weights, np.float64) / (float(weights.sum()) or 1.0)

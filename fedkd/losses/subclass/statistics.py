@@ -49,9 +49,13 @@ class Moments:
 
 
 def chunk_moments(chunk: FloatArray, weights: FloatArray) -> Moments:
-    """Compute the moments of a (num_samples, dim) array with non-negative sample weights.
+    """Compute the weighted moments of a chunk of samples.
 
     Float16 and float32 inputs are multiplied in float32, which is twice as fast as float64.
+
+    Args:
+        chunk: Samples, shape (num_samples, dim).
+        weights: Non-negative sample weights, shape (num_samples,).
     """
     members = np.flatnonzero(weights > 0)
     if not len(members):
