@@ -7,9 +7,8 @@ from dataclasses import asdict, dataclass, replace
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray, Int64Array
-from fedkd._utils.files import write_json
-from fedkd.data.types.storage import fingerprint
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd._utils.files import read_json, write_json
+from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
@@ -22,6 +21,8 @@ from .client import Client
 from .declarations import check_layout
 from .gate import get_gate
 from .secure_aggregation import SecureAggregationClient
+
+QUERIES_DIR = "queries"
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,8 @@ class StatisticRequest:
         mechanism = get_mechanism(self.client.policy)
         client.check_public_set("transfer", self.public_id)
         declared = self.statistic.declare(self.query)
+        if client.config.deployed:
+            self._pin_query()
         columns = client.load_private_data("private")
         data = PrivateData(
             inputs=columns["inputs"],
@@ -79,10 +82,30 @@ class StatisticRequest:
             name: array.astype(np.int64) if array.dtype.kind in "biu" else array
             for name, array in self.statistic.compute(data, self.query).items()
         }
-        check_layout(declared, replace(self.header, arrays=arrays))
+        try:
+            check_layout(declared, replace(self.header, arrays=arrays))
+        except ReleaseError as error:
+            # A plugin's shapes may depend on the data. Deployed clients redact and count this type.
+            raise DataError(
+                "The statistic $value computed other arrays than it declares ($key).",
+                key=error.key,
+                value=self.statistic.name,
+                code=error.code,
+                hint="Make `compute` return integer arrays of the declared `shapes` for any data.",
+            ) from error
         if mechanism.unit:  # There is no teacher. Later jobs see this file and plan for a replay.
             write_json(client.teacher_dir / "teacher.json", {})
         return self.statistic.encode(arrays, self.query, client_level=mechanism.unit == "client")
+
+    def _pin_query(self) -> None:
+        """Refuse a run's second query before reading any data. The operator approved only one."""
+        name, key = self.statistic.name, self.statistic.replay_key(self.query)
+        file = self.client.folder / QUERIES_DIR / f"{name}.json"
+        if not file.is_file():
+            write_json(file, key)
+        if read_json(file) != key:
+            message = "This run already requested the statistic $value with other parameters."
+            raise PolicyError(message, value=name, code="second_query", hint="Submit a new job.")
 
 
 def release_statistic(client: Client, fields: Fields) -> Release:
@@ -118,8 +141,8 @@ def contribute_statistic(
     client = request.client
     terms = session.terms
     share = _noise_share(request, session)
-    for name in request.statistic.parameter_names:
-        if fingerprint([str(fields.get(name))]) != terms.settings.get(name):
+    for name, digest in request.statistic.parameter_digests(request.query).items():
+        if digest != terms.settings.get(name):
             raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
     exact = request.compute()
 

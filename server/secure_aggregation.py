@@ -90,7 +90,6 @@ class SecureAggregationServer:
         quorum: Minimum number of clients in the sum.
         fields: Additional fields of the upload request, such as a projection.
         statistic: Name of the statistic to sum, or "" for predictions.
-        requires_all: Whether every member must survive, as in an earlier sum of the same job.
     """
 
     dispatcher: RequestDispatcher
@@ -101,7 +100,6 @@ class SecureAggregationServer:
     quorum: int
     fields: Fields = field(default_factory=dict)
     statistic: str = ""
-    requires_all: bool = False
 
     @cached_property
     def terms(self) -> Terms:
@@ -139,6 +137,13 @@ class SecureAggregationServer:
     @property
     def _node_keys(self) -> Mapping[str, Path]:
         return {} if self.dispatcher.registry is None else self.dispatcher.registry.keys
+
+    @cached_property
+    def _requires_all(self) -> bool:
+        """Whether every member must survive, because the job has already unmasked another sum."""
+        run = self.dispatcher.folder
+        runs = run.root.parent.glob("*") if run.deployment.is_file() else [run.root]
+        return any(any(root.glob("secure/*/opened.json")) for root in runs)
 
     @cached_property
     def _committee(self) -> Committee:
@@ -276,7 +281,7 @@ class SecureAggregationServer:
 
     def _require(self, step: str, clients: Collection[str]) -> None:
         # Clients would refuse other survivors, so stop while the step can still be repeated.
-        if self.requires_all and step != "survivors":
+        if self._requires_all and step != "survivors":
             _require_survivors(step, len(clients), len(self.terms.members))
         _require_survivors(step, len(clients), self.terms.tolerance.min_survivors)
         present = set(clients).intersection(self._committee.members)

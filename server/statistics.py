@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from statistics import median_low
 
 import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.data.types.storage import fingerprint
-from fedkd.errors import ReleaseError
+from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.protocol.fields import Scalar
@@ -23,6 +23,7 @@ from .secure_aggregation import SecureAggregationServer
 from .task import RunContext
 
 _MAX_NOISE_MULTIPLIER = 1e15  # A client cannot even sample this much noise.
+_MAX_NOISE_RATIO = 10  # to the median client's noise
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,8 @@ def collect(
         secure: Whether to use secure aggregation. The clients then share the noise that the
             strictest of them needs. Otherwise each adds its own.
         downweight_noisy: Without secure aggregation, whether to scale down clients with more than
-            the median noise. This suits estimates of a mean, but biases a total.
+            the median noise. This suits estimates of a mean, but biases a total. Otherwise, only
+            clients whose noise would drown the total are left out, with a warning.
 
     Raises:
         PolicyError: If a masked sum could overflow.
@@ -75,6 +77,7 @@ def collect(
         for client in sizes
     ]
     sensitivity = statistic.sent_sensitivity(query)
+    signals = {name: _num_units(context, name, size) * sensitivity for name, size in sizes.items()}
 
     values: dict[str, Float64Array] = {}
     stddevs: dict[str, float] = {}
@@ -87,12 +90,15 @@ def collect(
         stddev = _stddev(NoiseShare(_reported_noise(release), sensitivity))
         sent = statistic.flatten(release.arrays, query).astype(np.float64)
         # Limit a dishonest client to about the influence that its size allows.
-        max_norm = 2 * (sizes[request.client] * sensitivity + stddev * sent.size**0.5)
+        max_norm = 2 * (signals[request.client] + stddev * sent.size**0.5)
         values[request.client] = sent / max(1, float(np.linalg.norm(sent)) / max_norm)
         stddevs[request.client] = stddev
 
     clients = context.dispatcher.send(requests, accept, statistic.name)
     require_quorum(statistic.name, len(clients), context.quorum)
+    if not downweight_noisy:
+        received = {client: stddevs[client] for client in clients}
+        clients = _drop_noisy_clients(context, statistic.name, received, signals)
     noise = np.array([stddevs[client] for client in clients])
     weights = np.ones(len(clients))
     if downweight_noisy:  # One tiny budget must not drown the rest.
@@ -100,6 +106,34 @@ def collect(
         weights = typical / np.maximum(noise, typical)
     total = np.tensordot(weights, [values[client] for client in clients], 1)
     return _decode(statistic, query, total, float(np.linalg.norm(weights * noise)), clients)
+
+
+def _num_units(context: RunContext, client: str, num_samples: int) -> int:
+    """Return how many privacy units, each within the sensitivity, a client's values sum over."""
+    privacy = context.scenario.privacy or PrivacyConfig()
+    policy = privacy.for_client(context.clients.index(client), client)
+    return 1 if get_mechanism(policy).unit == "client" else num_samples
+
+
+def _drop_noisy_clients(
+    context: RunContext, name: str, stddevs: Mapping[str, float], signals: Mapping[str, float]
+) -> list[str]:
+    """Return the clients to sum. Claiming more noise raises a client's norm limit, so it is capped.
+
+    A client is left out if its noise far exceeds the others' and any signal that it could add.
+
+    Args:
+        context: The run.
+        name: Name of the statistic.
+        stddevs: The noise that each client reports.
+        signals: The largest norm of each client's values without noise.
+    """
+    limit = _MAX_NOISE_RATIO * median_low(stddevs.values())
+    noisy = [client for client, stddev in stddevs.items() if stddev > max(limit, signals[client])]
+    if noisy:
+        text = f"The total of {name} lacks {', '.join(noisy)}, whose noise would have drowned it."
+        context.folder.warn(Notice(text, code="noisy_statistic", clients=noisy))
+    return [client for client in stddevs if client not in noisy]
 
 
 def _collect_masked(
@@ -114,7 +148,7 @@ def _collect_masked(
     members = list(sizes)
     settings: dict[str, Scalar] = {
         "noise_multiplier": max(dispatcher.noise_multipliers[client] for client in sizes),
-        **{name: fingerprint([str(fields.get(name))]) for name in statistic.parameter_names},
+        **statistic.parameter_digests(query),
     }
     row = replace(context.transfer, query_range=STATISTIC_ROWS)
     server = SecureAggregationServer(

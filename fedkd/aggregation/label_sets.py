@@ -100,7 +100,9 @@ def maximize_likelihood(probs: AnyArray, weights: AnyArray, groups: Int64Array) 
 def as_groups(groups: object, shape: tuple[int, ...]) -> Int64Array:
     """Validate label sets of shape (num_teachers, num_classes), or raise ``ValueError``."""
     array = as_array("groups", groups)
-    if array.shape != shape or array.dtype.kind not in "iu" or (array.max(axis=1) < 0).any():
+    is_integer = array.shape == shape and array.dtype.kind in "iu"
+    # The cast comes first, since it makes the largest unsigned integers negative.
+    if not is_integer or (array.astype(np.int64).max(axis=1) < 0).any():
         message = f"$key must be integers of shape {shape}, with a known class for each teacher."
         raise ArgumentError(message, key="groups")
     return array.astype(np.int64)

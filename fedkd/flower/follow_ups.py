@@ -10,7 +10,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 
 from fedkd._utils.array_checks import as_array, as_non_negative, check_distributions, check_literal
 from fedkd._utils.arrays import Float32Array
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.flower.replies import check_task, describe_task, error_reply, read_array
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.distillation.augmentation import unwrap
@@ -20,6 +20,7 @@ from fedkd.methods.distillation.teachers import as_names
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery, answer_query
 
 MAX_EMBEDDING_DIM = 16384
+MAX_SUBCLASSES = 64  # per class; the server would otherwise choose how much a client allocates
 
 
 def reply_to_follow_up(
@@ -43,8 +44,9 @@ def reply_to_follow_up(
         head_weights: For LELP's null-space projection, the weight of that layer, shape
             (num_classes, dim). It is not sent.
         allow_embeddings: Whether the server may request the embeddings themselves, as feature
-            distillation does. With the predictions, they reveal the model's last layer. Even
-            pseudo-subclasses reveal projections of them, on axes that the server influences.
+            distillation does. With the predictions, they reveal the model's last layer. False only
+            stops an honest server: pseudo-subclasses are projections on axes that the server
+            influences, from which a malicious one recovers the embeddings up to a linear map.
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
 
     Returns:
@@ -83,11 +85,19 @@ def follow_up_request(query: FollowUpQuery, task: ConfigRecord) -> RecordDict:
     return RecordDict({"query": settings, "arrays": arrays, "task": task})
 
 
+def check_num_subclasses(count: int) -> None:
+    """Raise ``ArgumentError`` if clients refuse to compute this many subclasses per class."""
+    if count > MAX_SUBCLASSES:
+        message = f"$key must be at most {MAX_SUBCLASSES} with Flower clients, got $value."
+        raise ArgumentError(message, key="num_subclasses", value=count)
+
+
 def _read_query(message: Message, shape: tuple[int, int]) -> FollowUpQuery:
     fields: dict[str, Any] = dict(message.content.config_records["query"])
     check_literal("kind", fields["kind"], FollowUpKind)
     membership = as_non_negative("membership", read_array(message, "membership"), shape)
     split = SubclassConfig.from_fields(fields)
+    check_num_subclasses(split.subclasses)
     return FollowUpQuery(fields["kind"], split, membership.astype(np.float16))
 
 

@@ -21,7 +21,12 @@ from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredError
-from fedkd.flower.follow_ups import follow_up_request, missing_answer, read_follow_up
+from fedkd.flower.follow_ups import (
+    check_num_subclasses,
+    follow_up_request,
+    missing_answer,
+    read_follow_up,
+)
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
 from fedkd.methods import Method, needs_bias
 from fedkd.methods.distillation.api import DistillResult, distill
@@ -292,6 +297,8 @@ def _check_options(options: Mapping[str, Any]) -> Method:
         raise ArgumentError(
             "$key cannot be $value, since clients send no bias.", key=key, value="bias"
         )
+    for _, split in method.requirements.follow_ups:
+        check_num_subclasses(split.subclasses)
     given = {*settings, *(method.aggregation.model_fields_set if method.aggregation else ())}
     if aggregation.robust != "none" and "max_client_weight" not in given:
         message = "`robust` requires $key, or one client can overstate its size and dominate."

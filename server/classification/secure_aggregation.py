@@ -90,7 +90,6 @@ def run_secure_protocol(
             {"weights": scheme, **inputs},
             plan.policy,
             settings.quorum,
-            requires_all=first is not None,
         )
         total, survivors = server.run(store.label_id, store.num_classes + 1)
         # Undo the clients' smoothing, since it is applied again when predictions are read.

@@ -11,6 +11,8 @@ from torch import nn
 
 from fedkd.errors import ArgumentError, QuorumError
 from fedkd.flower import DistillationStrategy, reply_to_follow_up, reply_with_predictions
+from fedkd.flower import strategy as strategy_module
+from fedkd.flower.follow_ups import MAX_SUBCLASSES
 from tests.errors import assert_error, raises
 from tests.flower.grids import make_grid
 
@@ -88,6 +90,30 @@ def test_malformed_follow_up_costs_only_that_answer(key, array):
     assert_error(error, key=key)
     np.testing.assert_allclose(strategy.distilled.soft_labels, PROBS.mean(axis=0), atol=1e-5)
     assert all(np.isfinite(array.numpy()).all() for array in weights.values())
+
+
+def test_server_cannot_make_a_client_allocate_without_limit(monkeypatch):
+    with raises(ArgumentError, key="num_subclasses"):
+        start(METHODS["subclasses"] | {"num_subclasses": MAX_SUBCLASSES + 1})
+    honest = strategy_module.follow_up_request
+
+    def request(query, task):
+        content = honest(query, task)
+        content["query"].update({"splitter": "uniform", "subclasses": 10**4})
+        return content
+
+    monkeypatch.setattr(strategy_module, "follow_up_request", request)
+    with raises(QuorumError, key="min_replies", mentions="num_subclasses"):
+        start(METHODS["subclasses"])
+
+
+def test_label_set_that_overflows_costs_only_that_reply():
+    def corrupt(replies):
+        replies[-1].content["arrays"]["groups"] = Array(np.full(2, 2**64 - 1, np.uint64))
+        return replies
+
+    [error] = start({}, corrupt)[0].failures.values()
+    assert_error(error, key="groups")
 
 
 def test_lelp_needs_a_student_whose_outputs_can_follow_the_replies():

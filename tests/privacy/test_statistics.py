@@ -10,6 +10,7 @@ import pytest
 from dp_accounting import get_sigma_gaussian
 
 from clients import app
+from clients.gate import Gate
 from fedkd._utils.files import read_arrays, read_json
 from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.approval.plan import JobPlan
@@ -19,12 +20,15 @@ from fedkd.errors import FedkdError, PolicyError, QuorumError, ScenarioError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import check_statistics, merge_policies
+from fedkd.federation.protocol.release import PrivacyCost
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.statistic import Query
 from tests.cache.tiny import TOPICS, complete, tiny
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.test_distributed_dp import charges, deploy
-from tests.errors import events, raises
+from tests.errors import codes, events, raises
+from tests.system.small import run as run_scenario
+from tests.system.test_secure_run import DropoutClients
 
 PLUGIN = str(Path(__file__).with_name("label_counts.py"))
 LISTED = [{"name": "label_counts"}]
@@ -118,6 +122,49 @@ def test_server_rejects_a_malformed_statistic(tmp_path, monkeypatch):
     run = simulate(tmp_path, {"clients.quorum": 2})
     (event,) = events(run, error="ReleaseError", key="classes.shape")
     assert total(run)["classes"].tolist() == true_counts(run, [event["client"]]).tolist()
+
+
+def inflate_first_client(monkeypatch):
+    honest = app.release_statistic
+
+    def release(client, fields):
+        reply = honest(client, fields)
+        huge = {name: np.full_like(array, 2**62) for name, array in reply.arrays.items()}
+        return reply if int(client.folder.name) else replace(reply, arrays=huge)
+
+    monkeypatch.setattr(app, "release_statistic", release)
+
+
+def test_claiming_noise_does_not_lift_the_norm_limit(tmp_path, monkeypatch):
+    honest, claim = Gate._account, PrivacyCost(parameters={"noise_multiplier": 1e9})
+
+    def account(gate, *arguments):
+        return honest(gate, *arguments) if int(gate.client.folder.name) else claim
+
+    monkeypatch.setattr(Gate, "_account", account)
+    inflate_first_client(monkeypatch)
+    run = simulate(tmp_path)
+    assert total(run)["classes"].tolist() == true_counts(run, ["client-0"]).tolist()
+    assert "noisy_statistic" in codes(run.warnings())
+
+
+def test_client_level_norm_limit_does_not_grow_with_the_size(tmp_path, monkeypatch):
+    inflate_first_client(monkeypatch)
+    arrays = total(simulate(tmp_path, epsilon=500, unit="client"))
+    # Each client has norm √2 and about as much noise. Its 30 records would allow over 80.
+    assert np.linalg.norm([*arrays["classes"], *arrays["lengths"].ravel()]) < 12
+
+
+@pytest.mark.slow
+def test_dropout_between_two_masked_statistics_does_not_waste_the_budget(tmp_path):
+    privacy = {"statistics": LISTED, "epsilon": 4, "secure_aggregation": True}
+    changes = {"clients.count": 5, "clients.quorum": 3, "run.max_retries": 0, "privacy": privacy}
+    scenario = tiny(tmp_path, changes, {"plugins": [PLUGIN], "run.baselines": False})
+    with raises(QuorumError, code="too_few_survivors", value=4):
+        run_scenario(scenario, client_app=DropoutClients({(0, "query.secagg_masked"): 1}))
+    run = run_scenario(scenario)
+    assert [event["left_out"] for event in events(run, event="secure aggregation")] == [[], []]
+    assert sum(bool(entry["event"]) for entry in read_ledger(run.client(1) / "ledger.jsonl")) == 2
 
 
 def test_statistic_is_refused_under_a_mechanism_that_it_does_not_list(monkeypatch, declared):

@@ -117,7 +117,6 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
             requested = MechanismSpec(name="client-gaussian" if unit == "client" else "gaussian")
         elif unit != "client":
             requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
-    _check_accepted_statistics(client_policy, scenario_policy)
     mechanism = _merge_mechanisms(client_policy, requested)
     values: dict[str, Any] = {
         "unit": unit,
@@ -131,7 +130,9 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
         values[key] = stricter((limit for limit in limits if limit is not None), default=None)
     for key in get_args(ConsentKey):
         values[key] = getattr(scenario_policy, key) is not False and getattr(client_policy, key)
-    return parse_policy({key: value for key, value in values.items() if value is not None})
+    merged = parse_policy({key: value for key, value in values.items() if value is not None})
+    _check_accepted_statistics(client_policy, merged)  # The mechanism can add class sums.
+    return merged
 
 
 def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:
@@ -250,11 +251,13 @@ def check_statistics(policy: PrivacyPolicy, *, deployed: bool) -> None:
             check_accepts(policy, "allow_exact_statistics", deployed=deployed)
 
 
-def _check_accepted_statistics(client_policy: PrivacyPolicy, requested: PrivacyPolicy) -> None:
-    """If a client's policy lists statistics, refuse all others and any other settings."""
+def _check_accepted_statistics(client_policy: PrivacyPolicy, merged: PrivacyPolicy) -> None:
+    """If a client's policy lists statistics, even none, refuse all others and other settings."""
+    if "statistics" not in client_policy.model_fields_set:
+        return
     accepted = [spec.resolve() for spec in client_policy.statistics]
-    for name, statistic in requested.released_statistics.items():
-        if accepted and statistic not in accepted:
+    for name, statistic in merged.released_statistics.items():
+        if statistic not in accepted:
             raise PolicyError(
                 "$key includes $value, which the client's policy lacks or configures differently.",
                 key="privacy.statistics",

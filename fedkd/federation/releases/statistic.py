@@ -7,6 +7,7 @@ noise, secure aggregation, ledger entries and approval texts need no further cod
 
 from __future__ import annotations
 
+import json
 import math
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
@@ -100,6 +101,14 @@ class Statistic(BaseConfig, Declaration):
     def replay_key(self, query: Query) -> str:
         """Return an ID of the query. Queries with the same ID get the same noisy answer."""
         return fingerprint([repr(sorted(query.parameters.items()))])
+
+    def parameter_digests(self, query: Query) -> dict[str, str]:
+        """Return a hash of each parameter, on which the clients of a masked sum must agree.
+
+        It tells a missing value from "None" and 0 from "0", which could silence all but one client.
+        """
+        values = {name: query.parameters.get(name) for name in self.parameter_names}
+        return {name: fingerprint([json.dumps(value)]) for name, value in values.items()}
 
     def conform(self, arrays: Arrays, query: Query) -> Arrays:
         """Adapt untrusted arrays that answer an earlier query with the same :meth:`replay_key`."""
