@@ -152,7 +152,8 @@ class ClassifierClient:
                 return {"num_samples": len(targets)}
 
             previous = client.at_round(client.round - 1).round_dir / "teacher"
-            metrics = cached_teacher(client, fit, previous, inputs, targets)
+            is_secure = client.config.secure_aggregation  # The digest phase depends on it.
+            metrics = cached_teacher(client, fit, previous, inputs, targets, is_secure)
             select_personalized_model(client)
             write_json(file, metrics)
         return dict(read_json(file))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 from dataclasses import replace
@@ -107,8 +108,14 @@ def train_on_consensus(
     teacher = load_with_extended_vocab(last.round_dir / "teacher", samples, cache_dir)
     seed = derive_seed(config.seed, config.name, client.round, "digest")
     settings = _with_epochs(model, rounds.digest_epochs)
+    digest = partial(trainer.fit, teacher, samples, soft_label_loss(consensus), seed=seed)
     try:
-        trainer.fit(teacher, samples, soft_label_loss(consensus), settings, seed=seed)
+        history = digest(settings)
+        if config.secure_aggregation and not history.best_epoch:
+            # Early stopping kept the old teacher. It would cancel between two sums, and a server
+            # can choose soft labels for which this happens to all teachers but one.
+            steps = rounds.digest_epochs * math.ceil(len(samples) / model.batch_size)
+            digest(settings.model_copy(update={"max_steps": steps}))
     except ModelError as error:  # A refusal would reveal at no cost that a DP teacher diverged.
         if not (config.deployed and mechanism.unit and error.code == "non_finite_loss"):
             raise

@@ -1,0 +1,31 @@
+"""A coordinator who chooses the consensus must not be able to cancel teachers between two sums."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from clients.classification.client import ClassifierClient
+from clients.client import load_client
+from fedkd.data.types.storage import fingerprint
+from fedkd.federation.protocol.messages import ROUND
+from fedkd.methods.subclass.query import encode_membership
+from tests.deploy.jobs import approve, submit
+from tests.deploy.test_distributed_dp import deploy
+from tests.deploy.test_side_channels import ask
+
+
+@pytest.mark.parametrize("secure", [False, True])
+def test_early_stopping_cannot_freeze_a_teacher_in_a_secure_sum(tmp_path, secure):
+    folder = deploy(root := tmp_path / "d", "allow_codistillation = true")
+    rounds = "rounds={count=2, private_training='first-round'}"
+    job = submit(root, rounds, f"privacy.secure_aggregation={str(secure).lower()}")
+    approve(folder, job)
+    client, transfer = load_client(folder / "state" / job.id / "0"), job.public[0].transfer
+    before = ClassifierClient(client).predict(transfer)
+    # No training can lower the validation loss on the teacher's own predictions.
+    fields = {"probs": encode_membership(before), "first": 0, "last": len(transfer), ROUND: 1}
+    ask(folder, job.runs[0], "train.codistill", transfer_id=fingerprint(transfer), **fields)
+    assert client.at_round(1).round == 1
+    change = np.abs(ClassifierClient(client.at_round(1)).predict(transfer) - before).max()
+    assert (change > 1e-4) == secure
