@@ -52,6 +52,7 @@ from .codistillation import (
     PERSONALIZED_LINK,
     check_consensus_request,
     get_personalized_round,
+    must_change_teacher,
     record_consensus,
     select_personalized_model,
     store_consensus_chunk,
@@ -152,8 +153,8 @@ class ClassifierClient:
                 return {"num_samples": len(targets)}
 
             previous = client.at_round(client.round - 1).round_dir / "teacher"
-            is_secure = client.config.secure_aggregation  # The digest phase depends on it.
-            metrics = cached_teacher(client, fit, previous, inputs, targets, is_secure)
+            must_change = must_change_teacher(client)
+            metrics = cached_teacher(client, fit, previous, inputs, targets, must_change)
             select_personalized_model(client)
             write_json(file, metrics)
         return dict(read_json(file))

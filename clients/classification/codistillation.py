@@ -89,6 +89,15 @@ def consensus_history(client: Client) -> str:
     return str((read_json_or_none(client.round_dir / CONSENSUS_FILE) or {"digest": ""})["digest"])
 
 
+def must_change_teacher(client: Client) -> bool:
+    """Return whether early stopping may not keep the previous round's teacher.
+
+    An unchanged teacher cancels between two secure sums, and a server can choose soft labels for
+    which this happens to all teachers but one.
+    """
+    return client.config.secure_aggregation
+
+
 def train_on_consensus(
     client: Client, samples: Sequence[Any], consensus: Float32Array
 ) -> Classifier | None:
@@ -111,9 +120,7 @@ def train_on_consensus(
     digest = partial(trainer.fit, teacher, samples, soft_label_loss(consensus), seed=seed)
     try:
         history = digest(settings)
-        if config.secure_aggregation and not history.best_epoch:
-            # Early stopping kept the old teacher. It would cancel between two sums, and a server
-            # can choose soft labels for which this happens to all teachers but one.
+        if must_change_teacher(client) and not history.best_epoch:
             steps = rounds.digest_epochs * math.ceil(len(samples) / model.batch_size)
             digest(settings.model_copy(update={"max_steps": steps}))
     except ModelError as error:  # A refusal would reveal at no cost that a DP teacher diverged.

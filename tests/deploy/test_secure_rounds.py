@@ -18,14 +18,16 @@ from tests.deploy.test_side_channels import ask
 @pytest.mark.parametrize("secure", [False, True])
 def test_early_stopping_cannot_freeze_a_teacher_in_a_secure_sum(tmp_path, secure):
     folder = deploy(root := tmp_path / "d", "allow_codistillation = true")
-    rounds = "rounds={count=2, private_training='first-round'}"
+    rounds = "rounds={count=3, private_training='first-round'}"
     job = submit(root, rounds, f"privacy.secure_aggregation={str(secure).lower()}")
     approve(folder, job)
     client, transfer = load_client(folder / "state" / job.id / "0"), job.public[0].transfer
-    before = ClassifierClient(client).predict(transfer)
-    # No training can lower the validation loss on the teacher's own predictions.
-    fields = {"probs": encode_membership(before), "first": 0, "last": len(transfer), ROUND: 1}
-    ask(folder, job.runs[0], "train.codistill", transfer_id=fingerprint(transfer), **fields)
-    assert client.at_round(1).round == 1
-    change = np.abs(ClassifierClient(client.at_round(1)).predict(transfer) - before).max()
-    assert (change > 1e-4) == secure
+    fields = {"transfer_id": fingerprint(transfer), "first": 0, "last": len(transfer)}
+    probs = [ClassifierClient(client).predict(transfer)]
+    for index in (1, 2):  # The first round also extends the vocabulary.
+        # No training can lower the validation loss on the teacher's own predictions.
+        fields |= {"probs": encode_membership(probs[-1]), ROUND: index}
+        ask(folder, job.runs[0], "train.codistill", **fields)
+        assert client.at_round(index).round == index
+        probs.append(ClassifierClient(client.at_round(index)).predict(transfer))
+    assert (np.abs(probs[2] - probs[1]).max() > 1e-4) == secure

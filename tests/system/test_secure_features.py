@@ -60,6 +60,8 @@ def soft_labels(monkeypatch):
         return run(scenario, **options), np.array(labels)
 
     monkeypatch.setattr(ClassificationServer, "run_round", record)
+    # Unmasked runs are the oracle, so their teachers must train by the same rule.
+    monkeypatch.setattr("clients.classification.codistillation.must_change_teacher", lambda _: True)
     return run_and_record
 
 
