@@ -220,10 +220,14 @@ def _is_same_file(file: IO[str], path: Path) -> bool:
         return False
 
 
-def write_arrays(path: Path, arrays: Mapping[str, AnyArray]) -> None:
-    """Write an npz file of named arrays, of any shapes, atomically."""
+def write_arrays(path: Path, arrays: Mapping[str, AnyArray], *, compress: bool = False) -> None:
+    """Write an npz file of named arrays, of any shapes, atomically.
+
+    Compression is not worth its time for floats, which it shrinks by about a tenth.
+    """
+    save = np.savez_compressed if compress else np.savez
     with atomic_open(path) as file:
-        np.savez_compressed(file, allow_pickle=False, **dict(arrays))
+        save(file, allow_pickle=False, **dict(arrays))
 
 
 def read_arrays(path: Path) -> dict[str, GenericArray]:

@@ -7,12 +7,14 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
+from tokenizers import Tokenizer
+
 from fedkd._utils.text import tokenize
 from fedkd.errors import Notice
 from fedkd.models.base import ClassifierWrapper, ModelConfig
 from fedkd.models.classifier import load_classifier
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
-from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.onnx import OnnxClassifier
 
@@ -47,15 +49,10 @@ def measure_text_loss(
         known = set(tokenize(" ".join({word for text in train for word in text.split()})))
         rows = [[token not in known for token in tokenize(text)] for text in texts]
         limit = None
+    elif found := _find_unknown_tokens(model, texts):
+        rows, limit = found
     else:
-        loaded = _load_tokenizer(model, texts)
-        if loaded is None:
-            return
-        tokenizer, max_tokens = loaded
-        unk_id = tokenizer.unk_token_id
-        ids = tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"]
-        rows = [[token == unk_id for token in row] for row in ids]
-        limit = max_tokens - tokenizer.num_special_tokens_to_add()
+        return
     cut = [len(row) - len(row[:limit]) for row in rows]
     truncated = fmean(count > 0 for count in cut)
     dropped = sum(cut) / max(1, sum(map(len, rows)))
@@ -73,10 +70,31 @@ def measure_text_loss(
     yield Notice(text, "text_loss" if hint else "", **details)
 
 
+def _find_unknown_tokens(model: Any, texts: list[str]) -> tuple[list[list[bool]], int] | None:
+    """Tell for each token of each text whether it is unknown, and how many tokens of a text fit."""
+    if model.model == "encoder":
+        encoder = open_sentence_encoder(model.name, model.max_length)
+        if info := encoder.info.tokenizer:  # which avoids loading the encoder
+            backend = Tokenizer.from_str(info.definition)
+            backend.no_truncation()
+            backend.no_padding()
+            encodings = backend.encode_batch(texts, add_special_tokens=False)
+            rows = [[token == info.unk_token_id for token in row.ids] for row in encodings]
+            return rows, encoder.max_tokens - info.num_special_tokens
+    loaded = _load_tokenizer(model, texts)
+    if loaded is None:
+        return None
+    tokenizer, max_tokens = loaded
+    unk_id = tokenizer.unk_token_id
+    ids = tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"]
+    rows = [[token == unk_id for token in row] for row in ids]
+    return rows, max_tokens - tokenizer.num_special_tokens_to_add()
+
+
 def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:  # noqa: PLR0911  # one return per format
     """Return a built-in model's Transformers tokenizer and length limit, if it has them."""
     if model.model == "encoder":
-        own = load_sentence_encoder(model.name, model.max_length)
+        own = open_sentence_encoder(model.name, model.max_length)
         return own.tokenizer, own.max_tokens
     if model.model not in ("transformer", "frozen", "prompt", "nli"):
         return None

@@ -6,12 +6,14 @@ import shutil
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 import torch
 from torch import nn
 
+from fedkd._utils.cache.stages import StageCache
 from fedkd._utils.files import read_json, write_json
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import Head
@@ -19,7 +21,14 @@ from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel
 from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.models.output_layout import DEFAULT_LAYOUT
-from fedkd.models.serialization import CARD, METADATA_FILE, ONNX_USAGE, read_metadata, update_readme
+from fedkd.models.serialization import (
+    CARD,
+    METADATA_FILE,
+    ONNX_USAGE,
+    read_metadata,
+    update_readme,
+    write_weights,
+)
 from fedkd.models.subclass_head import read_layout
 
 _MODULES_FILE = "modules.json"
@@ -27,10 +36,14 @@ _PROMPTS_FILE = "config_sentence_transformers.json"
 _PROBE_TEXTS = ["DÉJÀ VU: the café is closed!", "a very long text " * 200]
 
 
-def make_standalone(folder: Path) -> None:
+def make_standalone(folder: Path, cache: StageCache | None = None) -> None:
     """Make a saved classifier loadable without fedkd, and show how in its model card.
 
     This copies the sentence encoder, if any, so it is only meant for final students.
+
+    Args:
+        folder: The classifier's directory.
+        cache: Keeps the verified copy of an encoder, so that later students need not load it.
     """
     metadata = read_metadata(folder)
     title = "Usage without fedkd"
@@ -43,7 +56,7 @@ def make_standalone(folder: Path) -> None:
     is_text = not metadata.values.get("pairs")
     if is_text and metadata.kind == "transformer":
         library = "sentence-transformers" if metadata.values.get("pooled") else "transformers"
-    elif is_text and metadata.kind == "encoder" and _save_sentence_transformer(folder, has_copy):
+    elif is_text and metadata.kind == "encoder" and _add_modules(folder, has_copy, cache):
         library = "sentence-transformers"
     else:
         if metadata.kind in ("bow", "mlp", "encoder", "cnn", "backbone", "transformer"):
@@ -63,6 +76,48 @@ def make_standalone(folder: Path) -> None:
         ]
     lines += ["probabilities = logits.softmax(dim=1)", "print(labels[probabilities[0].argmax()])"]
     update_readme(folder, {title: "\n".join([*lines, "```"])}, {"library_name": library})
+
+
+def _add_modules(folder: Path, has_copy: bool, cache: StageCache | None) -> bool:
+    """Add sentence-transformers modules, and return whether that library reproduces the student."""
+    if has_copy or cache is None or not cache.shares_stages:
+        return _save_sentence_transformer(folder, has_copy)
+    student = EncoderModel.load(folder, cache.root)
+    metadata = read_json(folder / METADATA_FILE)
+    weights = student.module.state_dict()
+    outputs = MODULES_DIR, _MODULES_FILE, _PROMPTS_FILE
+    cache.root.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=cache.root) as name:
+        scratch = Path(name)
+
+        def save_template() -> bool:
+            # A random head tests the copy equally well for every student of this shape.
+            with fork_rng(0):
+                random = {
+                    key: torch.randn_like(w) / w.shape[-1] ** 0.5 for key, w in weights.items()
+                }
+            write_weights(scratch, random)
+            source = folder / "encoder" if (folder / "encoder").is_dir() else metadata["encoder"]
+            write_json(scratch / METADATA_FILE, metadata | {"encoder": str(source)})
+            return _save_sentence_transformer(scratch, has_copy=False)
+
+        inputs = student.encoder.fingerprint, [tuple(w.shape) for w in weights.values()]
+        is_equal = cache.run("encoders", inputs, scratch, outputs, save_template)
+        _write_head_weights(scratch / MODULES_DIR, student.module)
+        for output in outputs:
+            (folder / output).unlink(missing_ok=True)
+            if (scratch / output).exists():
+                shutil.move(scratch / output, folder / output)
+    write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})
+    return is_equal
+
+
+def _write_head_weights(root: Path, head: Head) -> None:
+    """Replace the weights of the ``Dense`` modules that :func:`_to_modules` made for a head."""
+    layers = [layer for layer in (*head.hidden, head.out) if isinstance(layer, nn.Linear)]
+    first = len(read_json(root / _MODULES_FILE)) + 1  # after the encoder and the normalization
+    for index, layer in enumerate(layers, first):
+        write_weights(root / f"{index}_Dense", layer.state_dict(prefix="linear."))
 
 
 @torch.no_grad()
@@ -86,6 +141,7 @@ def _save_sentence_transformer(folder: Path, has_copy: bool) -> bool:
             entries.append({"idx": index, "name": str(index), "path": path, "type": kind})
         _save_preprocessing(student.encoder, root)
         write_json(root / _MODULES_FILE, entries[: len(encoder)])
+        _write_head_weights(root, student.module)  # verify the way that later students are saved
         write_json(folder / METADATA_FILE, metadata | {"encoder": MODULES_DIR})  # fedkd uses it too
         student = replace(student, encoder=replace(student.encoder, precision=None))
         entries = [e | {"path": f"{MODULES_DIR}/{e['path']}".rstrip("/")} for e in entries]

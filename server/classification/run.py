@@ -133,7 +133,7 @@ class ClassificationServer:
         context = self.context
         scenario = self.context.scenario
         for method in self.methods:
-            make_standalone(history[-1].folder.student(method.key))
+            make_standalone(history[-1].folder.student(method.key), context.folder.cache)
         evaluation = None
         if scenario.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)

@@ -12,7 +12,15 @@ import typer
 from fedkd.errors import FedkdError, closest
 
 _FOLDER_HELP = "Results or cache directory. Defaults to $FEDKD_CACHE, or else runs."
-_STAGES = ("teachers", "predictions", "students", "baselines", "embeddings", "responses")
+_STAGES = (
+    "teachers",
+    "predictions",
+    "students",
+    "baselines",
+    "embeddings",
+    "encoders",
+    "responses",
+)
 
 
 def cache(

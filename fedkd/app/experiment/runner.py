@@ -7,10 +7,13 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import starmap
+from pathlib import Path
 
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
 
+from fedkd._utils.cache.keys import code_hash, digest
+from fedkd._utils.files import list_files, read_text_or_none, write_text
 from fedkd._utils.progress import LogFunction
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.runtime import use_runtime
@@ -24,7 +27,7 @@ from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.experiment.results import RunResults
 from fedkd.app.experiment.settings import read_scenario_values
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.task_type import check_execution, check_resumable, get_task
+from fedkd.app.tasks.task_type import TaskType, check_execution, check_resumable, get_task
 from fedkd.federation.run_directory import RunDirectory, lock_run_directory
 
 
@@ -67,9 +70,25 @@ def run_scenario(
             map_seeds = coordinate if scenario.run.backend == "ray" else starmap
             with open_engine(scenario, on_message, client_app) as grid_for:
                 list(map_seeds(_finish_seed, [(scenario, s, grid_for, log) for s in pending]))
-        report = task.write_report(base)
+        report = _update_report(task, base)
         upload_results(base, scenario.run.output_dir, fresh=fresh)
         return RunResults(base, tuple(folders), report, reused)
+
+
+def _update_report(task: TaskType, base: Path) -> Path:
+    """Write the report, unless neither the code nor any file of the run has changed since."""
+    stamp = base / ".report"
+    report = base / "report.html"
+
+    def current_state() -> str:
+        files = list_files([base, base.parent / report.name]).values()  # with the report's copy
+        stats = [(file.name, file.stat()) for file in files if file != stamp]
+        return digest([code_hash(), [(name, s.st_size, s.st_mtime_ns) for name, s in stats]])
+
+    if not stamp.is_file() or read_text_or_none(stamp) != current_state():
+        report = task.write_report(base)
+        write_text(stamp, current_state())
+    return report
 
 
 def pending_seeds(scenario: Scenario) -> list[int]:

@@ -33,7 +33,7 @@ def convert(recipe: Recipe, files: Files, folder: Path) -> None:
             x, y = (gzip.decompress(p.read_bytes()) for f, p in files.items() if f.split == split)
             images = np.frombuffer(x, np.uint8, offset=16).reshape(-1, 28, 28)
             labels = np.array(recipe.labels)[np.frombuffer(y, np.uint8, offset=8)]
-            write_arrays(folder / f"{split}.npz", {"x": images, "y": labels})
+            write_arrays(folder / f"{split}.npz", {"x": images, "y": labels}, compress=True)
     else:
         frame = _split(recipe, _clean(recipe, _READERS[recipe.format](recipe, files)))
         for split, rows in frame.groupby(frame.pop("split")):

@@ -6,8 +6,6 @@ import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import pooch
-
 from fedkd._utils.files import can_write, file_lock, hash_file, write_text
 from fedkd._utils.progress import announce, is_interactive
 from fedkd.data.catalog import recipes
@@ -48,6 +46,8 @@ def fetch_dataset(name: str) -> Path:
 
 def _download(recipe: recipes.Recipe, folder: Path) -> dict[recipes.RemoteFile, Path]:
     """Download the files that are missing from ``folder`` or have the wrong checksum."""
+    import pooch  # noqa: PLC0415  # slow to import
+
     paths = {file: folder / file.path.replace("/", "-") for file in recipe.files}
     urls = {file: (file.base_url or recipe.base_url) + file.path for file in recipe.files}
     missing = [f for f, path in paths.items() if not path.is_file() or hash_file(path) != f.sha256]

@@ -29,7 +29,11 @@ from fedkd.models.base import (
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.hf.hub import model_files
-from fedkd.models.hf.sentence_encoder import SentenceEncoder, load_sentence_encoder
+from fedkd.models.hf.sentence_encoder import (
+    SentenceEncoder,
+    load_sentence_encoder,
+    open_sentence_encoder,
+)
 from fedkd.models.hf.tokenization import token_export_spec
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 
@@ -83,7 +87,7 @@ class EncoderModel(TrainableModel):
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""
-        load_sentence_encoder(self.name, self.max_length)
+        open_sentence_encoder(self.name, self.max_length)
 
     def build(
         self,
@@ -106,7 +110,8 @@ class EncoderModel(TrainableModel):
         Raises:
             ModelError: If the encoder cannot be loaded.
         """
-        encoder = load_sentence_encoder(self.name, self.max_length)
+        load = open_sentence_encoder if cache_dir else load_sentence_encoder
+        encoder = load(self.name, self.max_length)
         encoder = encoder.with_precision(self.dtype)
         pairs = isinstance(fit_inputs, TextPairs)
         dim = encoder.embedding_dim * (4 if pairs else 1)
@@ -127,7 +132,10 @@ class EncoderModel(TrainableModel):
         if is_copy := metadata.values.get("encoder") == MODULES_DIR:
             # A warm start saves this name.
             name = call_on_driver(str, folder.resolve() / MODULES_DIR)
-        encoder = load_sentence_encoder(name, metadata.get_int("max_length"))
+        # The caller may delete the folder, so an encoder inside it is loaded at once.
+        is_shared = cache_dir is not None and not (is_copy or bundled.is_dir())
+        load = open_sentence_encoder if is_shared else load_sentence_encoder
+        encoder = load(name, metadata.get_int("max_length"))
         encoder = encoder.with_precision(metadata.values.get("dtype"))
         if not is_copy and encoder.fingerprint != metadata.values.get("encoder_fingerprint"):
             raise ModelError(

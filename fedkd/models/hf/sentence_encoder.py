@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,15 @@ from fedkd._utils.runtime import current_runtime, default_device
 from fedkd.models.base import Precision
 from fedkd.models.determinism import fork_rng
 from fedkd.models.hf import loading
-from fedkd.models.hf.hub import find_base_model, model_files, resolve_model_dir
+from fedkd.models.hf.encoder_info import (
+    SOURCES,
+    EncoderInfo,
+    TokenizerInfo,
+    info_file,
+    read_info,
+    write_info,
+)
+from fedkd.models.hf.hub import find_base_model, model_files, model_load_error, resolve_model_dir
 from fedkd.models.hf.tokenization import static_tokenizer
 from fedkd.models.inputs import eval_batches
 from fedkd.models.runtime import use_hardware
@@ -33,7 +41,6 @@ EVAL_BATCH_SIZE = 64
 BATCH_TOKENS = {"cpu": 256, "cuda": 1024, "mps": 1024}
 MAX_LABEL_TOKENS = 128
 MODEL2VEC = "model2vec"
-_SOURCES = ("models/hf/sentence_encoder.py", "models/hf/loading.py", "models/hf/tokenization.py")
 
 
 @dataclass(frozen=True)
@@ -42,24 +49,54 @@ class SentenceEncoder:
 
     Attributes:
         name: Hugging Face Hub ID or local directory.
-        max_tokens: Length to which texts are truncated.
-        fingerprint: Hash of the weights, tokenizer and settings.
-        network: The ``SentenceTransformer``, without its final normalization.
+        info: Its properties, which are known without loading it.
+        loaded: The network and its tokenizer, or None to load them on first use.
         precision: Floating-point precision; None means float32.
     """
 
     name: str
-    tokenizer: Any
-    max_tokens: int
-    fingerprint: str
-    network: Any
-    embedding_dim: int
+    info: EncoderInfo
+    loaded: tuple[Any, Any] | None = None
     precision: Precision | None = None
+
+    @property
+    def fingerprint(self) -> str:
+        """Hash of the weights, tokenizer, settings and precision."""
+        return "-".join(filter(None, (self.info.fingerprint, self.precision)))
+
+    @property
+    def max_tokens(self) -> int:
+        """Length to which texts are truncated."""
+        return self.info.max_tokens
+
+    @property
+    def embedding_dim(self) -> int:
+        """Size of one embedding."""
+        return self.info.embedding_dim
 
     @property
     def is_static(self) -> bool:
         """Whether the model averages static token embeddings instead of running a transformer."""
-        return not hasattr(self.network[0], "auto_model")
+        return self.info.is_static
+
+    @property
+    def network(self) -> Any:
+        """The ``SentenceTransformer``, without its final normalization."""
+        return self._parts[0]
+
+    @property
+    def tokenizer(self) -> Any:
+        """The network's Transformers tokenizer."""
+        return self._parts[1]
+
+    @cached_property
+    def _parts(self) -> tuple[Any, Any]:
+        if self.loaded is not None:
+            return self.loaded
+        encoder = load_sentence_encoder(self.name, self.max_tokens)
+        if encoder.info.fingerprint != self.info.fingerprint:
+            raise model_load_error(self.name, "it has changed during the run", code="changed")
+        return encoder.network, encoder.tokenizer
 
     @property
     def prompt(self) -> str:
@@ -79,7 +116,7 @@ class SentenceEncoder:
         """Return an encoder that runs in the given floating-point precision."""
         if precision in (None, "float32"):
             return self
-        return replace(self, precision=precision, fingerprint=f"{self.fingerprint}-{precision}")
+        return replace(self, precision=precision)
 
     def encode(self, texts: Sequence[str], cache_dir: Path | None = None) -> Float32Array:
         """Return float32 embeddings, shape (num_texts, embedding_dim).
@@ -94,7 +131,7 @@ class SentenceEncoder:
         threads = current_runtime().numerics.threads  # like the device, they affect rounding
         key = hashlib.sha256(f"{self.fingerprint} {self._device} {threads}".encode()).hexdigest()
         return cached_embeddings(
-            cache_dir, key, texts, self.embedding_dim, self.embed_batch_invariant, sources=_SOURCES
+            cache_dir, key, texts, self.embedding_dim, self.embed_batch_invariant, sources=SOURCES
         )
 
     def embed_batch_invariant(self, texts: Sequence[str]) -> Float32Array:
@@ -170,13 +207,28 @@ def load_sentence_encoder(name: str, max_tokens: int | None = None) -> SentenceE
     return _load_encoder(name, max_tokens, tuple(map(modification_stamp, model_files(name))))
 
 
+def open_sentence_encoder(name: str, max_tokens: int | None = None) -> SentenceEncoder:
+    """Like :func:`load_sentence_encoder`, but load a known encoder only when a text is not cached.
+
+    An encoder is known if the same files have been loaded before. They must stay in place.
+    """
+    file = info_file(name, max_tokens)
+    if file and (info := read_info(file)):
+        return SentenceEncoder(name, info)
+    encoder = load_sentence_encoder(name, max_tokens)
+    if file:
+        write_info(file, encoder.info)
+    return encoder
+
+
 @lru_cache(maxsize=2)
 def _load_encoder(name: str, max_tokens: int | None, version: object) -> SentenceEncoder:
     folder = resolve_model_dir(name)
     with loading.quiet_transformers(), fork_rng(0), loading.wrap_load_errors(name, "encoder"):
         network = _load_network(folder, name)
         first = network[0]
-        if hasattr(first, "auto_model"):
+        is_static = not hasattr(first, "auto_model")
+        if not is_static:
             # sentence-transformers discards the report of missing weights.
             kind = type(first.model).__name__
             config = first.config
@@ -196,10 +248,12 @@ def _load_encoder(name: str, max_tokens: int | None, version: object) -> Sentenc
             own = first.tokenizer.truncation
             limit = max_tokens or (own["max_length"] if own else loading.NO_TOKEN_LIMIT)
             first.tokenizer.enable_truncation(limit)
-        encoder = SentenceEncoder(name, tokenizer, limit, "", network, 0)
+        info = EncoderInfo("", limit, 0, is_static, TokenizerInfo.of(tokenizer))
+        encoder = SentenceEncoder(name, info, (network, tokenizer))
         features = network.eval().requires_grad_(False)(encoder.preprocess(["a"]))
         dim = features["sentence_embedding"].shape[1]
-    return replace(encoder, fingerprint=_fingerprint(encoder), embedding_dim=dim)
+    info = replace(info, fingerprint=_fingerprint(encoder), embedding_dim=dim)
+    return replace(encoder, info=info)
 
 
 def _load_network(folder: Path, name: str) -> Any:
@@ -229,7 +283,7 @@ def _load_network(folder: Path, name: str) -> Any:
 
 def embed_texts(name: str, texts: Sequence[str], cache_dir: Path | None = None) -> Float64Array:
     """Embed short texts such as class names in float64, shape (num_texts, embedding_dim)."""
-    return load_sentence_encoder(name, MAX_LABEL_TOKENS).encode(texts, cache_dir).astype(np.float64)
+    return open_sentence_encoder(name, MAX_LABEL_TOKENS).encode(texts, cache_dir).astype(np.float64)
 
 
 def _fingerprint(encoder: SentenceEncoder) -> str:

@@ -20,7 +20,7 @@ from fedkd._utils.cache.texts import cached_embeddings
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.models.coverage import measure_text_loss
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.hf.sentence_encoder import load_sentence_encoder
+from fedkd.models.hf.sentence_encoder import load_sentence_encoder, open_sentence_encoder
 from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa
 
 FINGERPRINT_KEY = "encoder_fingerprint"
@@ -68,7 +68,7 @@ def fit_text_encoder(name: str, public: Sequence[str]) -> TextEncoder:
     if dim is not None:
         return TextEncoder(name, fit_lsa(public, dim))
     try:
-        return TextEncoder(name, fingerprint=load_sentence_encoder(name).fingerprint)
+        return TextEncoder(name, fingerprint=open_sentence_encoder(name).fingerprint)
     except ModelError:
         # The embeddings may have been precomputed on a machine that has the encoder.
         return TextEncoder(name)
@@ -107,7 +107,7 @@ def embed_documents(
         raise ModelError("There are no documents to embed.", key="texts")
     dim = parse_lsa_dim(encoder)
     if dim is None:
-        return _l2_normalize(load_sentence_encoder(encoder).encode(texts, cache_dir))
+        return _l2_normalize(open_sentence_encoder(encoder).encode(texts, cache_dir))
     fit = texts if fit_inputs is None else fit_inputs
     lsa = cache(lambda: fit_text_encoder(encoder, fit))
     sources = (

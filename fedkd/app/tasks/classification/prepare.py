@@ -153,7 +153,8 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             mechanism = get_mechanism(scenario.privacy.for_client(index, names[index]))
             if mechanism.needs_linear_layers:
                 private[model] = mechanism.name
-    _check_models(models, inputs, num_classes, private)
+    cache_dir = shared_cache_dir(scenario.folder().parents[1])
+    _check_models(models, inputs, num_classes, private, cache_dir)
     if uses_prototypes(scenario.privacy):
         count_features(scenario, federation.transfer.inputs)
     for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
@@ -172,7 +173,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             client.train,
             label_set=label_sets.get(client.name),
             seed=teacher_seed(seed, client.name),
-            cache_dir=shared_cache_dir(scenario.folder().parents[1]),
+            cache_dir=cache_dir,
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
@@ -218,6 +219,7 @@ def _check_models(
     inputs: Inputs,
     num_classes: int,
     private: Mapping[TrainableModel, str],
+    cache_dir: Path | None,
 ) -> None:
     """Check each model's input type and files, and smoke-test it on the two longest samples.
 
@@ -225,13 +227,15 @@ def _check_models(
     mechanism that requires them to consist of linear layers.
     """
     longest = longest_samples(inputs)
+    # Cached embeddings show that an encoder works without loading it. A check creates no cache.
+    cache_dir = cache_dir if cache_dir and cache_dir.is_dir() else None
     for model, table in models.items():
         model.check_inputs(inputs, f"{table}.model")
         with rescope_error_key("model", table):
             model.check_files()
             if not model.needs_smoke_test and model not in private:
                 continue
-            is_dense = _smoke_test(model, longest, num_classes)
+            is_dense = _smoke_test(model, longest, num_classes, cache_dir)
         if model in private and not is_dense:
             raise ModelError(
                 f"The {private[model]!r} mechanism cannot train $key = $value.",
@@ -304,12 +308,16 @@ def _is_linear(model: TrainableModel) -> bool:
 _smoke_tests: dict[object, bool] = {}  # seeds and sweep trials share models and samples
 
 
-def _smoke_test(model: TrainableModel, inputs: Inputs, num_classes: int) -> bool:
+def _smoke_test(
+    model: TrainableModel, inputs: Inputs, num_classes: int, cache_dir: Path | None
+) -> bool:
     """Run the untrained model on ``inputs``; return whether it consists of linear layers."""
     key = (model, digest(inputs), num_classes)
     if key not in _smoke_tests:
         with model_errors(model):
-            classifier = model.build(num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs)
+            classifier = model.build(
+                num_classes, seed=0, public_inputs=inputs, fit_inputs=inputs, cache_dir=cache_dir
+            )
             trainer.predict_proba(classifier, inputs)
         _smoke_tests[key] = isinstance(classifier, DenseClassifier)
     return _smoke_tests[key]
