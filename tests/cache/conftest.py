@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.models.conftest import tiny_bert  # noqa: F401  # a fixture
+from tests.tiny_bert import write_tiny_bert
 
 
 @pytest.fixture(autouse=True)
@@ -12,3 +12,9 @@ def default_cache(
     """Cache in each test's own output directory."""
     monkeypatch.delenv("FEDKD_CACHE")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("user")))
+
+
+@pytest.fixture(scope="session")
+def tiny_bert(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Return the directory of a randomly initialized BERT."""
+    return write_tiny_bert(tmp_path_factory.mktemp("tiny-bert"), ["a lovely box", "zagq zbhq"])
