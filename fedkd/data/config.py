@@ -87,13 +87,21 @@ class ReaderConfig(BaseConfig):
     on_bad_cells: Literal["error", "repair"] | None = Field(
         None,
         description="Whether table cells that violate the schema raise an error, or are clipped "
-        "to their range or count as missing. The default is 'repair' with differential privacy.",
+        "to their range or count as missing, with a warning. The default is 'repair' with "
+        "differential privacy or `on_bad_rows = 'drop'`.",
     )
     context_turns: Annotated[int, Field(ge=0)] = Field(
         0, description="Number of previous dialogue turns appended to each text, most recent first."
     )
     dialogue_column: str = Field("dialogue_id", description="Name of the dialogue ID column.")
     turn_column: str = Field("utterance_id", description="Name of the dialogue turn number column.")
+
+    @property
+    def repairs_cells(self) -> bool:
+        """Whether table cells that violate the schema are repaired rather than refused."""
+        if self.on_bad_cells is None:
+            return self.on_bad_rows == "drop"
+        return self.on_bad_cells == "repair"
 
 
 class DataConfig(ReaderConfig):

@@ -17,6 +17,7 @@ from fedkd.data.class_names import (
     resolve_rename,
 )
 from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.readers.conforming import conform_sources, lenient_columns
 from fedkd.data.readers.sources import Source, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.records import encode_groups
@@ -80,9 +81,10 @@ def load_corpus(
     transfer_split = "train" if data.transfer.source else data.transfer.from_
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
     sources = [
-        read_source(resolved, columns, split_names, seed)
+        read_source(resolved, lenient_columns(columns), split_names, seed)
         for resolved in resolve_sources(data.source)
     ]
+    sources = conform_sources(sources, data)
     rename = resolve_rename(sources, labels_config.rename)
     renamed = [rename_classes(source, rename) for source in sources]
     all_names, is_alphabetical = merge_class_names(renamed)
@@ -147,12 +149,14 @@ def load_unlabeled(
     source: str | Sequence[str] | dict[str, str], data: DataConfig, spec: InputSpec | None = None
 ) -> tuple[Samples, tuple[str, ...]]:
     """Read the training split of ``source`` without labels, conforming to ``spec`` if given."""
+    contents = []
     parts = []
     warnings: list[str] = []
     for resolved in resolve_sources(source):
         text = "text" if resolved.has_default_columns else data.text_column
         columns = ColumnNames.of(data, text=text, label=None, group_required=not data.labeled)
-        content = read_source(resolved, columns, ("train",))
+        contents.append(read_source(resolved, lenient_columns(columns, spec), ("train",)))
+    for content in conform_sources(contents, data, spec):
         table = content.tables["train"]
         spec = spec or _input_spec(table.inputs, data)
         samples = Samples.of(spec.conform(table.inputs, table.origin), group=table.group)
@@ -196,7 +200,8 @@ def load_labeled(
     columns = ColumnNames.of(
         data, text=text, label=label, domain=domain, group_required=False, bins=labels_config.bins
     )
-    content = read_source(resolved, columns, ("train",))
+    content = read_source(resolved, lenient_columns(columns, spec), ("train",))
+    (content,) = conform_sources([content], data, spec)
     renamed = rename_classes(content, labels_config.rename)
     unknown = set(renamed.tables["train"].label or ()) - set(names)
     if unknown and labels_config.keep is None:

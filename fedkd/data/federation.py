@@ -18,6 +18,7 @@ from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.quality_checks import find_similar_names
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
 from fedkd.data.transfer import split_transfer_set
@@ -111,7 +112,8 @@ def split_federation(
         with rescope_error_key("data.source", key):
             sources += () if other is None else resolve_sources(other)
     files = tuple(source.file_stats() for source in sources)
-    environment = (str(Path.cwd()), files, current_session().partition)
+    schema = DataSchema.read(data.schema_) if data.schema_ else None
+    environment = (str(Path.cwd()), files, schema, current_session().partition)
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
     return _split(texts, seed, environment)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib import import_module
 from pathlib import Path
@@ -15,14 +16,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from fedkd._utils.files import write_secret
+from fedkd._utils.frames import is_dataframe, to_pandas
 from fedkd.data.partition import numbered_clients
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
 
 def is_frame(value: Any) -> bool:
-    """Return whether ``value`` is a pandas DataFrame or a Hugging Face Dataset."""
+    """Return whether ``value`` is a pandas, polars or Arrow table or a Hugging Face Dataset."""
     is_dataset = hasattr(value, "features") and hasattr(value, "num_rows")  # avoids a slow import
-    return is_dataset or isinstance(value, pd.DataFrame)
+    return is_dataset or is_dataframe(value)
 
 
 def client_frames(source: Any) -> dict[str, Any]:
@@ -71,9 +73,10 @@ class FrameWriter:
 
     def _to_parquet(self, frame: Any, key: str) -> bytes:
         if not is_frame(frame):
-            message = "$key must be a pandas DataFrame or a Hugging Face Dataset, not $value."
+            message = "$key must be a DataFrame, an Arrow table or a Dataset, not $value."
             raise ArgumentTypeError(message, key=key, value=type(frame).__name__)
-        if isinstance(frame, pd.DataFrame):
+        frame = to_pandas(frame)
+        if is_dataframe(frame):
             columns = list(frame.items())
             metadata = None
         else:
@@ -82,17 +85,27 @@ class FrameWriter:
             columns = list(zip(table.column_names, table.columns, strict=True))
             metadata = frame.features.arrow_schema.metadata  # has the names of a ClassLabel
         names = [str(name) for name, _ in columns]
-        try:
-            arrays = [
-                column
-                if self.columns is None or str(name) in self.columns
-                else pa.nulls(len(frame))
-                for name, column in columns
-            ]
-            table = pa.table(arrays, names=names, metadata=metadata)
-        except pa.ArrowException as error:
-            message = f"Each column of $key must have a single type: {error}."
-            raise ArgumentError(message, key=key) from error
+        arrays = [
+            _to_arrow(column, name, key)
+            if self.columns is None or name in self.columns
+            else pa.nulls(len(frame))
+            for name, (_, column) in zip(names, columns, strict=True)
+        ]
+        table = pa.table(arrays, names=names, metadata=metadata)
         buffer = pa.BufferOutputStream()
         pq.write_table(table.combine_chunks(), buffer)
         return bytes(buffer.getvalue())
+
+
+def _to_arrow(column: Any, name: str, key: str) -> Any:
+    """Convert a column. Intervals, periods and mixed types become text, as in a CSV file."""
+    if not isinstance(column, pd.Series):
+        return column
+    dtype = getattr(getattr(column.dtype, "categories", column), "dtype", None)
+    if not isinstance(dtype, pd.IntervalDtype | pd.PeriodDtype):
+        with suppress(pa.ArrowException):
+            return pa.array(column)
+    if not all(pd.api.types.is_scalar(cell) for cell in column):
+        message = "The column $value of $key mixes types that cannot be saved together."
+        raise ArgumentError(message, key=key, value=name, hint="Convert it or drop it.")
+    return pa.array([None if pd.isna(cell) else str(cell) for cell in column], pa.string())

@@ -9,7 +9,7 @@ import tomli_w
 from sklearn.compose import make_column_transformer
 from sklearn.ensemble import HistGradientBoostingClassifier
 from sklearn.linear_model import LogisticRegression
-from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from sklearn.preprocessing import OneHotEncoder, RobustScaler
 from sklearn.svm import SVC
 
 import fedkd
@@ -98,7 +98,8 @@ def test_keys_do_not_depend_on_format_or_column_order():
 def test_mlp_features_equal_a_scikit_learn_pipeline_fitted_on_public_rows():
     public, private = customers(40), customers(20, 1).replace("basic", "secret")
     one_hot = OneHotEncoder(handle_unknown="ignore")
-    oracle = make_column_transformer((StandardScaler(), ["income", "age"]), (one_hot, ["plan"]))
+    scaler = RobustScaler(unit_variance=True)
+    oracle = make_column_transformer((scaler, ["income", "age"]), (one_hot, ["plan"]))
     z = oracle.fit(public).transform(private)
     expected = np.c_[np.arcsinh(np.nan_to_num(z[:, :2])), private.age.isna(), z[:, 2:]]
     model = MLP().build(2, seed=0, public_inputs=rows(public), fit_inputs=rows(private))
@@ -106,11 +107,14 @@ def test_mlp_features_equal_a_scikit_learn_pipeline_fitted_on_public_rows():
     np.testing.assert_allclose(actual @ actual.T, expected @ expected.T, atol=1e-5)  # in any order
 
 
-@pytest.mark.parametrize("columns", [["income"], ["plan"], [*FEATURES, "empty", "constant"]])
+@pytest.mark.parametrize(
+    "columns", [["income"], ["plan"], [*FEATURES, "empty", "constant", "code"]]
+)
 def test_onnx_preprocessing_equals_transform(columns):
     from onnxruntime import InferenceSession
 
-    encoder = TableEncoder.fit(rows(customers(30).assign(empty=None, constant=0.1), columns))
+    frame = customers(30).assign(empty=None, constant=0.1, code=[3, 6, 7] * 10)
+    encoder = TableEncoder.fit(rows(frame, columns))
     session, probe = InferenceSession(encoder.to_onnx().SerializeToString()), encoder.probe_rows()
     probe.numbers[0] = 1e300
     (actual,) = session.run(None, {i.name: getattr(probe, i.name) for i in session.get_inputs()})
@@ -148,14 +152,17 @@ def test_unsuitable_settings_are_refused_when_planning(scenario, overrides, key)
 
 
 @pytest.mark.parametrize(
-    "damage",
-    [lambda f: f.drop(columns="age"), lambda f: f.assign(age="old"), lambda f: f.assign(age2=1)],
+    ("damage", "key"),
+    [
+        (lambda f: f.drop(columns=["age", "plan"]), "data.input_columns"),
+        (lambda f: f.assign(age="old"), "data.schema"),
+    ],
 )
-def test_client_file_with_other_columns_is_named(scenario, tmp_path, damage):
+def test_client_file_with_other_columns_is_named(scenario, tmp_path, damage, key):
     files = [str(tmp_path / name) for name in ("a.parquet", "b.csv")]
     customers(99).to_parquet(files[0])
     damage(customers(99, 1)).to_csv(files[1])
-    with raises(DataError, key="data.input_columns", mentions=["b.csv", "'age"]):
+    with raises(DataError, key=key, mentions=["b.csv", "age"]):
         fedkd.plan(scenario, {"data.source": files})
 
 
@@ -227,8 +234,8 @@ def test_deployed_clients_match_columns_by_name(scenario, tmp_path):
         client, settings = tmp_path / "clients" / name, {"name": name, "server": "localhost:8443"}
         settings |= {"data": data, "teacher": scenario["teacher"]}
         (client / "client.toml").write_text(tomli_w.dumps(settings))
-        customers(100, seed).drop(columns="age").to_csv(client / "data.csv")
-        with raises(DataError, key="data.input_columns", value="age"):
+        customers(100, seed).drop(columns=["plan", "age"]).to_csv(client / "data.csv")
+        with raises(DataError, key="data.input_columns", value="plan"):
             approve(client, job)
         customers(100, seed).iloc[:, ::-1].to_csv(client / "data.csv")
     assert accuracy(fedkd.load_student(run_job(tmp_path, job).student("cross-entropy"))) > 0.95

@@ -76,7 +76,7 @@ def test_one_table_row_changes_neither_approval_nor_the_other_rows(tmp_path, cel
         seen.append((keys[:9], plan.private.inputs.numbers[:9]))
     np.testing.assert_equal(*seen)
     assert seen[0][1][:, 0].tolist() == list(range(9))
-    assert "invalid_numbers" in [getattr(note, "code", "") for note in plan.notes]
+    assert "schema_invalid" in [getattr(note, "code", "") for note in plan.notes]
     (client / "policy.toml").write_text("")
     with raises(DataError, value="b"):
         JobPlan(client, job)

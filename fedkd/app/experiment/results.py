@@ -115,6 +115,7 @@ def predict_arguments(
     names = spec.columns or kind.default_columns(["x"])
     inputs = () if kind is Texts else spec.columns
     columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
+    columns = replace(columns, infer_types=not spec.has_declared_types)
     for is_file, consecutive in groupby(arguments, _is_data_file):
         group = list(consecutive)
         if is_file:

@@ -50,6 +50,7 @@ class ColumnNames:
         turn: Name of the turn number column, read only if ``context`` is positive.
         input_type: Name of the input type, or None for the reader's choice.
         inputs: Names of the input columns. By default, ``text`` or the input type's choice.
+        inputs_required: Whether a file must have all of ``inputs``, rather than one of them.
         ignored: Columns that are never inputs by default, such as labels that are not read.
         infer_types: Whether to infer a table's column types, which lets one row affect the others.
         group: Name of the group column, or None to skip it.
@@ -68,6 +69,7 @@ class ColumnNames:
     turn: str = "utterance_id"
     input_type: str | None = None
     inputs: Sequence[str] = ()
+    inputs_required: bool = True
     ignored: Sequence[str | None] = ()
     infer_types: bool = True
     group: str | None = None
@@ -87,6 +89,7 @@ class ColumnNames:
             turn=data.turn_column,
             input_type=data.input_type,
             inputs=data.input_columns,
+            infer_types=data.schema_ is None,
             ignored=(data.label_column, getattr(data, "domain_column", None)),
             group=data.group_column,
         )
@@ -155,6 +158,8 @@ class ColumnNames:
             free = [n for n in names if n not in taken and not _PANDAS_INDEX.fullmatch(n)]
             default = get_input_type(self.input_type or "text").default_columns
             inputs = self.inputs or (names and (default(free) or ["an input column"]))
+            if not self.inputs_required and set(inputs) & set(names):
+                inputs = [name for name in inputs if name in names]
             columns = {INPUT_ROLE + name: name for name in inputs}
         columns |= {"label": self.label, "domain": self.domain, "group": self.group}
         if self.context:

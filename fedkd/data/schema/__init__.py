@@ -14,6 +14,7 @@ Example:
 
 from fedkd.data.schema.draft import draft_column, draft_schema
 from fedkd.data.schema.model import Column, Constraints, DataSchema, ImageSchema
+from fedkd.data.schema.sampling import sample_column
 from fedkd.data.schema.validation import Finding, apply_schema, report_findings
 
 __all__ = [
@@ -26,4 +27,5 @@ __all__ = [
     "draft_column",
     "draft_schema",
     "report_findings",
+    "sample_column",
 ]

@@ -134,6 +134,17 @@ def find_missing_codes(numbers: Float64Array) -> list[str]:
     return codes
 
 
+def integer_codes(numbers: Float64Array) -> list[float]:
+    """Return a column's values if they are three to eight frequent integers, and else nothing.
+
+    Args:
+        numbers: One column, shape (num_rows,). Values that are not finite are ignored.
+    """
+    values, counts = np.unique(numbers[np.isfinite(numbers)], return_counts=True)
+    is_few = 3 <= len(values) <= MAX_INTEGER_CODES and counts.min() >= MIN_COUNT
+    return values.tolist() if is_few and (values % 1 == 0).all() else []
+
+
 def is_free_text(cells: Iterable[str]) -> bool:
     """Return whether cells are mostly distinct and have several words each."""
     texts = [text for text in cells if category_name(text.strip())]
@@ -225,9 +236,8 @@ def _describe_numbers(values: Float64Array, name: str) -> dict[str, Any]:
     update: dict[str, Any] = {"type": "integer" if is_integer else "number"}
     distinct, counts = np.unique(values, return_counts=True)
     if is_integer and len(distinct) > 2:
-        is_few = len(distinct) <= MAX_INTEGER_CODES and counts.min() >= MIN_COUNT
         is_named = _CODE_NAME.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
-        if is_few or is_named:
+        if is_named or integer_codes(values):
             codes = dict(zip(map(number_name, distinct.tolist()), counts.tolist(), strict=True))
             return update | _describe_categories(codes, integers=True)
     low, high = _round_outward(distinct[0], distinct[-1], is_integer=is_integer)

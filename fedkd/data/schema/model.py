@@ -247,6 +247,11 @@ class DataSchema(_Descriptor):
     def __getitem__(self, name: str) -> Column:
         return {column.name: column for column in self.fields}[name]
 
+    def missing_codes(self, column: Column) -> set[str]:
+        """Return the cells besides "" that mean "missing" in one of the columns."""
+        own = column.missing_values
+        return set(self.missing_values if own is None else own) - {""}
+
     def select(self, names: Iterable[str]) -> Self:
         """Keep the given columns, in that order, or raise ``DataError`` for an undeclared one."""
         columns = {column.name: column for column in self.fields}

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray
+from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.frames import to_columns
 from fedkd.data.schema.cells import (
     category_name,
@@ -116,8 +116,7 @@ def apply_schema(
     findings = [Finding(name, "extra", num_rows) for name in cells if name not in names]
     arrays = {}
     for column in schema.fields:
-        own = column.missing_values
-        codes = schema.missing_values if own is None else own
+        codes = schema.missing_codes(column)
         is_absent = column.name not in cells
         values = [""] * num_rows if is_absent else cells[column.name]
         findings += [Finding(column.name, "absent", num_rows)] if is_absent else []
@@ -180,11 +179,11 @@ def _read_notation(column: Column, text: str) -> float | None:
 
 
 def _read_column(
-    column: Column, cells: Any, codes: Sequence[str], *, repair: bool
+    column: Column, cells: Any, codes: set[str], *, repair: bool
 ) -> tuple[AnyArray, list[Finding]]:
     """Parse one column, and collect the rows of each kind of finding."""
     read = _read_numbers if column.is_numeric else _read_strings
-    values, masks = read(column, cells, set(codes) - {""}, repair=repair)
+    values, masks = read(column, cells, codes, repair=repair)
     if column.constraints.required:
         is_missing = np.isnan(values) if column.is_numeric else values == ""
         masks["required"] = is_missing & ~masks.get("invalid", masks.get("unknown_category", False))
@@ -205,9 +204,10 @@ def _read_numbers(
         values = cells.astype(np.float64)
         is_code = np.zeros(len(values), bool)
     else:
-        parsed = _map_distinct(lambda cell: read_number(column, cell), cells)
-        values = np.array([math.inf if value is None else value for value in parsed], np.float64)
-        is_code = np.array([bool(codes) and str(cell).strip() in codes for cell in cells], bool)
+        distinct, inverse = _factorize(cells)
+        parsed = (read_number(column, cell) for cell in distinct)
+        values = np.array([math.inf if x is None else x for x in parsed], np.float64)[inverse]
+        is_code = np.array([str(cell).strip() in codes for cell in distinct], bool)[inverse]
     numeric_codes = (read_number(column, code) for code in codes)
     is_code |= np.isin(values, [code for code in numeric_codes if code is not None])
     is_invalid = np.isinf(values) & ~is_code
@@ -239,29 +239,27 @@ def _read_strings(
         name = category_name(text)
         return None if name in code_names else spellings.get(name, name)
 
-    names = _map_distinct(read, cells)
-    values = np.array([name or "" for name in names], object)
+    distinct, inverse = _factorize(cells)
+    names = list(map(read, distinct))
+    values = np.array([name or "" for name in names], object)[inverse]
     masks: dict[FindingKind, AnyArray] = {
-        "missing_code": np.array([name is None for name in names], bool)
+        "missing_code": np.array([name is None for name in names], bool)[inverse]
     }
     if column.levels is not None and column.kind == "category":
-        is_unknown = np.array([bool(name) and name not in levels for name in names], bool)
+        is_unknown = np.array([bool(name) and name not in levels for name in names], bool)[inverse]
         masks["unknown_category" if column.is_closed else "other_category"] = is_unknown
         if repair and column.is_closed:
             values[is_unknown] = ""
     return values, masks
 
 
-def _map_distinct(read: Callable[[object], Any], cells: Iterable[object]) -> list[Any]:
-    """Apply ``read`` to each cell, but only once to equal ones."""
-    results: dict[tuple[type, str], Any] = {}
-    values = []
-    for cell in cells:
-        key = type(cell), str(cell)
-        if key not in results:
-            results[key] = read(cell)
-        values.append(results[key])
-    return values
+def _factorize(cells: Iterable[object]) -> tuple[list[object], Int64Array]:
+    """Return the distinct cells and each cell's index among them, to parse equal ones once."""
+    cells = list(cells)
+    keys = [cell if type(cell) is str else (type(cell), str(cell)) for cell in cells]
+    distinct = dict(zip(keys, cells, strict=True))
+    positions = {key: index for index, key in enumerate(distinct)}
+    return list(distinct.values()), np.array([positions[key] for key in keys], np.int64)
 
 
 def _expected(column: Column, kind: FindingKind) -> str:

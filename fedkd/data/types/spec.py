@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import read_json, write_json
+from fedkd._utils.frames import to_pandas
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.data.types.text import TextPairs, Texts
@@ -40,6 +41,17 @@ class InputSpec:
         """Write the specification to a student's directory."""
         write_json(folder / SPEC_FILE, asdict(self))
 
+    @property
+    def schema_origin(self) -> str:
+        """The ``origin`` of a table's data schema: "declared", "drafted" or "inferred"."""
+        descriptor = self.schema.get("data_schema", {"origin": "inferred"})
+        return str(descriptor.get("origin", "declared"))
+
+    @property
+    def has_declared_types(self) -> bool:
+        """Whether a table's types come from ``data.schema``, so that readers must not guess."""
+        return self.schema_origin != "inferred"
+
     def conform(self, inputs: Inputs, origin: str) -> Inputs:
         """Convert inputs to the schema, or raise a :class:`DataError` that names ``origin``."""
         if inputs.name != self.input_type:
@@ -52,6 +64,7 @@ class InputSpec:
         if isinstance(data, Inputs):
             return self.conform(data, key)
         kind = get_input_type(self.input_type)
+        data = to_pandas(data)
         names = self.columns or kind.default_columns(column_names(data) or ())
         data = select_samples(data, names, key)
         # Unlike the cells of a file, a caller's texts are neither stripped nor converted.
@@ -60,7 +73,8 @@ class InputSpec:
             if len(inputs.schema.get("columns", ())) != len(names) or not names:
                 return self.conform(inputs, key)
             data = dict(zip(names, np.asarray(data, object).T, strict=True))  # by position
-        inputs = kind.from_columns(data, key, None)
+        options = {"infer": False} if self.has_declared_types else {}
+        inputs = kind.from_columns(data, key, None, **options)
         for index, reason in inputs.invalid_samples().items():
             raise ArgumentError(f"Sample $value of $key has {reason}.", key=key, value=index)
         return self.conform(inputs, key)
@@ -76,6 +90,11 @@ def column_names(data: Any) -> list[Any] | None:
 
 def select_samples(data: Any, columns: Sequence[str], key: str) -> Any:
     """Return a dict with a DataFrame's or Dataset's ``columns``, or else a list or an array."""
+    data = to_pandas(data)
+    if hasattr(data, "toarray"):
+        message = "$key is a sparse $value, but must be dense."
+        hint = "Convert it with `.toarray()`."
+        raise ArgumentTypeError(message, key=key, value=type(data).__name__, hint=hint)
     names = column_names(data)
     if names is not None:
         found = list(map(str, names))

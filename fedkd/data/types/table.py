@@ -7,33 +7,41 @@ import json
 import math
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd._utils.text import to_number
+from fedkd.data.schema import Column, DataSchema, Finding, apply_schema, sample_column
+from fedkd.data.schema.cells import number_name, parse_number
+from fedkd.data.schema.draft import (
+    MIN_PARSED_FRACTION,
+    MISSING_WORDS,
+    find_missing_codes,
+    infer_type,
+)
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.errors import ArgumentError, DataError
 
 SWAP_PROBABILITY = 0.25
-MIN_NUMERIC_FRACTION = 0.95  # of a column's distinct values; the others are then invalid
-_WORDS = {"true": 1.0, "false": 0.0} | dict.fromkeys(("?", ".", "n/a"), math.nan)
+DRAW_PROBABILITY = 0.75  # that an augmented cell of a constant column comes from the schema
 _DECIMAL_COMMA = re.compile(r"-?\d+,(\d\d?|\d{4,})")
 
 
 @dataclass(frozen=True, eq=False)
 class TableRows(Inputs):
-    """Rows of a table. A column is categorical unless it holds numbers or booleans.
+    """Rows of a table. A column is categorical unless it holds numbers, booleans or dates.
 
     Attributes:
         columns: All column names.
-        categorical: Names of the categorical columns, in the same order.
+        categorical: Names of the columns of categories or free text, in the same order.
         numbers: Numeric cells, NaN if missing, shape (num_samples, num_numeric).
         categories: Strings, "" if missing, shape (num_samples, num_categorical).
+        data_schema: The schema that the cells were read with, unless it says nothing but which
+            columns are categorical. It travels with the rows to clients and saved models.
+        raw_cells: The cells of each column as given, kept until a schema is applied.
 
     Example:
         >>> TableRows.from_columns({"age": ["31", ""], "job": ["nurse", "cook"]}, "a.csv", None)[1]
@@ -47,6 +55,8 @@ class TableRows(Inputs):
     categorical: tuple[str, ...]
     numbers: Float64Array
     categories: AnyArray
+    data_schema: DataSchema | None = None
+    raw_cells: Mapping[str, AnyArray] | None = field(default=None, repr=False)
 
     @classmethod
     def from_columns(
@@ -73,7 +83,8 @@ class TableRows(Inputs):
             except TypeError as error:
                 message = f"The column $value of {origin} has {error}. Omit it from $key."
                 raise DataError(message, key="data.input_columns", value=name) from error
-        return cls._from_arrays(arrays)
+        raw = {name: _to_array(cells) for name, cells in columns.items()}
+        return replace(cls.from_arrays(arrays), raw_cells=raw)
 
     @classmethod
     def from_python(cls, data: Any, origin: str) -> Self:
@@ -85,12 +96,21 @@ class TableRows(Inputs):
         return cls.from_columns({f"x{i}": cells for i, cells in enumerate(array.T)}, origin, None)
 
     @classmethod
-    def _from_arrays(cls, arrays: Mapping[str, AnyArray]) -> Self:
+    def from_arrays(cls, arrays: Mapping[str, AnyArray], schema: DataSchema | None = None) -> Self:
+        """Wrap parsed columns, such as the result of :func:`fedkd.data.schema.apply_schema`.
+
+        Args:
+            arrays: A float64 array or an object array of strings per column, shape (num_samples,).
+            schema: The schema of these columns, in the same order.
+        """
         strings = {name: array for name, array in arrays.items() if array.dtype == object}
         empty = np.empty((len(next(iter(arrays.values()))), 0))
         numbers = np.column_stack([empty, *(a for a in arrays.values() if a.dtype != object)])
         categories = np.column_stack([empty.astype(object), *strings.values()])
-        return cls(tuple(arrays), tuple(strings), numbers, categories)
+        is_inferred = schema is not None and schema.origin == "inferred"
+        if is_inferred and schema == _bare_schema(list(arrays), list(strings)):
+            schema = None
+        return cls(tuple(arrays), tuple(strings), numbers, categories, schema)
 
     def _arrays(self) -> dict[str, AnyArray]:
         numbers = iter(self.numbers.T)
@@ -110,39 +130,47 @@ class TableRows(Inputs):
 
     @property
     def schema(self) -> Schema:
-        """The column names, and which are categorical."""
-        return {"columns": list(self.columns), "categorical": list(self.categorical)}
+        """The column names, which of them are categorical, and any data schema."""
+        names = {"columns": list(self.columns), "categorical": list(self.categorical)}
+        return names | ({"data_schema": self.data_schema.to_dict()} if self.data_schema else {})
 
     def conform(self, schema: Schema, origin: str) -> Self:
-        """Give the columns the schema's order and types. Both must have the same names."""
-        if schema == self.schema:
-            return self
-        arrays = self._arrays()
-        key = "data.input_columns"
-        for name in schema["columns"]:
-            if name not in arrays:
-                raise DataError(f"{origin} lacks the input column $value.", key=key, value=name)
-            if name in self.categorical and name not in schema["categorical"]:
-                word = next((c for c in arrays[name] if _parse_number(c) is None), "")
-                message = f"The column $value must be numeric, but {origin} has {word!r} in it."
-                raise DataError(message, key=key, value=name, hint="Leave missing values empty.")
-            if name in schema["categorical"] and name not in self.categorical:
-                arrays[name] = np.array(list(map(_category, arrays[name].tolist())), object)
-        if extra := arrays.keys() - schema["columns"]:
-            message = f"{origin} has the input column $value, which the other data lacks."
-            hint = "List the shared columns in `data.input_columns`."
-            raise DataError(message, key=key, value=min(extra), hint=hint)
-        return self._from_arrays({name: arrays[name] for name in schema["columns"]})
+        """Give the columns the schema's order and types. Both must have the same names.
 
-    def with_numeric(self, names: Sequence[str]) -> tuple[Self, list[str]]:
-        """Make columns numeric, with NaN for invalid cells, and list the columns that had any."""
-        arrays = self._arrays()
-        invalid = []
-        for name in filter(set(names).__contains__, self.categorical):
-            cells = [math.inf if n is None else n for n in map(_parse_number, arrays[name])]
-            arrays[name] = np.where(np.isinf(cells), np.nan, cells)
-            invalid += [name] if np.isinf(cells).any() else []
-        return self._from_arrays(arrays), invalid
+        Values outside a declared range or list of categories are kept, as predictions need them.
+        """
+        if schema == self.schema:
+            return self if self.raw_cells is None else replace(self, raw_cells=None)
+        rows, findings = self.apply(to_data_schema(schema))
+        for finding in findings:
+            name = finding.column
+            if finding.kind == "absent":
+                message = f"{origin} lacks the input column $value."
+                hint = "If it is not recorded, add it as an empty column."
+            elif finding.kind == "extra":
+                message = f"{origin} has the input column $value, which the other data lacks."
+                hint = "List the shared columns in `data.input_columns`."
+            elif finding.kind == "invalid":
+                message = finding.describe(origin)
+                hint = "Correct them, or leave missing values empty."
+            else:
+                continue
+            raise DataError(message, key="data.input_columns", value=name, hint=hint)
+        return rows
+
+    def apply(self, schema: DataSchema, *, repair: bool = False) -> tuple[Self, list[Finding]]:
+        """Read these rows as a schema declares; see :func:`fedkd.data.schema.apply_schema`."""
+        cells: dict[str, Any] = self._arrays()
+        for column in schema.fields if self.raw_cells else ():
+            is_parsed = column.name not in self.categorical and _is_plain_number(column)
+            if column.name in cells and not is_parsed:
+                cells[column.name] = self.unparsed(column.name)
+        arrays, findings = apply_schema(schema, cells, repair=repair)
+        return self.from_arrays(arrays, schema), findings
+
+    def unparsed(self, name: str) -> Any:
+        """Return a column's cells as its file had them if they are known, shape (num_samples,)."""
+        return self._arrays()[name] if self.raw_cells is None else self.raw_cells[name]
 
     def invalid_samples(self) -> Mapping[int, str]:
         """Report rows with text or infinity in a numeric column."""
@@ -156,13 +184,15 @@ class TableRows(Inputs):
 
     def select(self, indices: Int64Array) -> Self:
         """Return the rows at ``indices``, shape (num_selected,)."""
-        return replace(self, numbers=self.numbers[indices], categories=self.categories[indices])
+        raw = self.raw_cells and {name: cells[indices] for name, cells in self.raw_cells.items()}
+        numbers, categories = self.numbers[indices], self.categories[indices]
+        return replace(self, numbers=numbers, categories=categories, raw_cells=raw)
 
     def concat(self, others: Sequence[Self]) -> Self:
         """Append the rows of other tables with the same schema."""
         numbers = np.concatenate([part.numbers for part in (self, *others)])
         categories = np.concatenate([part.categories for part in (self, *others)])
-        return replace(self, numbers=numbers, categories=categories)
+        return replace(self, numbers=numbers, categories=categories, raw_cells=None)
 
     def content_keys(self) -> Sequence[str]:
         """Hash each row, with a single bit pattern for zero and for NaN."""
@@ -171,63 +201,141 @@ class TableRows(Inputs):
         return [hashlib.sha256(a.tobytes() + ascii(b).encode()).hexdigest() for a, b in rows]
 
     def write(self, file: BinaryIO) -> None:
-        """Write the names and categories as a line of JSON, followed by the raw numbers."""
-        header = json.dumps([self.columns, self.categorical, self.categories.tolist()])
+        """Write the names, categories and any schema as a line of JSON, then the raw numbers."""
+        schemas = [self.data_schema.to_dict()] if self.data_schema else []
+        header = json.dumps([self.columns, self.categorical, self.categories.tolist(), *schemas])
         file.writelines([f"{header}\n".encode(), self.numbers.astype("<f8").tobytes()])
 
     @classmethod
     def from_buffer(cls, buffer: memoryview) -> Self:
         """Invert :meth:`write`, raising ``ValueError`` if the names or shapes are inconsistent."""
         header, _, data = bytes(buffer).partition(b"\n")
-        names, categorical, rows = json.loads(header)
+        names, categorical, rows, *descriptors = json.loads(header)
         columns = tuple(dict.fromkeys(map(str, names)))
         categorical = tuple(filter(set(categorical).__contains__, columns))
         numbers = np.frombuffer(data, "<f8").reshape(len(rows), len(columns) - len(categorical))
         cells = np.array([str(cell) for row in rows for cell in row], object)
-        return cls(columns, categorical, numbers, cells.reshape(len(rows), len(categorical)))
+        schema = DataSchema.model_validate(descriptors[0]) if descriptors else None
+        if schema and (schema.names, _string_columns(schema)) != (columns, categorical):
+            raise ValueError("the columns contradict their schema")
+        cells = cells.reshape(len(rows), len(categorical))
+        return cls(columns, categorical, numbers, cells, schema)
 
     def to_python(self) -> Any:
-        """Return a DataFrame with NaN for missing values."""
+        """Return a DataFrame with NaN for missing values, and typed dates and integer codes."""
         import pandas as pd  # noqa: PLC0415  # slow import
 
-        return pd.DataFrame(self._arrays()).replace("", np.nan)
+        frame = pd.DataFrame(self._arrays()).replace("", np.nan)
+        for column in self.data_schema.fields if self.data_schema else ():
+            if column.kind == "date":
+                seconds = (frame[column.name] * 86_400).round()
+                frame[column.name] = pd.to_datetime(seconds, unit="s")
+            elif column.kind == "category" and column.type != "string":
+                frame[column.name] = pd.to_numeric(frame[column.name], errors="coerce")
+        return frame
 
     def augment(self, count: int, rng: np.random.Generator) -> Self:
-        """Replace some cells of a row with those of another (cf. MUNGE, Bucila et al., 2006)."""
+        """Replace some cells of a row with those of another (cf. MUNGE, Bucila et al., 2006).
+
+        A column that is empty or constant is drawn from the schema's range or categories instead,
+        so that a student can still learn what the teachers know about it.
+        """
         first, second = rng.integers(len(self), size=(2, count))
         rows = np.where(rng.random((len(self.columns), count)) < SWAP_PROBABILITY, second, first)
-        return self._from_arrays({n: a[rows[i]] for i, (n, a) in enumerate(self._arrays().items())})
+        arrays = {name: cells[rows[i]] for i, (name, cells) in enumerate(self._arrays().items())}
+        constant = self.constant_columns() if self.data_schema else []
+        for column in self.data_schema.select(constant).fields if self.data_schema else ():
+            if (drawn := sample_column(column, count, rng)) is not None:
+                is_drawn = rng.random(count) < DRAW_PROBABILITY
+                arrays[column.name] = np.where(is_drawn, drawn, arrays[column.name])
+        return self.from_arrays(arrays, self.data_schema)
 
     def content_free(self, count: int, rng: np.random.Generator) -> Self:
         """Resample each column independently."""
-        return self._from_arrays({n: rng.choice(a, count) for n, a in self._arrays().items()})
+        arrays = {name: rng.choice(cells, count) for name, cells in self._arrays().items()}
+        return self.from_arrays(arrays, self.data_schema)
+
+    def constant_columns(self) -> list[str]:
+        """Return the names of the columns with at most one value that is not missing."""
+        return [name for name, cells in self._arrays().items() if len(set(_present(cells))) < 2]
+
+
+def to_data_schema(schema: Schema) -> DataSchema:
+    """Convert a :attr:`TableRows.schema`. Without a data schema, it has numbers and strings."""
+    if "data_schema" in schema:
+        return DataSchema.from_dict(schema["data_schema"])
+    return _bare_schema(schema["columns"], schema["categorical"])
+
+
+def infer_schema(tables: Sequence[TableRows]) -> DataSchema:
+    """Find the types, notations and missing-value codes of all the tables' columns.
+
+    Unlike a drafted schema, the result has no ranges, categories or words.
+    """
+    arrays = [table._arrays() for table in tables]
+    fields = []
+    for name in dict.fromkeys(name for table in tables for name in table.columns):
+        having = [i for i, table in enumerate(arrays) if name in table]
+        parts = [arrays[i][name] for i in having]
+        column = Column(name=name, type="number")
+        if any(part.dtype == object for part in parts):
+            inferred = infer_type(name, [cell for i in having for cell in tables[i].unparsed(name)])
+            first = next((part for part in parts if len(_present(part))), parts[0])
+            # Words where an earlier file has numbers are a mistake, not further categories.
+            column = inferred if inferred.is_numeric or first.dtype == object else column
+        elif codes := find_missing_codes(np.concatenate(parts)):
+            column = Column(name=name, type="number", missing_values=("", *codes))
+        fields.append(column)
+    return DataSchema(origin="inferred", fields=tuple(fields))
 
 
 def parse_column(cells: Any, *, infer: bool = True) -> AnyArray:
     """Convert cells to float64, with infinity for invalid ones, or else to category strings.
 
     Without ``infer``, no cell affects how another is read, so lists always become strings.
+
+    Raises:
+        TypeError: If ``infer`` is set and a cell has nested values.
     """
     if isinstance(cells, np.ndarray) and cells.ndim == 1 and cells.dtype.kind in "biuf":
         return cells.astype(np.float64)
-    if any(issubclass(kind, list | tuple | dict | np.ndarray) for kind in set(map(type, cells))):
+    kinds = set(map(type, cells)) if infer else ()
+    if any(issubclass(kind, list | tuple | dict | np.ndarray) for kind in kinds):
         raise TypeError("nested values")
     texts = [str(cell).strip() for cell in cells]
     distinct = set(texts)
     comma = "." if infer and any(map(_DECIMAL_COMMA.fullmatch, distinct)) else ","
-    parsed = {text: _parse_number(text.replace(",", comma)) for text in distinct}
+    parsed = {text: parse_number(text.replace(",", comma)) for text in distinct}
     numbers = {text: number for text, number in parsed.items() if number is not None}
-    if infer and len(numbers) >= MIN_NUMERIC_FRACTION * len(distinct):
+    is_numeric = infer and len(numbers) >= MIN_PARSED_FRACTION * len(distinct)
+    if is_numeric and not any(map(_is_notation, distinct - numbers.keys())):
         return np.array([numbers.get(text, math.inf) for text in texts], np.float64)
-    return np.array([_category(numbers[t]) if t in numbers else t for t in texts], object)
+    names = {text: number_name(number) for text, number in numbers.items()}
+    return np.array([names.get(text, text) for text in texts], object)
 
 
-def _parse_number(text: str) -> float | None:
-    with suppress(ValueError):  # Python's float would read the category "18_24" as 1824.
-        return None if "_" in text else to_number(text)
-    return _WORDS.get(text.lower())
+def _is_notation(text: str) -> bool:
+    """Whether text among numbers is for :func:`infer_schema` to read, as "unknown" or "1,200"."""
+    return text.lower() in MISSING_WORDS or parse_number(text.replace(",", "")) is not None
 
 
-def _category(number: float) -> str:
-    """Name a number in a categorical column, however a file spelled it."""
-    return "" if math.isnan(number) else repr(number).removesuffix(".0")
+def _present(cells: AnyArray) -> AnyArray:
+    return np.extract(cells != "" if cells.dtype == object else ~np.isnan(cells), cells)
+
+
+def _is_plain_number(column: Column) -> bool:
+    has_notation = not column.bare_number or column.group_char or column.decimal_char != "."
+    return column.kind == "number" and not (has_notation or column.type == "boolean")
+
+
+def _string_columns(schema: DataSchema) -> tuple[str, ...]:
+    return tuple(column.name for column in schema.fields if not column.is_numeric)
+
+
+def _bare_schema(names: Sequence[str], categorical: Sequence[str]) -> DataSchema:
+    fields = (Column(name=n, type="string" if n in categorical else "number") for n in names)
+    return DataSchema(origin="inferred", fields=tuple(fields))
+
+
+def _to_array(cells: Any) -> AnyArray:
+    return cells if isinstance(cells, np.ndarray) else np.fromiter(cells, object, len(cells))

@@ -19,6 +19,11 @@ _UNITS = {
     "document": "adding or removing one private document (released vocabulary only)",
 }
 
+DRAFTED_SCHEMA = (
+    "The schema was drafted from private files, so ε does not cover its ranges, categories and "
+    "words."
+)
+
 
 def describe_entry(entry: Mapping[str, Any]) -> str:
     """Describe the content and privacy cost of a ledger entry in one line."""

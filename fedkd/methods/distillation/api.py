@@ -20,6 +20,7 @@ from fedkd._utils.progress import disable_progress, track
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
+from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 from fedkd.methods import Method, needs_bias
@@ -32,7 +33,12 @@ from fedkd.methods.distillation.augmentation import (
     try_augment,
     unwrap,
 )
-from fedkd.methods.distillation.inputs import default_columns, read_inputs, read_typed
+from fedkd.methods.distillation.inputs import (
+    default_columns,
+    read_declared,
+    read_inputs,
+    read_typed,
+)
 from fedkd.methods.distillation.options import FollowUp, label_space, local_follow_up, parse_method
 from fedkd.methods.distillation.students import (
     ModuleClassifier,
@@ -108,6 +114,7 @@ def distill(
     plugins: Iterable[str | Path] = (),
     class_names: Sequence[Any] | None = None,
     input_column: str | Sequence[str] = "text",
+    schema: DataSchema | str | Path | None = None,
     sizes: Any = None,
     odds: Any = None,
     class_counts: Any = None,
@@ -144,6 +151,8 @@ def distill(
         class_names: Classes in the order of the student's outputs, ``cost`` and unnamed teacher
             columns. By default, they are inferred from the teachers if that is unambiguous.
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
+        schema: For a table and a built-in student, the data schema or its JSON file. It sets the
+            column types, the preprocessing and the default input columns.
         sizes: Training set sizes for weighting, shape (num_teachers,). Equal by default.
         odds: Each client's ``open_set_odds``, shape (num_samples, num_teachers).
         class_counts: Samples per class, shape (num_teachers, num_classes), to calibrate ``odds``.
@@ -186,7 +195,8 @@ def distill(
     _check_arguments(method, aggregation, {"cost": cost, "bias": bias, **follow_ups})
     teachers = by_teacher(teachers, "teachers")
     transfer, num_given = unwrap(transfer)
-    columns = default_columns(transfer, input_column)
+    schema = DataSchema.read(schema) if isinstance(schema, str | Path) else schema
+    columns = default_columns(transfer, input_column, schema)
     is_fixed = num_given or any(value is not None for value in (odds, *follow_ups.values()))
     added = _augment(transfer, num_augmented, teachers, columns, seed=seed, is_fixed=bool(is_fixed))
     transfer = added.samples
@@ -196,6 +206,8 @@ def distill(
         raise ArgumentError("$key must not be empty.", key="transfer")
     training = {"epochs": epochs, "learning_rate": learning_rate, "batch_size": batch_size}
     data = transfer if isinstance(transfer, Inputs) else inputs
+    if schema is not None:
+        data = read_declared(transfer, columns, schema, "transfer")
     config, samples, spec = parse_student(student, data, columns, **training)
     _check_device(device, config)
     if (

@@ -12,6 +12,7 @@ import pandas as pd
 import torch
 from sklearn.base import BaseEstimator
 
+from fedkd._utils.frames import to_pandas
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError
@@ -67,6 +68,7 @@ def augment(
         raise ArgumentError(message, key="num_augmented", value=num_augmented)
     if num_augmented == 0:
         return AugmentedSet(transfer, 0)
+    transfer = to_pandas(transfer)
     result = try_augment(transfer, num_augmented, default_columns(transfer, input_column), seed)
     if result is None:
         hint = "Use texts, table rows or PIL images."
@@ -78,7 +80,7 @@ def unwrap(transfer: Any) -> tuple[Any, int]:
     """Return all samples of a plain or augmented transfer set, and the number of augmented ones."""
     if isinstance(transfer, AugmentedSet):
         return transfer.samples, transfer.num_augmented
-    return transfer, 0
+    return to_pandas(transfer), 0
 
 
 def has_cheap_queries(teachers: Iterable[Any], columns: Sequence[str]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -9,11 +10,14 @@ import numpy as np
 from torch import Tensor
 
 from fedkd._utils.array_checks import as_array
+from fedkd.data.readers.conforming import describe_inferred_types
+from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.spec import InputSpec, as_rows, select_samples
+from fedkd.data.types.spec import InputSpec, as_rows, column_names, select_samples
+from fedkd.data.types.table import TableRows, infer_schema
 from fedkd.data.types.text import Texts, is_pair
-from fedkd.errors import ArgumentError
+from fedkd.errors import ArgumentError, DataError
 
 
 def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
@@ -45,16 +49,51 @@ def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSp
         return data, InputSpec.of(data, columns)
     samples = read_inputs(data, columns, key)
     inputs = to_inputs(samples, key)
-    if "columns" not in inputs.schema or columns == ["text"]:
-        return inputs, InputSpec.of(inputs, columns)
-    inputs = InputSpec(inputs.name, columns).read(samples, key)
-    return inputs, InputSpec(inputs.name, columns, inputs.schema)
+    if "columns" in inputs.schema and columns != ["text"]:
+        inputs = InputSpec(inputs.name, columns).read(samples, key)
+    if isinstance(inputs, TableRows):
+        inputs = _apply_schema(inputs, infer_schema([inputs]), key)
+    return inputs, InputSpec.of(inputs, columns)
 
 
-def default_columns(data: Any, column: str | Sequence[str]) -> list[str]:
-    """Resolve ``input_column``. A DataFrame of features, without "text", uses all its columns."""
+def read_declared(data: Any, columns: list[str], schema: DataSchema, key: str) -> TableRows:
+    """Read a DataFrame or Dataset as a schema declares, or raise ``ArgumentError``."""
+    if column_names(data) is None:
+        message = "$key must be a DataFrame or a Dataset, since `schema` refers to column names."
+        raise ArgumentError(message, key=key)
+    rows = TableRows.from_columns(select_samples(data, columns, key), key, None, infer=False)
+    return _apply_schema(rows, schema.select(columns), key)
+
+
+def _apply_schema(rows: TableRows, schema: DataSchema, key: str) -> TableRows:
+    """Apply a schema, and warn about every column that is not read literally."""
+    if rows.invalid_samples():
+        return rows
+    rows, findings = rows.apply(schema)
+    try:
+        notices = report_findings(findings, f"`{key}`", repaired=False)
+    except DataError as error:
+        for leaf in error.flatten():
+            leaf.hint = "Correct them, or declare them in `schema`."
+        raise ArgumentError.from_errors([error]) from None
+    for notice in (*describe_inferred_types(schema), *notices):
+        warnings.warn(notice, RuntimeWarning, stacklevel=2)
+    return rows
+
+
+def default_columns(
+    data: Any, column: str | Sequence[str], schema: DataSchema | None = None
+) -> list[str]:
+    """Resolve ``input_column``. A DataFrame of features, without "text", uses all its columns.
+
+    With a schema, the default is its fields that the data has, since it may describe the label too.
+    """
+    if schema is not None and _as_columns(column) == ["text"]:
+        present = set(map(str, column_names(data) or ()))
+        return [name for name in schema.names if name in present] or list(schema.names)
     is_default = _as_columns(column) == ["text"] and hasattr(data, "select_dtypes")
-    is_table = is_default and "text" not in data and data.select_dtypes("number").shape[1] > 1
+    types = ["number", "bool", "datetime", "datetimetz"]
+    is_table = is_default and "text" not in data and data.select_dtypes(types).shape[1] > 1
     return _as_columns(data.columns if is_table else column)
 
 

@@ -17,6 +17,7 @@ from fedkd._utils.files import write_json
 from fedkd._utils.registry import parse_config
 from fedkd.data.bins import Bins
 from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import TableRows
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
 from fedkd.methods.distillation.inputs import read_inputs, read_typed
 from fedkd.methods.training import min_epochs
@@ -189,6 +190,9 @@ def parse_student(
         raise ArgumentError("$key only applies to teachers.", key="student.num_subclasses")
     model = table.get("model")
     if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
+        if isinstance(data, TableRows) and data.data_schema:
+            message = "$key only applies to built-in students, since a module gets the raw cells."
+            raise ArgumentError(message, key="schema", hint="Use `student='mlp'`, or omit it.")
         inputs = read_inputs(data, columns, "transfer")
         module = parse_config(ModuleConfig, table, "student")
         if "patience" not in table:  # Batch normalization statistics take many steps to settle.

@@ -100,7 +100,7 @@ class SklearnTeacher(EstimatorModel):
         skops = import_module("skops.io")  # slow import
         trusted = filter(_TRUSTED_TYPES.fullmatch, skops.get_untrusted_types(file=folder / _FILE))
         estimator = skops.load(folder / _FILE, trusted=list(trusted))
-        encoder = TableEncoder(**metadata.values)
+        encoder = TableEncoder.load(metadata.values)
         return EstimatorClassifier(len(metadata.class_names), encoder, estimator)
 
 

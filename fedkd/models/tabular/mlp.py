@@ -46,19 +46,24 @@ class MLP(TrainableModel):
         Args:
             num_classes: Number of output logits.
             seed: Seed for weight initialization.
-            public_inputs: The transfer set. The preprocessing is fitted on these rows alone.
+            public_inputs: The transfer set. The preprocessing comes from its schema or its rows.
             **_: The other arguments of :meth:`TrainableModel.build`, which are not needed.
         """
         encoder = TableEncoder.fit(public_inputs)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             head = Head(encoder.dim, self.hidden_sizes, num_classes, layer_norm=False)
+        if head.hidden and encoder.data_schema and len(public_inputs):
+            # A student never trains the weights of a declared category or missing value indicator
+            # that no public row has. At zero, they add no noise to its predictions.
+            is_unseen = ~encoder.transform(public_inputs).any(axis=0)
+            next(head.parameters()).data[:, torch.from_numpy(is_unseen)] = 0
         return MLPClassifier(head, encoder)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> MLPClassifier:
         """Load a saved MLP with its preprocessing."""
         metadata = read_metadata(folder)
-        encoder = TableEncoder(**metadata.values)
+        encoder = TableEncoder.load(metadata.values)
         sizes = metadata.values["hidden_sizes"]
         head = Head(encoder.dim, sizes, len(metadata.class_names), layer_norm=False)
         head.load_state_dict(read_weights(folder))
@@ -81,6 +86,9 @@ class MLPClassifier(FeatureClassifier):
         lines = ["inputs = {}"]
         if rows.numeric:
             lines.append(f"# Columns, NaN if missing: {rows.numeric}")
+            fields = rows.data_schema.fields if rows.data_schema else ()
+            if dates := [column.name for column in fields if column.kind == "date"]:
+                lines.append(f"# Dates, in days since 1970-01-01: {dates}")
             lines.append(f'inputs["numbers"] = np.zeros((1, {len(rows.numeric)}))')
         if example := [known[0] for known in self.encoder.categories.values()]:
             lines.append(f'# Columns, "" if missing: {list(rows.categorical)}')

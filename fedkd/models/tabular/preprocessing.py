@@ -2,104 +2,175 @@
 
 from __future__ import annotations
 
+import math
+import re
 from typing import Any, Self
 
 import numpy as np
-from pydantic import BaseModel
+from pydantic import BaseModel, ValidationError
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
 from fedkd._utils.imports import import_optional
+from fedkd.data.schema import Column, DataSchema
+from fedkd.data.schema.cells import WORD_PATTERN
+from fedkd.data.schema.draft import MAX_CATEGORIES, frequent_words, integer_codes
+from fedkd.data.schema.validation import read_number
 from fedkd.data.types.spec import InputSpec
-from fedkd.data.types.table import TableRows
+from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.errors import ModelError
 
-MAX_CATEGORIES = 100  # per column
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
+MIN_WORD_COUNT = 3  # in distinct public texts
+# Widths in standard deviations of a normal distribution.
+_INTERQUARTILE_WIDTH = 1.3489795
+_TYPICAL_WIDTH = 3.29  # from the 5th to the 95th percentile
+_RANGE_WIDTH = 4.0
+_SKEWED_RANGE_WIDTH = 20.0  # Most values then fall where arcsinh is nearly linear.
 
 # These names must differ from those of PyTorch operators, such as "mean", in the merged graph.
 _NUMERIC_GRAPH = """
     centered = Sub(numbers, center)  scaled = Mul(centered, scale)
     clipped = Clip(scaled, low, high)
-    z = Cast<to = 1>(clipped)  squashed = Asinh(z)  is_missing = IsNaN(numbers)
+    z = Cast<to = 1>(clipped)  squashed = Asinh(z)
     imputed = Where(is_missing, zero, squashed)  flags = Cast<to = 1>(is_missing)
     indicators = Gather<axis = 1>(flags, incomplete)
-    numbers_features = Concat<axis = 1>(imputed, indicators)"""
+    coded = Gather<axis = 1>(numbers, code_columns)  is_code = Equal(coded, code_values)
+    code_flags = Cast<to = 1>(is_code)
+    numbers_features = Concat<axis = 1>(imputed, indicators, code_flags)"""
 _CATEGORICAL_GRAPH = """
     repeated = Gather<axis = 1>(categories, source)  matches = Equal(repeated, names)
     categories_features = Cast<to = 1>(matches)"""
 
 
 class TableEncoder(BaseModel, frozen=True):
-    """Standardization, mean imputation and one-hot encoding, with statistics saved as JSON.
+    """Robust scaling, imputation, one-hot encoding and bags of words, saved as JSON.
 
     Z-scores pass through arcsinh, so that outliers and nearly constant columns do not dominate.
 
     Attributes:
         columns: All column names.
-        mean: Mean of each numeric column.
-        scale: Its inverse standard deviation, or 0 if it is constant.
+        center: The value of each numeric column that becomes 0, and stands in for missing ones.
+        scale: Its inverse spread, or 0 if nothing is known about it.
         incomplete: Indices of the numeric columns that get a missing value indicator.
-        categories: The frequent values of each categorical column. Others are encoded as zeros.
+        codes: Pairs of a numeric column's index and a value that gets an indicator. Without a
+            schema, a few distinct integers may be a quantity or categories, so they count as both.
+        categories: The known values of each column of strings. Others are encoded as zeros.
+        words: The words whose presence is a feature, for each column of free text.
+        data_schema: The descriptor of the schema that rows are read with, if there is one.
+
+    Example:
+        >>> age = {"name": "age", "type": "integer", "constraints": {"minimum": 0, "maximum": 90}}
+        >>> encoder = TableEncoder.from_schema(DataSchema.from_dict({"fields": [age]}))
+        >>> encoder.transform({"age": [45, None]}).tolist()
+        [[0.0, 0.0], [0.0, 1.0]]
     """
 
     columns: list[str]
-    mean: list[float] = []
-    scale: list[float] = []
-    incomplete: list[int] = []
+    center: list[float]
+    scale: list[float]
+    incomplete: list[int]
+    codes: list[tuple[int, float]]
     categories: dict[str, list[str]]
+    words: dict[str, list[str]]
+    data_schema: dict[str, Any] | None
+
+    @classmethod
+    def from_schema(cls, schema: DataSchema) -> Self:
+        """Build the encoder without any rows. Columns need a range, categories or a vocabulary."""
+        arrays = {c.name: np.empty(0, float if c.is_numeric else object) for c in schema.fields}
+        return cls.fit(TableRows.from_arrays(arrays, schema))
 
     @classmethod
     def fit(cls, rows: TableRows) -> Self:
-        """Compute the statistics. The rows must be public, since every model saves them."""
-        from sklearn.preprocessing import StandardScaler  # noqa: PLC0415  # slow to import
+        """Use what the rows' schema declares, and their statistics only for what it leaves open.
 
-        state: dict[str, Any] = {"columns": rows.columns, "categories": {}}
+        The rows must be public, since every model saves the result.
+        """
+        schema = rows.data_schema or to_data_schema(rows.schema)
+        columns = {column.name: column for column in schema.fields}
+        state: dict[str, Any] = {"center": [], "scale": [], "incomplete": [], "codes": []}
+        for index, (name, values) in enumerate(zip(rows.numeric, rows.numbers.T, strict=True)):
+            column = columns[name]
+            center, spread = _declared_scaling(column) or _robust_scaling(values)
+            state["center"].append(center)
+            state["scale"].append(1 / spread if spread > 1e-300 else 0.0)
+            if schema.origin == "inferred":
+                can_be_missing = bool(column.missing_values) or not np.isfinite(values).all()
+                state["codes"] += [(index, code) for code in integer_codes(values)]
+            else:
+                can_be_missing = not column.constraints.required
+            state["incomplete"] += [index] if can_be_missing else []
+        categories = {}
+        words = {}
         for name, cells in zip(rows.categorical, rows.categories.T, strict=True):
-            values, counts = np.unique(cells, return_counts=True)
-            frequent = np.argsort(-counts, kind="stable")[:MAX_CATEGORIES]
-            state["categories"][name] = values[frequent].tolist()
-        if rows.numeric:
-            missing = ~np.isfinite(rows.numbers)
-            fill = np.where(missing.all(axis=0), 0, np.nan)
-            numbers = np.where(missing, fill, rows.numbers)
-            scaler = StandardScaler().fit(numbers)
-            varies = np.nanmax(numbers, axis=0) > np.nanmin(numbers, axis=0)
-            state |= {"mean": scaler.mean_.tolist(), "scale": (varies / scaler.scale_).tolist()}
-            state["incomplete"] = np.flatnonzero(missing.any(axis=0)).tolist()
-        return cls(**state)
+            categories[name] = _known_values(columns[name], cells)
+            if columns[name].kind == "text":
+                declared = columns[name].vocabulary
+                found = frequent_words(set(cells), MIN_WORD_COUNT) if declared is None else declared
+                words[name] = list(dict.fromkeys(word.lower() for word in found))
+        state |= {"categories": categories, "words": words}
+        return cls(columns=list(rows.columns), data_schema=rows.schema.get("data_schema"), **state)
+
+    @classmethod
+    def load(cls, values: Any) -> Self:
+        """Restore the encoder from a saved model's metadata, or raise :class:`ModelError`."""
+        try:
+            return cls.model_validate(values)
+        except ValidationError as error:
+            message = "The model's preprocessing is damaged or from another version of fedkd."
+            raise ModelError(message, code="bad_preprocessing", hint="Train it again.") from error
 
     @property
     def dim(self) -> int:
         """Number of output features."""
-        return len(self.mean) + len(self.incomplete) + sum(map(len, self.categories.values()))
+        lists = (*self.categories.values(), *self.words.values())
+        return len(self.center) + len(self.incomplete) + len(self.codes) + sum(map(len, lists))
 
     @property
     def spec(self) -> InputSpec:
         """The columns that :meth:`transform` reads."""
-        schema = {"columns": self.columns, "categorical": list(self.categories)}
+        schema: dict[str, Any] = {"columns": self.columns, "categorical": list(self.categories)}
+        if self.data_schema:
+            schema["data_schema"] = self.data_schema
         return InputSpec("table", self.columns, schema)
 
     def transform(self, samples: Any) -> Float32Array:
         """Encode table rows, a DataFrame or an array as features, shape (num_samples, dim)."""
-        from sklearn.preprocessing import OneHotEncoder  # noqa: PLC0415  # slow to import
+        from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
+        from sklearn.preprocessing import OneHotEncoder  # noqa: PLC0415
 
         rows: Any = self.spec.read(samples, "inputs")
-        z = ((rows.numbers - self.mean) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
+        if not len(rows):
+            return np.empty((0, self.dim), np.float32)
+        with np.errstate(over="ignore", invalid="ignore"):
+            z = ((rows.numbers - self.center) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
         parts = [np.arcsinh(np.nan_to_num(z)), np.isnan(z[:, self.incomplete])]
-        if self.categories and len(rows):
+        parts += [rows.numbers[:, [index]] == code for index, code in self.codes]
+        if self.categories:
             known = list(self.categories.values())
             encoder = OneHotEncoder(categories=known, handle_unknown="ignore", dtype=np.uint8)
             parts.append(encoder.fit_transform(rows.categories).toarray())
-        return np.hstack(parts, dtype=np.float32).reshape(len(rows), self.dim)
+        for name, texts in zip(rows.categorical, rows.categories.T, strict=True):
+            if words := self.words.get(name):
+                bag = CountVectorizer(vocabulary=words, token_pattern=WORD_PATTERN, binary=True)
+                parts.append(bag.transform(texts).toarray())
+        return np.hstack(parts, dtype=np.float32)
 
     def probe_rows(self, count: int = 64) -> TableRows:
         """Return random rows with missing values and unseen categories, to verify an export."""
         rng = np.random.default_rng(0)
         std = [1 / (scale or 1) for scale in self.scale]
-        numbers = rng.normal(self.mean, std, (count, len(std)))
+        numbers = rng.normal(self.center, std, (count, len(std)))
         numbers[rng.random(numbers.shape) < 0.1] = np.nan
-        cells = [rng.choice([*known, "", "unseen"], count) for known in self.categories.values()]
+        for row, (index, code) in enumerate(self.codes):
+            numbers[row % count, index] = code
+        cells = []
+        for name, known in self.categories.items():
+            texts = [f"See {word}, x{word}." for word in self.words.get(name, ())]
+            cells.append(rng.choice([*known, *texts, "", "unseen"], count))
         categories = np.array(cells, object).reshape(-1, count).T
-        return TableRows(tuple(self.columns), tuple(self.categories), numbers, categories)
+        schema = DataSchema.from_dict(self.data_schema) if self.data_schema else None
+        return TableRows(tuple(self.columns), tuple(self.categories), numbers, categories, schema)
 
     def to_onnx(self) -> Any:
         """Express :meth:`transform` as an ONNX model of ``numbers`` and ``categories``."""
@@ -108,21 +179,87 @@ class TableEncoder(BaseModel, frozen=True):
         inputs = {}
         body = ""
         constants: dict[str, Any] = {}
-        if self.mean:
-            inputs["numbers"] = f"double[rows, {len(self.mean)}]"
-            body = _NUMERIC_GRAPH
-            constants |= {"center": self.mean, "scale": self.scale, "zero": np.float32(0)}
+        if self.center:
+            inputs["numbers"] = f"double[rows, {len(self.center)}]"
+            body, constants = self._missing_graph()
+            body += _NUMERIC_GRAPH
+            constants |= {"center": self.center, "scale": self.scale, "zero": np.float32(0)}
             constants |= {"low": -MAX_Z_SCORE, "high": MAX_Z_SCORE}
             constants["incomplete"] = np.array(self.incomplete, np.int64)
+            constants["code_columns"] = np.array([index for index, _ in self.codes], np.int64)
+            constants["code_values"] = np.array([code for _, code in self.codes], np.float64)
         if known:
             inputs["categories"] = f"string[rows, {len(known)}]"
             body += _CATEGORICAL_GRAPH
             constants["source"] = [index for index, names in enumerate(known) for _ in names]
             constants["names"] = np.concatenate(known, dtype=object)
+        outputs = [f"{name}_features" for name in inputs]
+        patterns = []
+        for index, name in enumerate(self.categories):
+            if self.words.get(name):
+                body += f" text_{index} = Gather<axis = 1>(categories, text_index_{index})"
+                constants[f"text_index_{index}"] = [index]
+            for word in self.words.get(name, ()):
+                output = f"word_{len(patterns)}"
+                body += f' has_{output} = RegexFullMatch<pattern = "">(text_{index})'
+                body += f" {output} = Cast<to = 1>(has_{output})"
+                patterns.append(rf"(?is)(.*[^\pL\pN])?{re.escape(word)}([^\pL\pN].*)?")
+                outputs.append(output)
         model = onnx.parser.parse_model(f"""<ir_version: 10, opset_import: ["" : 20]>
             table ({", ".join(f"{kind} {name}" for name, kind in inputs.items())})
             => (float[rows, {self.dim}] vectors) {{ {body}
-            vectors = Concat<axis = 1>({", ".join(f"{name}_features" for name in inputs)}) }}""")
+            vectors = Concat<axis = 1>({", ".join(outputs)}) }}""")
+        searches = [node for node in model.graph.node if node.op_type == "RegexFullMatch"]
+        for node, pattern in zip(searches, patterns, strict=True):
+            node.attribute[0].s = pattern.encode()  # set here, to avoid escaping it for the parser
         for name, value in constants.items():
             model.graph.initializer.append(onnx.numpy_helper.from_array(np.asarray(value), name))
         return model
+
+    def _missing_graph(self) -> tuple[str, dict[str, Any]]:
+        """Return ONNX nodes and constants that find NaN and missing-value codes in ``numbers``."""
+        schema = to_data_schema(self.spec.schema)
+        codes = []
+        for column in (column for column in schema.fields if column.is_numeric):
+            numbers = (read_number(column, code) for code in schema.missing_codes(column))
+            codes.append([number for number in numbers if number is not None])
+        body = "missing_0 = IsNaN(numbers)"
+        constants = {}
+        for i in range(max(map(len, codes))):
+            constants[f"codes_{i}"] = [own[i] if i < len(own) else math.nan for own in codes]
+            body += f" is_code_{i} = Equal(numbers, codes_{i})"
+            body += f" missing_{i + 1} = Or(missing_{i}, is_code_{i})"
+        return f"{body} is_missing = Identity(missing_{len(constants)})", constants
+
+
+def _declared_scaling(column: Column) -> tuple[float, float] | None:
+    """Return a center and a spread from a column's declared range, if it has a finite one."""
+    low, high = column.typical_bounds or column.bounds
+    span = high - low
+    if not math.isfinite(span):
+        return None
+    if column.typical_range:
+        return low + span / (4 if column.skewed else 2), span / _TYPICAL_WIDTH
+    if column.skewed:
+        return low + span / _SKEWED_RANGE_WIDTH, span / _SKEWED_RANGE_WIDTH
+    is_binary = span == 1 and column.type in ("integer", "boolean")
+    return low + span / 2, span / (2 if is_binary else _RANGE_WIDTH)
+
+
+def _robust_scaling(values: Float64Array) -> tuple[float, float]:
+    """Return the median and the spread of the quartiles, or of all values if those are equal."""
+    values = values[np.isfinite(values)]
+    if not len(values):
+        return 0.0, 0.0
+    low, median, high = np.quantile(values, [0.25, 0.5, 0.75]).tolist()
+    if high > low:
+        return median, (high - low) / _INTERQUARTILE_WIDTH
+    return median, float((values - median).std())
+
+
+def _known_values(column: Column, cells: AnyArray) -> list[str]:
+    """Return the declared categories and "" for missing, or else the most frequent cells."""
+    if column.kind == "text" or column.levels is not None:
+        return list(dict.fromkeys([*(column.levels or ()), ""]))
+    values, counts = np.unique(cells, return_counts=True)
+    return values[np.argsort(-counts, kind="stable")[:MAX_CATEGORIES]].tolist() or [""]

@@ -36,8 +36,12 @@ TEACHERS_DIR = "teachers"
 
 
 def load_settings(folder: Path) -> ClientSettings:
-    """Read ``client.toml``, import its plugins and make its teacher's paths absolute."""
+    """Read ``client.toml``, import its plugins and make its schema and model paths absolute."""
     settings = read_client_settings(folder)
+    if settings.data.schema_:
+        file = str(folder.resolve() / Path(settings.data.schema_).expanduser())
+        data = settings.data.model_copy(update={"schema_": file})
+        settings = settings.model_copy(update={"data": data})
     plugins = load_plugins(folder / file for file in settings.plugins)
     teacher = settings.teacher.settings
     for key in ("name", "path"):
@@ -90,5 +94,7 @@ def _hash_inputs(folder: Path, settings: ClientSettings) -> str:
         hashes = sorted(map(hash_file, list_files(paths).values()))
         if settings.data.path and paths[0].is_dir():  # An image's directory is its label.
             hashes.append(hash_directory(paths[0], ""))
-    options = settings.data.model_dump_json(exclude={"path", "test"}, exclude_defaults=True)
+    # A teacher is named after its job's schema, so pinning one needs no new data version.
+    unrelated = {"path", "test", "schema_", "on_bad_cells"}
+    options = settings.data.model_dump_json(exclude=unrelated, exclude_defaults=True)
     return fingerprint([options, *hashes])

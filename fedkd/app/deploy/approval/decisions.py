@@ -17,8 +17,10 @@ from fedkd._utils.files import (
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.plan import JobPlan, parse_job
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
+from fedkd.app.deploy.approval.schema import check_routine_schema, drop_bad_rows, job_schema
 from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
 from fedkd.app.tasks.task_type import get_task
+from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
 from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.federation.client_settings import PrivateFile
@@ -97,6 +99,9 @@ def approve_job(folder: Path, job_id: str, *, automatic: bool = False) -> list[s
     job = _read_job(folder, job_id)
     state = folder / STATE_DIR
     with file_lock(state / budget.LOCK_FILE):
+        schema = job_schema(job)
+        if automatic and schema and not read_client_settings(folder).data.schema_:
+            check_routine_schema(schema, state)  # before the private data is compared with it
         plan = JobPlan(folder, job)
         if automatic:
             _check_routine(plan)
@@ -125,6 +130,8 @@ def check_client(folder: Path) -> list[str]:
     policy = read_client_policy(folder)
     if settings.data.path or not is_pretrained(settings.teacher.model):
         PrivateFile.find(folder, "data.path", settings.data.path)
+    if settings.data.schema_:
+        DataSchema.read(settings.data.schema_)
     teacher = parse_teacher(settings.teacher, "teacher")
     teacher.check_files()
     if settings.data.input_type:
@@ -149,6 +156,7 @@ def start_new_budget(folder: Path, reason: str) -> str:
             raise DeployError("This client has not received a job yet.", code="no_jobs")
         job = _read_job(folder, jobs[-1])
         scenario = parse_job(job, folder)
+        settings = drop_bad_rows(settings) if job_schema(job) else settings  # as a job with DP does
         setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
         file = PrivateFile.find(folder, "data.path", settings.data.path)
         texts = tuple(setup.read_private(file)[0].inputs.content_keys())

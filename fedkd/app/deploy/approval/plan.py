@@ -26,6 +26,13 @@ from fedkd.app.deploy.approval.data_version import (
     current_version,
     load_settings,
 )
+from fedkd.app.deploy.approval.schema import (
+    accept_schema,
+    check_schema,
+    drop_bad_rows,
+    job_schema,
+    validate_rows,
+)
 from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import STATE_DIR, check_model_section
 from fedkd.app.experiment.prepare import build_client_config, needs_ground_cost
@@ -92,6 +99,7 @@ class JobPlan:
         policy: The stricter of the client's and the job's policy, limited to the job's requests.
         mechanism: The privacy mechanism of new teachers, calibrated to the remaining budget.
         epsilon: The client's total epsilon after the job, or None without DP.
+        schema: The schema that private tables are read with, or None for other inputs.
         notes: Data quality warnings for the operator.
 
     Raises:
@@ -116,6 +124,12 @@ class JobPlan:
         self._check_policy(secure=privacy.secure_aggregation)
         self.notes: list[str] = []
         self._keys: dict[str, Sequence[str]] = {}
+        self.schema = job_schema(job)
+        if self.schema:
+            check_schema(self.schema, settings.data, self.state)
+            if get_mechanism(self.policy).unit:  # A refusal would reveal one malformed row.
+                lenient = drop_bad_rows(settings)
+                first = task.client_setup(scenario, lenient, job.public[scenario.seeds[0]])
         self._read_data(first)
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
@@ -161,6 +175,8 @@ class JobPlan:
             config.write(run_dir)
             if config.secure_aggregation:  # Marks the job for the standing policy.
                 (run_dir.parent / "secure").mkdir(exist_ok=True)
+        if self.schema:
+            accept_schema(self.schema, self.state)
         write_json(self.state / VERSION_FILE, self.version)
 
     def _check_policy(self, *, secure: bool) -> None:
@@ -229,14 +245,13 @@ class JobPlan:
         self._keys[name] = samples.inputs.content_keys()
         inputs = samples.inputs
         public = self.job.public[self.scenario.seeds[0]].transfer
-        if isinstance(inputs, TableRows) and isinstance(public, TableRows):
-            inputs, invalid = inputs.with_numeric(public.numeric)
-            for column in invalid:  # Under DP, a refusal would reveal a single cell.
-                if not get_mechanism(self.policy).unit and self.settings.data.on_bad_rows != "drop":
-                    message = f"The column $value of {file.raw_path} must hold numbers or be empty."
-                    raise DataError(message, key="data.input_columns", value=column)
-                text = f"Invalid numbers in column {column!r} of {file.raw_path} count as missing."
-                self.notes.append(Notice(text, code="invalid_numbers"))
+        if isinstance(inputs, TableRows) and self.schema:
+            uses_dp = bool(get_mechanism(self.policy).unit)
+            repair = self.settings.data.repairs_cells
+            inputs, notes = validate_rows(
+                inputs, self.schema, file.raw_path, uses_dp=uses_dp, repair=repair
+            )
+            self.notes += notes
         return replace(samples, inputs=InputSpec.of(public).conform(inputs, file.raw_path))
 
     def _link_dataset(self, link: Path, dataset: Samples) -> None:

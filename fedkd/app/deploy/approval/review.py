@@ -8,11 +8,13 @@ from collections.abc import Iterator
 
 from fedkd._utils.cache.keys import digest
 from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget
 from fedkd.federation.privacy.config import uses_prototypes
 from fedkd.federation.privacy.description import (
+    DRAFTED_SCHEMA,
     describe_group_privacy,
     describe_guarantee,
     describe_statistics,
@@ -59,6 +61,8 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield f"  {describe_trust(plan.requested)}"
     yield f"Privacy: {describe_guarantee(policy)}"
     yield f"  {describe_budget(plan.state, policy)}"
+    if plan.mechanism.unit and plan.schema and plan.schema.is_drafted:
+        yield Notice(f"  {DRAFTED_SCHEMA}", code="drafted_schema")
     if plan.epsilon is not None:
         text = f"  epsilon including this job's new teachers: {plan.epsilon:.4g}"
         yield Notice(text, code="forecast", epsilon=plan.epsilon)
@@ -95,9 +99,11 @@ def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:
 def _terms(job: Job) -> dict[str, str]:
     terms = {k: json.dumps(value, ensure_ascii=False) for k, value in flatten_keys(job.scenario)}
     terms["participants"] = ", ".join(job.clients)
+    if table := job_schema(job):
+        terms.update(schema_terms(table))
     for seed, public in job.public.items():
         schema = public.transfer.schema
-        if schema:
+        if schema and not table:
             terms["input schema"] = json.dumps(schema, ensure_ascii=False)
         for name, value in public.model_dump(exclude_defaults=True).items():
             is_long = isinstance(value, tuple | str) and name != "class_names"

@@ -16,7 +16,9 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
+from fedkd.data.types.spec import InputSpec
 from fedkd.errors import LedgerError
+from fedkd.federation.privacy.description import DRAFTED_SCHEMA
 from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_guarantee
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.models.serialization import README_FILE, update_readme
@@ -50,11 +52,14 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metrics = by_method.get(key, {})
             is_evaluated_by_clients = key == result.client_evaluation.get("method")
             lead = federated_headline([result]) if is_evaluated_by_clients else ()
+            is_drafted = InputSpec.load(result.folder.student(key)).schema_origin == "drafted"
+            is_private = any(total.guarantee.unit for total in totals or ())
+            caveats = [DRAFTED_SCHEMA] if is_drafted and is_private else []
             values: dict[str, dict[str, Any]] = {
                 "Data": {"sources": sources},
                 "Training": {"method": key, "settings": tomli_w.dumps(_strip_directories(tables))},
                 "Evaluation": {"lead": lead, "metrics": metrics, "caveat": AGREEMENT_CAVEAT},
-                "Privacy": {"totals": totals, "unprotected": UNPROTECTED},
+                "Privacy": {"totals": totals, "unprotected": UNPROTECTED, "caveats": caveats},
             }
             sections = {name: render(section=name, **values[name]).strip() for name in values}
             metadata = card_metadata(result, sources, metrics, index)

@@ -17,6 +17,7 @@ from fedkd.app.tasks.classification.policies import count_queries, restrict_poli
 from fedkd.app.tasks.classification.prepare import check_pretrained_teacher
 from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
+from fedkd.app.tasks.classification.schema import data_settings, schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import (
@@ -205,7 +206,7 @@ class ClassifierServerSetup(ServerSetup):
 
 def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     """Load the transfer set and any test set. The rest of the data is not given to clients."""
-    data = scenario.data
+    data = data_settings(scenario)
     labels = scenario.labels
     server = scenario.server
     labeled = None
@@ -228,6 +229,6 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
         warnings = (*warnings, *notes)
     check_samples_per_round(scenario.rounds, len(transfer))
     check_held_out(scenario, len(transfer))
-    public = PublicSets(*classes, transfer, test, warnings)
+    public = PublicSets(*classes, transfer, test, (*warnings, *schema_warnings(scenario)))
     public = augment_transfer_set(public, test.inputs, scenario, seed)
     return ClassifierServerSetup(scenario, public, labeled)

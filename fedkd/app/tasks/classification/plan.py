@@ -27,6 +27,7 @@ from fedkd.app.tasks.classification.policies import (
 )
 from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.app.tasks.classification.prototypes import statistic_bytes
+from fedkd.app.tasks.classification.schema import data_settings
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset
@@ -166,7 +167,7 @@ def _check_other_seeds(scenario: Scenario, federation: Federation, seeds: Sequen
     for seed in seeds:
         with add_seed_to_errors(seed):
             other = split_federation(
-                scenario.data, scenario.labels, scenario.clients, seed, scenario.server
+                data_settings(scenario), scenario.labels, scenario.clients, seed, scenario.server
             )
             scenario.check_clients([client.name for client in other.clients])
             check_client_sizes(scenario, other)

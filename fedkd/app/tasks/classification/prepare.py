@@ -19,6 +19,7 @@ from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
 from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
+from fedkd.app.tasks.classification.schema import data_settings, schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation, check_held_out
@@ -114,10 +115,11 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     methods = parse_methods(scenario.method)
     if scenario.data.labeled:
         federation = split_federation(
-            scenario.data, scenario.labels, scenario.clients, seed, scenario.server
+            data_settings(scenario), scenario.labels, scenario.clients, seed, scenario.server
         )
     else:
         federation = build_unlabeled_federation(scenario, seed)
+    federation = replace(federation, warnings=(*federation.warnings, *schema_warnings(scenario)))
     check_held_out(scenario, len(federation.transfer))
     check_samples_per_round(scenario.rounds, len(federation.transfer))
     datasets = [federation.transfer, *(p.train for p in federation.clients)]

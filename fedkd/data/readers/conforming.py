@@ -1,0 +1,129 @@
+"""Application of one schema, declared or inferred, to the tables of all data sources."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fedkd.data.config import DataConfig
+from fedkd.data.readers.sources import Source
+from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.samples import format_truncated, unknown_name_error
+from fedkd.data.schema import DataSchema, report_findings
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import TableRows, infer_schema, to_data_schema
+from fedkd.errors import DataError, Notice
+
+
+def lenient_columns(columns: ColumnNames, spec: InputSpec | None = None) -> ColumnNames:
+    """Let the reader leave absent columns and declared types to :func:`conform_sources`."""
+    if columns.input_type != "table":
+        return columns
+    infer_types = columns.infer_types and not (spec and spec.has_declared_types)
+    return replace(columns, inputs_required=False, infer_types=infer_types)
+
+
+def conform_sources(
+    sources: Sequence[Source], data: DataConfig, spec: InputSpec | None = None
+) -> list[Source]:
+    """Give the table rows of all sources the same columns and types. Other inputs are unchanged.
+
+    Args:
+        sources: The sources as read.
+        data: The ``[data]`` settings, which may name a schema.
+        spec: Inputs to match. By default, those of ``data.schema``, or else the columns of all
+            training files with inferred types.
+
+    Returns:
+        The sources, with a warning for every column that is not read literally.
+
+    Raises:
+        DataError: If a file lacks most columns, or has invalid cells that may not be repaired.
+    """
+    schema = _choose_schema(sources, data, spec)
+    if schema is None:
+        return list(sources)
+    results = []
+    errors = []
+    for source in sources:
+        tables = dict(source.tables)
+        warnings = list(source.warnings)
+        for split, table in source.tables.items():
+            if not isinstance(table.inputs, TableRows):
+                continue  # reported as the wrong input type
+            try:
+                check_shared_columns(table.inputs, schema, table.origin)
+                rows, findings = table.inputs.apply(schema, repair=data.repairs_cells)
+                warnings += report_findings(findings, table.origin, repaired=data.repairs_cells)
+                tables[split] = replace(table, inputs=rows)
+            except DataError as error:
+                errors.append(error)
+        if spec is None and not results:
+            warnings += describe_inferred_types(schema)
+        results.append(replace(source, tables=tables, warnings=tuple(warnings)))
+    if errors:
+        raise DataError.from_errors(errors)
+    return results
+
+
+def check_shared_columns(rows: TableRows, schema: DataSchema, origin: str) -> None:
+    """Raise :class:`DataError` if rows lack most columns, which suggests the wrong file."""
+    absent = [name for name in schema.names if name not in rows.columns]
+    if 2 * len(absent) > len(schema.fields):
+        raise DataError(
+            f"{origin} lacks {len(absent)} of the {len(schema.fields)} input columns: "
+            f"{format_truncated(absent)}.",
+            key="data.input_columns",
+            value=absent[0],
+            hint="Check its header, or list the shared columns in `data.input_columns`.",
+        )
+
+
+def describe_inferred_types(schema: DataSchema) -> list[Notice]:
+    """Say which columns were recognized as dates, amounts or free text without a declaration."""
+    notices = []
+    for column in schema.fields if schema.origin == "inferred" else ():
+        if column.kind == "date":
+            reading = "dates" if column.format == "default" else f"dates like {column.format}"
+        elif column.kind == "text":
+            reading = "free text"
+        elif column.group_char:
+            reading = f"numbers with {column.group_char!r} between thousands"
+        elif column.unit:
+            reading = f"numbers in {column.unit}"
+        else:
+            continue
+        parts = f"The column {column.name!r} is read as {reading}.", column.description
+        text = " ".join(filter(None, [*parts, "To change that, declare it in a schema."]))
+        notices.append(Notice(text, code="inferred_type", column=column.name))
+    return notices
+
+
+def _choose_schema(
+    sources: Sequence[Source], data: DataConfig, spec: InputSpec | None
+) -> DataSchema | None:
+    if spec is not None:
+        return to_data_schema(spec.schema) if spec.input_type == "table" else None
+    declared = DataSchema.read(data.schema_) if data.schema_ else None
+    inputs = [source.tables["train"].inputs for source in sources]
+    tables = [rows for rows in inputs if isinstance(rows, TableRows)]
+    if not tables and declared and declared.fields:
+        message = "$key declares columns, but the data is not read as a table."
+        hint = "Set `data.input_type = 'table'`."
+        raise DataError(message, key="data.schema", value=data.schema_, hint=hint)
+    if not tables:
+        return None
+    if declared is None:
+        inferred = infer_schema(tables)
+        for name in data.input_columns:
+            if name not in inferred.names:
+                table = sources[0].tables["train"]
+                where = f"column in {table.origin}"
+                raise unknown_name_error(where, "data.input_columns", name, table.columns)
+        return inferred.select(data.input_columns or inferred.names)
+    roles = {data.label_column, data.domain_column, data.group_column}
+    names = data.input_columns or [name for name in declared.names if name not in roles]
+    if not names:
+        message = "$key is $value, which declares no input column."
+        raise DataError(message, key="data.schema", value=data.schema_, hint="Add its `fields`.")
+    return declared.select(names)
