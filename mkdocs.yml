@@ -41,6 +41,7 @@ nav:
       - Images: images.md
       - Languages and long texts: text.md
       - Tables: tables.md
+      - Data schema: schema.md
       - Non-IID clients: non-iid.md
       - Comparing with FedAvg: fedavg.md
       - Different label sets: label-sets.md

@@ -43,7 +43,7 @@ def conform_sources(
     schema = _choose_schema(sources, data, spec)
     if schema is None:
         return list(sources)
-    results = []
+    results: list[Source] = []
     errors = []
     for source in sources:
         tables = dict(source.tables)

@@ -282,7 +282,7 @@ class DataSchema(_Descriptor):
             first = error.errors()[0]
             path = list(first["loc"])
             if path[:1] == ["fields"] and path[1:] and isinstance(descriptor["fields"], list):
-                field = descriptor["fields"][path[1]]
+                field = descriptor["fields"][int(path[1])]
                 path[:2] = [field.get("name", path[1]) if isinstance(field, dict) else path[1]]
             reason = first["msg"].removeprefix("Value error, ")
             reason = "unsupported property" if first["type"] == "extra_forbidden" else reason

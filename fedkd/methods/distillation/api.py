@@ -206,8 +206,7 @@ def distill(
         raise ArgumentError("$key must not be empty.", key="transfer")
     training = {"epochs": epochs, "learning_rate": learning_rate, "batch_size": batch_size}
     data = transfer if isinstance(transfer, Inputs) else inputs
-    if schema is not None:
-        data = read_declared(transfer, columns, schema, "transfer")
+    data = data if schema is None else read_declared(transfer, columns, schema, "transfer")
     config, samples, spec = parse_student(student, data, columns, **training)
     _check_device(device, config)
     if (

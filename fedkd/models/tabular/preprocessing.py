@@ -194,7 +194,7 @@ class TableEncoder(BaseModel, frozen=True):
             constants["source"] = [index for index, names in enumerate(known) for _ in names]
             constants["names"] = np.concatenate(known, dtype=object)
         outputs = [f"{name}_features" for name in inputs]
-        patterns = []
+        patterns: list[str] = []
         for index, name in enumerate(self.categories):
             if self.words.get(name):
                 body += f" text_{index} = Gather<axis = 1>(categories, text_index_{index})"
