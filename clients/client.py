@@ -205,6 +205,7 @@ class Client:
             public_cache_dir=self.public_cache_dir,
             declared_samples=self.config.declared_samples,
             num_trainings=1 if rounds is None else rounds.num_trainings,
+            needs_validation=rounds is not None,
         )
 
     @property

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -44,6 +43,7 @@ from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import README_FILE
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
+from fedkd.models.training.linear import fit_single_class
 from fedkd.models.training.subclass_distillation import subclass_training_loss
 
 from ..adversary import poison_follow_up, poison_odds, poison_probabilities
@@ -314,6 +314,10 @@ class ClassifierClient:
                 if setup.init_from is None
                 else load_with_extended_vocab(setup.init_from, data["inputs"], client.cache_dir)
             )
+            is_new = no_subclasses and setup.init_from is None
+            if is_new and fit_single_class(teacher, label):
+                teacher.save(client.round_dir / "teacher", config.class_names)
+                return {"epochs": 0, "num_samples": len(label)}
             loss = (
                 trainer.hard_label_loss(label)
                 if no_subclasses
@@ -324,12 +328,11 @@ class ClassifierClient:
                 trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
             )
             fit = partial(fit, groups=setup.groups)
-            history = fit(model)
-            is_small = history.num_val <= trainer.MIN_VALIDATION_SAMPLES
+            history = fit(setup.settings(len(label)))
+            is_small = 0 < history.num_val <= trainer.MIN_VALIDATION_SAMPLES
             if is_small and not history.best_epoch and setup.init_from is None:
                 # So few validation samples, often of unseen classes, favor the untrained model.
-                steps = model.epochs * math.ceil(len(label) / model.batch_size)
-                fit(model.model_copy(update={"max_steps": steps}))
+                fit(model.without_validation(len(label)))
         for warning in history.warnings:  # only logged, since it depends on private data
             logging.getLogger(__name__).warning("Teacher %s: %s", config.name, warning)
         final = teacher if no_subclasses else MarginalizedClassifier(num_classes, teacher, layout)

@@ -26,7 +26,7 @@ from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods.subclass.query import decode_membership
 from fedkd.models import Classifier, TrainableModel, classifier, is_trainable, parse_model
 from fedkd.models.determinism import single_thread
-from fedkd.models.inputs import Subset
+from fedkd.models.inputs import Subset, take_rows
 from fedkd.models.training import trainer
 from fedkd.models.training.trainer import LossFunction
 
@@ -199,9 +199,11 @@ def get_personalized_round(client: Client) -> int:
 def soft_label_loss(probs: Float32Array) -> LossFunction:
     """Return a cross-entropy loss against soft labels of shape (num_samples, num_classes)."""
     targets = torch.from_numpy(np.ascontiguousarray(probs, np.float32))
-    return lambda logits, indices: F.cross_entropy(logits, targets[indices].to(logits.device))
+    return lambda logits, indices: F.cross_entropy(
+        logits, take_rows(targets, indices, logits.device)
+    )
 
 
 def _with_epochs(model: TrainableModel, epochs: int) -> TrainableModel:
     minimum = {"min_steps": 0} if model.step_config.min_steps else {}
-    return model.model_copy(update={"epochs": epochs, "max_steps": None, **minimum})
+    return model.with_sgd().model_copy(update={"epochs": epochs, "max_steps": None, **minimum})

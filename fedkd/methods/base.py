@@ -58,6 +58,7 @@ from fedkd.config import BaseConfig
 from fedkd.errors import ArgumentError
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
+from fedkd.models.inputs import take_rows
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 
@@ -178,7 +179,7 @@ class Method(BaseConfig):
             targets: Result of :meth:`build_targets`, on the device of ``logits``.
             indices: Transfer set indices of the batch, int64 on the CPU, shape (batch_size,).
         """
-        return cross_entropy(logits, targets.probs[indices])
+        return cross_entropy(logits, take_rows(targets.probs, indices))
 
     def iter_chunks(self, predictions: Ensemble) -> Iterator[tuple[Float32Array, Float32Array]]:
         """Yield chunks of probs (samples, teachers, classes) and weights (samples, teachers)."""

@@ -16,6 +16,7 @@ from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.config import PositiveFloat
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method, Requirements, Targets, concat_chunks, cross_entropy
+from fedkd.models.inputs import take_rows
 from fedkd.transport.ground_cost import LabelSpace
 
 
@@ -96,9 +97,11 @@ class SymmetricKL(Method):
             return logits.sum()
         log_student = torch.log_softmax(logits, dim=1)
         student = log_student.exp()
-        difference = targets.total_weight[indices] * student - targets.probs[indices]
-        divergence = difference * log_student - student * targets.log_probs[indices]
-        return (divergence.sum() + targets.constant[indices].sum()) / (2 * len(logits))
+        difference = take_rows(targets.total_weight, indices) * student - take_rows(
+            targets.probs, indices
+        )
+        divergence = difference * log_student - student * take_rows(targets.log_probs, indices)
+        return (divergence.sum() + take_rows(targets.constant, indices).sum()) / (2 * len(logits))
 
 
 class AveragingMethod(Method):
@@ -140,7 +143,7 @@ class FedDF(AveragingMethod):
             indices: Transfer set indices of the batch, shape (batch_size,).
         """
         return self.temperature**2 * cross_entropy(
-            logits / self.temperature, targets.probs[indices]
+            logits / self.temperature, take_rows(targets.probs, indices)
         )
 
 
@@ -161,7 +164,7 @@ class FedMD(AveragingMethod):
             targets: Result of ``build_targets``, for the whole transfer set.
             indices: Transfer set indices of the batch, shape (batch_size,).
         """
-        errors = logits - targets.probs[indices].log()
+        errors = logits - take_rows(targets.probs, indices).log()
         return (errors - errors.mean(dim=1, keepdim=True)).abs().sum() / max(errors.numel(), 1)
 
 

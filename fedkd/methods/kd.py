@@ -16,6 +16,7 @@ from fedkd.config import PositiveFloat
 from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.methods.base import Method, Requirements, Targets, TunableMixin
 from fedkd.methods.baselines import AveragingMethod
+from fedkd.models.inputs import take_rows
 from fedkd.transport.ground_cost import LabelSpace
 
 TEMPERATURE_GRID = (1.0, 2.0, 4.0, 8.0)
@@ -123,4 +124,5 @@ def soft_cross_entropy(
         temperature: The temperature τ.
     """
     assert isinstance(targets, SoftTargets)
-    return temperature**2 * tempered_cross_entropy(logits, targets.soft_probs[indices], temperature)
+    soft_probs = take_rows(targets.soft_probs, indices)
+    return temperature**2 * tempered_cross_entropy(logits, soft_probs, temperature)

@@ -81,8 +81,7 @@ class StudentSetup:
     def settings(self) -> TrainableModel:
         """The hyperparameters, with ``bow``'s default epochs extended on a small transfer set."""
         model = self.model
-        # Cache keys only see values, so this cannot depend on whether the user has set `epochs`.
-        if model.model != "bow" or model.epochs != type(model).model_fields["epochs"].default:
+        if model.model != "bow" or model.changed_keys(["epochs"]):
             return model
         epochs = max(model.epochs, min_epochs(len(self.transfer), model.batch_size))
         return model.model_copy(update={"epochs": epochs})

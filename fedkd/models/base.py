@@ -58,18 +58,19 @@ Then select it in a scenario::
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol, Self, runtime_checkable
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.config import BaseConfig, Fraction, PositiveInt
 from fedkd.data.types.base import Inputs
-from fedkd.errors import ModelError
+from fedkd.errors import ModelError, ScenarioError
 from fedkd.models.inputs import ModelInputs
 
 if TYPE_CHECKING:
@@ -89,7 +90,21 @@ MaxLength = Annotated[
     PositiveInt | None,
     Field(description="Texts are truncated to this many tokens, or else to the model's own limit."),
 ]
+L2Strength = Annotated[
+    float,
+    Field(
+        ge=0,
+        description="L2 penalty of `lbfgs`. On features of unit norm, scikit-learn's `C` is the "
+        "number of classes divided by this value.",
+    ),
+]
 Precision = Literal["float32", "bfloat16", "float16"]
+
+SCHEDULE_KEYS = ("epochs", "patience", "validation_fraction", "max_steps")
+SGD_KEYS = ("epochs", "patience", "learning_rate", "weight_decay", "batch_size")
+MAX_LBFGS_ITERATIONS = 100
+OPEN_SET_ITERATIONS = 12
+MIN_OPEN_SET_EPOCHS = 8
 
 
 class Classifier(Protocol):
@@ -205,12 +220,15 @@ class TrainableModel(ModelConfig):
         is_portable: Whether another machine can rebuild the classifier from only its settings and
             weights; see :mod:`fedkd.models.safe_load`.
         vocab_weight_names: Tensors whose first dimension depends on the training vocabulary.
+        max_small_samples: Size up to which a client trains on all its data with a fixed schedule,
+            because a validation set would be too small to select a checkpoint.
     """
 
     cosine_decay: ClassVar[bool] = False
     needs_smoke_test: ClassVar[bool] = True
     is_portable: ClassVar[bool] = False
     vocab_weight_names: ClassVar[tuple[str, ...]] = ()
+    max_small_samples: ClassVar[int] = 0
 
     epochs: Epochs = 60
     learning_rate: LearningRate = 0.001
@@ -231,6 +249,37 @@ class TrainableModel(ModelConfig):
     def step_config(self) -> StepConfig:
         """Gradient accumulation, clipping and warmup settings."""
         return StepConfig()
+
+    def with_sgd(self) -> Self:
+        """Return settings that train on minibatches, so that ``epochs`` applies."""
+        return self
+
+    def changed_keys(self, keys: Iterable[str]) -> list[str]:
+        """Return those of ``keys`` whose values differ from the defaults.
+
+        Cache keys only see values, so spelling out a default must not change training.
+        """
+        fields = type(self).model_fields
+        return [key for key in keys if getattr(self, key) != fields[key].default]
+
+    def fixed_steps(self, num_samples: int) -> int:
+        """Return the length of a fixed schedule that fits ``num_samples`` samples."""
+        return self.epochs * math.ceil(num_samples / self.batch_size)
+
+    def open_set_steps(self, num_samples: int) -> int:
+        """Return the length of an open-set model's schedule, too short to memorize its samples."""
+        epochs = max(MIN_OPEN_SET_EPOCHS, self.epochs // 4)
+        return epochs * math.ceil(num_samples / self.batch_size)
+
+    def without_validation(self, num_samples: int) -> Self:
+        """Return settings that train on all ``num_samples`` samples with a fixed schedule."""
+        return self.model_copy(update={"max_steps": self.fixed_steps(num_samples)})
+
+    def for_client(self, num_samples: int) -> Self:
+        """Return a teacher's settings: a small client's default is :meth:`without_validation`."""
+        if num_samples > self.max_small_samples or self.changed_keys(SCHEDULE_KEYS):
+            return self
+        return self.without_validation(num_samples)
 
     def open_set_model(self) -> TrainableModel | None:
         """Return this teacher's open-set model, or None for the input type's default model."""
@@ -265,6 +314,55 @@ class TrainableModel(ModelConfig):
         """Load a classifier saved by :meth:`Classifier.save`, in evaluation mode."""
 
 
+class ShallowModel(TrainableModel):
+    """Base class for a linear classifier, or one with a hidden layer, on frozen features."""
+
+    max_small_samples = 1000
+
+    solver: Literal["lbfgs", "sgd"] = Field(
+        "lbfgs",
+        description="`lbfgs` fits a linear model on the full batch with L2 regularization, for at "
+        "most `max_steps` iterations. `sgd` takes minibatch steps. It is the default if you set "
+        "`hidden_size`, `num_subclasses`, `epochs`, `patience`, `learning_rate`, `weight_decay`, "
+        "`batch_size` or `max_steps`.",
+    )
+    l2_strength: L2Strength = 0.5
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_solver(cls, settings: dict[str, Any]) -> dict[str, Any]:
+        is_linear = not (settings.get("hidden_size") or settings.get("num_subclasses"))
+        if is_linear and all(settings.get(key) is None for key in (*SGD_KEYS, "max_steps")):
+            return settings
+        return {"solver": "sgd"} | settings
+
+    @model_validator(mode="after")
+    def _check_solver(self) -> Self:
+        sgd_only = (*SGD_KEYS, "hidden_size", "num_subclasses")
+        for key in self.changed_keys(sgd_only if self.uses_lbfgs else ["l2_strength"]):
+            message = f"$key is $value, which does not apply to `solver = '{self.solver}'`."
+            hint = "Remove it, or choose the other solver."
+            raise ScenarioError(message, key=key, value=getattr(self, key), hint=hint)
+        return self
+
+    @property
+    def uses_lbfgs(self) -> bool:
+        """Whether the model is fitted with full-batch L-BFGS instead of minibatches."""
+        return self.solver == "lbfgs"
+
+    def with_sgd(self) -> Self:
+        """Return settings that train on minibatches, so that ``epochs`` applies."""
+        return self.model_copy(update={"solver": "sgd"})
+
+    def fixed_steps(self, num_samples: int) -> int:
+        """Return the length of a fixed schedule. L-BFGS stops earlier once it has converged."""
+        return MAX_LBFGS_ITERATIONS if self.uses_lbfgs else super().fixed_steps(num_samples)
+
+    def open_set_steps(self, num_samples: int) -> int:
+        """Return the length of an open-set model's schedule."""
+        return OPEN_SET_ITERATIONS if self.uses_lbfgs else super().open_set_steps(num_samples)
+
+
 class EstimatorModel(ModelConfig):
     """Base class for teachers that fit themselves on hard labels, without fedkd's training loop."""
 
@@ -290,7 +388,7 @@ class EstimatorModel(ModelConfig):
 
 @dataclass(frozen=True)
 class DenseNetwork:
-    """A classifier expressed as linear layers on frozen features, as DP-SGD requires.
+    """A classifier expressed as linear layers on frozen features, for DP-SGD and L-BFGS.
 
     Attributes:
         layers: The network to train.

@@ -72,6 +72,18 @@ class Subset:
         return self.source.batch(self.indices[indices])
 
 
+def take_rows(values: Tensor, indices: Tensor, device: torch.device | None = None) -> Tensor:
+    """Return ``values[indices]`` without waiting for the GPU, as a blocking copy would.
+
+    Args:
+        values: A tensor on any device, shape (num_samples, ...).
+        indices: Row indices on the CPU, shape (batch_size,).
+        device: Device of the result. The default is that of ``values``.
+    """
+    rows = values[indices.to(values.device, non_blocking=values.is_cuda)]
+    return rows if device is None else rows.to(device, non_blocking=device.type == "cuda")
+
+
 def training_batches(
     indices: Int64Array, lengths: Int64Array | None, batch_size: int, generator: np.random.Generator
 ) -> Iterator[Int64Array]:

@@ -51,8 +51,9 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         "prompt": CausalLMTeacher,
         "transformer": Transformer,
     }
+    sgd = {"epochs": 8, "learning_rate": 0.015, "batch_size": 64, "patience": 3}
     assert parse_model(ModelSpec(), "student") == BagOfWords(
-        num_features=2**18, hidden_size=0, epochs=8, learning_rate=0.015, batch_size=64, patience=3
+        num_features=2**18, hidden_size=0, solver="lbfgs", l2_strength=1, **sgd
     )
 
 

@@ -24,9 +24,10 @@ from fedkd.models.base import (
     DenseNetwork,
     Epochs,
     ExportSpec,
+    L2Strength,
     LearningRate,
     Patience,
-    TrainableModel,
+    ShallowModel,
     ValidationFraction,
     WeightDecay,
 )
@@ -56,7 +57,7 @@ tokens = [regex.findall({TOKEN.pattern!r}, text, regex.V1) for text in inputs["t
 inputs = {{"text": np.array(list(map(compare_pair, tokens[::2], tokens[1::2])), object)}}"""
 
 
-class BagOfWords(TrainableModel):
+class BagOfWords(ShallowModel):
     """A linear or one-hidden-layer classifier on hashed TF-IDF of tokens, prefixes and bigrams.
 
     The defaults were tuned on training subsets of ag_news, amazon_domains, meld, snips, clinc150,
@@ -79,6 +80,7 @@ class BagOfWords(TrainableModel):
     weight_decay: WeightDecay = 0.0
     patience: Patience = 3
     validation_fraction: ValidationFraction = 0.05
+    l2_strength: L2Strength = 1.0
     num_features: PositiveInt = Field(2**18, description="Number of hash buckets for word n-grams.")
     hidden_size: Annotated[int, Field(ge=0)] = Field(
         0, description="Size of the hidden layer, or 0 for a linear model."

@@ -23,7 +23,7 @@ from fedkd.models.base import (
     LearningRate,
     MaxLength,
     Precision,
-    TrainableModel,
+    ShallowModel,
     ValidationFraction,
 )
 from fedkd.models.determinism import fork_rng
@@ -40,7 +40,7 @@ from fedkd.models.serialization import read_metadata, read_weights, save_classif
 MODULES_DIR = "sentence_modules"  # a final student's own copy of its encoder
 
 
-class EncoderModel(TrainableModel):
+class EncoderModel(ShallowModel):
     """A classification head trained on the embeddings of a frozen sentence encoder."""
 
     input_types = ("text", "pair")
@@ -83,7 +83,7 @@ class EncoderModel(TrainableModel):
     def open_set_model(self) -> EncoderModel:
         """Return a linear head on the same encoder."""
         encoder = self.model_dump(include={"name", "max_length", "dtype"})
-        return EncoderModel(**encoder, learning_rate=0.003)
+        return EncoderModel(**encoder)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""

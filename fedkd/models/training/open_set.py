@@ -6,7 +6,6 @@ et al., ICLR 2023). Its odds against the background are proportional to p_client
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,6 @@ from fedkd.models.training import trainer
 
 MIN_BACKGROUND = 500  # background samples in total
 BACKGROUND_RATIO = 4  # background samples per private sample
-MIN_EPOCHS = 8
 
 
 def open_set_config(teacher: ModelConfig, public: Inputs) -> TrainableModel:
@@ -63,8 +61,7 @@ def fit_open_set(
         len(classes) + 1, seed=seed, public_inputs=public, fit_inputs=inputs, cache_dir=cache_dir
     )
     # The background overlaps the classes, so a validation loss is too noisy for early stopping.
-    steps = max(MIN_EPOCHS, model.epochs // 4) * math.ceil(len(inputs) / model.batch_size)
-    settings = model.model_copy(update={"max_steps": steps})
+    settings = model.model_copy(update={"max_steps": model.open_set_steps(len(inputs))})
     trainer.fit(classifier, inputs, loss, settings, seed=seed, progress="open-set model")
     return classifier
 

@@ -8,10 +8,68 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.adamw import adamw
 
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 
 EMBEDDING_LR_SCALE = 100.0
+
+
+class _AdamW:
+    """PyTorch's functional AdamW, with the interface that ``torch.GradScaler`` needs.
+
+    ``torch.optim.AdamW`` imports ``torch._dynamo``, which takes longer than training most teachers,
+    and its bookkeeping doubles the cost of a small model's update.
+    """
+
+    def __init__(self, groups: list[dict[str, Any]], weight_decay: float) -> None:
+        self.param_groups = groups
+        self._weight_decay = weight_decay
+        self._parameters = [p for group in groups for p in group["params"]]
+        self._fused = all(p.device.type in ("cpu", "cuda", "mps") for p in self._parameters)
+        self._step_supports_amp_scaling = self._fused  # skips overflows without synchronizing
+        self._state: dict[Tensor, tuple[Tensor, ...]] = {}
+
+    def state_dict(self) -> list[tuple[Tensor, ...] | None]:
+        return [self._state.get(p) for p in self._parameters]
+
+    def load_state_dict(self, state: list[tuple[Tensor, ...] | None]) -> None:
+        for p, saved in zip(self._parameters, state, strict=True):
+            if saved is not None:
+                for tensor, value in zip(self._state_of(p), saved, strict=True):
+                    tensor.copy_(value)
+
+    def _state_of(self, p: Tensor) -> tuple[Tensor, ...]:
+        """Return a parameter's first moment, second moment and step count."""
+        if p not in self._state:
+            count = torch.zeros((), dtype=torch.float32, device=p.device if self._fused else "cpu")
+            self._state[p] = torch.zeros_like(p), torch.zeros_like(p), count
+        return self._state[p]
+
+    def step(self) -> None:
+        for group in self.param_groups:
+            parameters = [p for p in group["params"] if p.grad is not None]
+            if not parameters:
+                continue
+            first, second, counts = map(list, zip(*map(self._state_of, parameters), strict=True))
+            adamw(
+                parameters,
+                [p.grad for p in parameters],
+                first,
+                second,
+                [],
+                counts,
+                fused=self._fused,
+                grad_scale=getattr(self, "grad_scale", None),  # both are set by the scaler
+                found_inf=getattr(self, "found_inf", None),
+                amsgrad=False,
+                beta1=0.9,
+                beta2=0.999,
+                lr=group["lr"],
+                weight_decay=self._weight_decay,
+                eps=1e-8,
+                maximize=False,
+            )
 
 
 class Optimizer:
@@ -44,11 +102,9 @@ class Optimizer:
         for table in self._tables:
             table.reset_state()
         self._parameters = [p for p in module.parameters() if p.requires_grad]
-        fused = all(p.device.type in ("cpu", "cuda", "mps") for p in self._parameters)
-        # AdamW accepts an empty parameter group (linear bag of words), but not an empty list.
         groups: list[Any] = [{"params": [p for p in self._parameters if p not in lr_scales]}]
         groups += [{"params": [p], "scale": scale} for p, scale in lr_scales.items()]
-        self._adamw = torch.optim.AdamW(groups, weight_decay=weight_decay, fused=fused)
+        self._adamw: Any = _AdamW(groups, weight_decay)
         self.scaler = torch.GradScaler(next(module.parameters()).device.type, enabled=scale_loss)
 
     def state_dict(self) -> tuple[Any, ...]:
@@ -58,15 +114,15 @@ class Optimizer:
 
     def load_state_dict(self, state: tuple[Any, ...]) -> None:
         """Restore the result of :meth:`state_dict`."""
-        self._learning_rate, adamw, scaler, tables = state
-        self._adamw.load_state_dict(adamw)
+        self._learning_rate, moments, scaler, tables = state
+        self._adamw.load_state_dict(moments)
         self.scaler.load_state_dict(scaler)
         for table, values in zip(self._tables, tables, strict=True):
             table.sgd_state.squares, table.sgd_state.steps = values
 
     def zero_grad(self) -> None:
         """Reset the gradients."""
-        for parameter in self._parameters:  # AdamW.zero_grad takes a tenth of a bag-of-words step
+        for parameter in self._parameters:
             parameter.grad = None
 
     @torch.no_grad()

@@ -20,13 +20,20 @@ from fedkd._utils.progress import Progress, track
 from fedkd._utils.runtime import current_runtime
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
-from fedkd.models.base import Classifier, ClassifierWrapper, StepConfig, TrainableModel
+from fedkd.models.base import (
+    Classifier,
+    ClassifierWrapper,
+    ShallowModel,
+    StepConfig,
+    TrainableModel,
+)
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.inputs import ModelInputs, VectorInputs, eval_batches, training_batches
+from fedkd.models.inputs import ModelInputs, VectorInputs, eval_batches, take_rows, training_batches
 from fedkd.models.runtime import use_hardware
 from fedkd.models.training.checkpoints import Checkpoint, copy_weights
+from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.optimizer import Optimizer
 
 LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
@@ -37,6 +44,7 @@ EVAL_BATCH_SIZE = 256
 DEFAULT_STEP_CONFIG = StepConfig()
 RETRY_LR_SCALES = (0.1, 0.01)
 PROBE_LEARNING_RATE = 0.003
+MIN_IMPROVEMENT = 0.002
 # Training has ended too early if its last epoch lowered the validation loss by more than both.
 RELATIVE_LOSS_TOLERANCE = 0.02
 ABSOLUTE_LOSS_TOLERANCE = 0.01
@@ -77,6 +85,7 @@ def fit(
     The validation split uses the training loss function, so a student needs no labels. The initial
     weights also count as a checkpoint. Training is bitwise reproducible on one CPU thread and does
     not change the global random state. Inside ``checkpointing``, interrupted training resumes.
+    Linear models use full-batch L-BFGS by default, and fall back to minibatches if that fails.
     The new head of a pretrained transformer is first fitted on frozen features.
 
     Args:
@@ -102,9 +111,24 @@ def fit(
     if val_loss_fn is None or settings.max_steps:
         scored = indices if settings.max_steps else val_indices
         val_loss_fn = partial(mean_loss, classifier, inputs, loss, scored)
+    warnings: tuple[str, ...] = ()
+    if np.array_equal(indices, val_indices):
+        message = f"With only {len(indices)} samples, early stopping uses the training set."
+        warnings = (Notice(message, code="no_validation_set"),)
     device = _device(classifier.module)
     dropout_seed = derive_seed(seed, "", 0, "dropout")
     with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
+        if isinstance(settings, ShallowModel) and settings.uses_lbfgs:
+            solution = fit_linear(
+                classifier, inputs, loss, indices, settings, val_loss_fn=val_loss_fn
+            )
+            if solution is not None:
+                classifier.module.eval()
+                losses, best_epoch, notices = solution
+                sizes = len(indices), len(val_indices)
+                return History(tuple(losses), best_epoch, *sizes, warnings + notices)
+            if settings.max_steps:  # Fall back to as many minibatch steps as the data needs.
+                settings = settings.with_sgd().without_validation(len(inputs))
         head_fitted = _fit_new_head(classifier, inputs, loss, settings, seed=seed, groups=groups)
         loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
         losses, best_epoch = loop.run(val_loss_fn, seed, progress)
@@ -118,14 +142,22 @@ def fit(
                 losses = losses[:best_epoch] + more_losses
                 best_epoch += epoch
     classifier.module.eval()
-    warnings: tuple[str, ...] = ()
-    if np.array_equal(indices, val_indices):
-        message = f"With only {len(indices)} samples, early stopping uses the training set."
-        warnings = (Notice(message, code="no_validation_set"),)
     if not settings.max_steps and _is_still_improving(losses, best_epoch):
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
     return History(tuple(losses), best_epoch, len(indices), len(val_indices), warnings, head_fitted)
+
+
+def last_gain(losses: Sequence[float]) -> int:
+    """Return the last epoch that lowered the loss by ``MIN_IMPROVEMENT`` of its total decrease.
+
+    Small gains add up until they count. The scale and offset of the loss do not matter.
+    """
+    last = 0
+    for epoch, loss in enumerate(losses):
+        if losses[last] - loss > MIN_IMPROVEMENT * (losses[0] - losses[last]):
+            last = epoch
+    return last
 
 
 def _is_still_improving(losses: Sequence[float], best_epoch: int) -> bool:
@@ -232,7 +264,7 @@ class _TrainingLoop:
         with Progress(title, self.steps) as bar, self._replicate() as take_step:
             bar.advance(step)
             while step < self.steps:
-                last_allowed_epoch = max(best + settings.patience, self.min_epochs)
+                last_allowed_epoch = max(last_gain(losses) + settings.patience, self.min_epochs)
                 if len(losses) > last_allowed_epoch:  # early stopping
                     break
                 module.train()
@@ -251,6 +283,7 @@ class _TrainingLoop:
                         break
                 checkpoint.save((step, losses, best, weights, rng.bit_generator.state))
         module.load_state_dict(weights, strict=False)
+        torch.clear_autocast_cache()
         return losses, best
 
     def _replicate(self) -> AbstractContextManager[Callable[..., None]]:
@@ -314,7 +347,7 @@ def hard_label_loss(label: Int64Array) -> LossFunction:
         raise ModelError(message, value=unknown, code="unlabeled_samples")
     y_true = torch.from_numpy(label.astype(np.int64))
     return lambda logits, indices: functional.cross_entropy(
-        logits, y_true[indices].to(logits.device)
+        logits, take_rows(y_true, indices, logits.device)
     )
 
 
@@ -387,13 +420,13 @@ def mean_loss(
         loss: Maps logits and sample indices to the mean batch loss.
         indices: At least one index into ``inputs``, shape (num_selected,).
     """
-    total = 0.0
+    totals = []  # read once at the end, so that the host does not wait for each batch
     with evaluating(classifier) as size:
         for batch in eval_batches(indices, inputs.lengths, size):
             with autocast(classifier):
                 logits = classifier.logits(inputs, batch)
-            total += float(loss(logits.float(), torch.from_numpy(batch))) * len(batch)
-    return total / len(indices)
+            totals.append(loss(logits.float(), torch.from_numpy(batch)) * len(batch))
+    return math.fsum(torch.stack(totals).tolist()) / len(indices)
 
 
 def training_step(
@@ -430,6 +463,7 @@ def training_step(
     if step_config.max_grad_norm is not None:
         optimizer.clip_grad_norm(step_config.max_grad_norm)
     optimizer.step()
+    torch.clear_autocast_cache()  # or a caller's autocast keeps using copies of the old weights
 
 
 def autocast(classifier: Classifier) -> AbstractContextManager[object]:

@@ -20,12 +20,15 @@ from fedkd.models.base import DenseNetwork, Epochs, LearningRate, StepConfig, Tr
 from fedkd.models.determinism import fork_rng
 from fedkd.models.vision.classifier import ImageClassifier
 
+MIN_FIXED_STEPS = 300
+
 
 class CNN(TrainableModel):
     """Strided 3×3 convolutions and one hidden layer, for small images."""
 
     input_types = ("image",)
     is_portable = True
+    max_small_samples = 1000
 
     model: Literal["cnn"] = "cnn"
     epochs: Epochs = Field(12, description="Maximum epochs, after at least 100 steps.")
@@ -45,6 +48,10 @@ class CNN(TrainableModel):
     def step_config(self) -> StepConfig:
         """A linear schedule that is long enough for small clients."""
         return StepConfig(warmup_ratio=0.06, min_steps=100)
+
+    def fixed_steps(self, num_samples: int) -> int:
+        """Return the length of a fixed schedule, of at least ``MIN_FIXED_STEPS`` steps."""
+        return max(MIN_FIXED_STEPS, super().fixed_steps(num_samples))
 
     def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> CNNClassifier:
         """Build an untrained network.

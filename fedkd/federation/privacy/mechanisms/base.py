@@ -52,7 +52,7 @@ from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.federation.releases.base import Protection
-from fedkd.models import Classifier, is_trainable, parse_model
+from fedkd.models import Classifier, TrainableModel, is_trainable, parse_model
 from fedkd.models.spec import ModelSpec
 
 PrivacyUnit = Literal["record", "client"]
@@ -72,6 +72,7 @@ class TeacherSetup:
         public_cache_dir: The same for public samples.
         declared_samples: Public size of the training set, or None if the exact size is public.
         groups: The private ID of each training sample's person, or empty without groups.
+        needs_validation: Whether even a small client holds out samples, as co-distillation needs.
     """
 
     folder: Path
@@ -87,6 +88,12 @@ class TeacherSetup:
     public_cache_dir: Path | None = None
     declared_samples: int | None = None
     groups: Sequence[str] = ()
+    needs_validation: bool = False
+
+    def settings(self, num_samples: int) -> TrainableModel:
+        """Return the hyperparameters of a teacher without DP training on this many samples."""
+        model = parse_model(self.model, "teacher")
+        return model if self.needs_validation else model.for_client(num_samples)
 
     def build(
         self, public: Sequence[str], *, fit_inputs: Sequence[Any], num_outputs: int | None = None
@@ -221,7 +228,7 @@ class Mechanism(BaseConfig):
 
         if not is_trainable(setup.model.model):
             return np.empty(0, np.int64)
-        model = parse_model(setup.model, "teacher")
+        model = setup.settings(len(inputs))
         return trainer.validation_indices(len(inputs), model, setup.seed, setup.groups)
 
     def predict_ensemble(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Float64Array | None:

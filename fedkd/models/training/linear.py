@@ -1,0 +1,262 @@
+"""Full-batch L-BFGS for linear classifiers on frozen features, with any differentiable loss.
+
+For n samples, K outputs and initial weights W₀, the objective is::
+
+    mean loss + λ s² / 2n · ‖W − W₀‖²,    λ = l2_strength / K
+
+where s² is the mean squared norm of the features, so that their scale does not matter. This is a
+Gaussian prior whose variance grows with K, since telling more classes apart takes larger weights.
+A warm start is the mean of the prior, so it is not forgotten.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from scipy import sparse
+from torch import Tensor, nn
+
+from fedkd._utils.arrays import Int64Array
+from fedkd.errors import Notice
+from fedkd.models.base import (
+    MAX_LBFGS_ITERATIONS,
+    Classifier,
+    DenseClassifier,
+    DenseNetwork,
+    ShallowModel,
+)
+from fedkd.models.bow.sparse_layer import BIAS_FEATURE
+from fedkd.models.inputs import ModelInputs
+from fedkd.models.training.checkpoints import copy_weights
+
+HISTORY_SIZE = 5
+ITERATIONS_PER_EPOCH = 4  # between checks for convergence and early stopping
+TOLERANCE = 0.001  # converged if an epoch adds less than this fraction to the total decrease
+PATIENCE = 2  # epochs
+SCALING = 1.1
+MAX_SCALINGS = 7  # at most doubles the logits, since a validation set can be tiny
+SINGLE_CLASS_ODDS = 1000
+MAX_LINE_SEARCH_EVALUATIONS = 10
+MAX_PARAMETERS = 2**24  # L-BFGS keeps about 20 copies of the weights
+MAX_CHUNK_LOGITS = 2**18  # the logits of a chunk, and the loss's temporaries, stay in the CPU cache
+
+
+def fit_single_class(classifier: Classifier, label: Int64Array) -> bool:
+    """If all labels, shape (num_samples,), are equal, make a classifier always predict that class.
+
+    Returns:
+        Whether it did, so that there is nothing to train. Pretrained networks are left alone.
+    """
+    classes = np.unique(label)
+    if len(classes) != 1 or classes[0] < 0 or not isinstance(classifier, DenseClassifier):
+        return False
+    weight, bias = (p.detach().zero_() for p in classifier.as_dense().layers[-1].parameters())
+    bias[classes[0]] = math.log(SINGLE_CLASS_ODDS * max(1, len(weight) - 1))
+    return True
+
+
+@torch.autocast("cpu", enabled=False)  # a line search needs precise losses
+def fit_linear(
+    classifier: Classifier,
+    inputs: ModelInputs,
+    loss: Callable[[Tensor, Tensor], Tensor],
+    indices: Int64Array,
+    settings: ShallowModel,
+    *,
+    val_loss_fn: Callable[[], float],
+) -> tuple[list[float], int, tuple[str, ...]] | None:
+    """Fit a linear classifier in place, until it converges or its validation loss stops falling.
+
+    Args:
+        classifier: The classifier to train.
+        inputs: The featurized dataset.
+        loss: Maps logits and sample indices to the mean batch loss.
+        indices: The samples to train on, shape (num_train,).
+        settings: The L2 penalty and ``max_steps``, a limit on the iterations that replaces early
+            stopping. The objective then takes the place of the validation loss.
+        val_loss_fn: Computes the validation loss.
+
+    Returns:
+        The loss before training and after each epoch, the index of the kept weights' loss, and
+        warnings. None if L-BFGS does not apply or found nothing better than the initial weights,
+        which are then unchanged, so that the caller can fall back to minibatches.
+    """
+    network = _linear_network(classifier)
+    if network is None:
+        return None
+    solver = _Solver(network, inputs, loss, indices, settings.l2_strength)
+    evaluate = (lambda: solver.objective) if settings.max_steps else val_loss_fn
+    objectives = [solver.objective]
+    losses = [evaluate()]
+    if not math.isfinite(objectives[0] + losses[0]):
+        return None
+    best = 0
+    weights = copy_weights(classifier.module)
+    warnings: tuple[str, ...] = ()
+    limit = settings.max_steps or MAX_LBFGS_ITERATIONS
+    for done in range(0, limit, ITERATIONS_PER_EPOCH):
+        solver.run(min(ITERATIONS_PER_EPOCH, limit - done))
+        objectives.append(solver.objective)
+        losses.append(evaluate())
+        if losses[-1] < losses[best]:
+            best = len(losses) - 1
+            weights = copy_weights(classifier.module)
+        gain = objectives[-2] - objectives[-1]
+        is_converging = gain > TOLERANCE * (objectives[0] - objectives[-1])  # False for NaN
+        if not is_converging or len(losses) > best + PATIENCE:
+            break
+    else:
+        if limit >= MAX_LBFGS_ITERATIONS:  # a lower limit is meant to stop early
+            message = f"L-BFGS did not converge in {limit} iterations. Try `solver = 'sgd'`."
+            warnings = (Notice(message, code="solver_not_converged"),)
+    classifier.module.load_state_dict(weights, strict=False)
+    if not best:
+        return None
+    if not settings.max_steps:
+        losses[best] = _undo_shrinkage(network, val_loss_fn, losses[best])
+    return losses, best, warnings
+
+
+def _undo_shrinkage(network: DenseNetwork, val_loss_fn: Callable[[], float], loss: float) -> float:
+    """Scale up the logits while that lowers the validation ``loss``, and return its new value.
+
+    The regularization that is best for accuracy leaves a classifier underconfident.
+    """
+    weights = [weight.detach() for weight in network.layers.parameters()]
+    for _ in range(MAX_SCALINGS):
+        torch._foreach_mul_(weights, SCALING)
+        if not (scaled_loss := val_loss_fn()) < loss:
+            torch._foreach_div_(weights, SCALING)
+            break
+        loss = scaled_loss
+    return loss
+
+
+def _linear_network(classifier: Classifier) -> DenseNetwork | None:
+    """Return a classifier as one linear layer, or None if it is deeper or too large for L-BFGS."""
+    if not isinstance(classifier, DenseClassifier):
+        return None
+    network = classifier.as_dense()
+    size = sum(weight.numel() for weight in network.layers.parameters())
+    return network if len(network.layers) == 1 and size <= MAX_PARAMETERS else None
+
+
+class _LBFGS(torch.optim.LBFGS):
+    """PyTorch's L-BFGS, without the import of ``torch._dynamo``, which takes seconds."""
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        self.param_groups.append(self.defaults | param_group)
+
+
+class _Solver:
+    """Minimizes the module's objective, a few iterations at a time, updating the layer in place.
+
+    Args:
+        network: The result of :func:`_linear_network`.
+        inputs: The featurized dataset.
+        loss: Maps logits and sample indices to the mean batch loss.
+        indices: The samples to train on, shape (num_train,).
+        l2_strength: Strength of the L2 penalty.
+
+    Attributes:
+        objective: The current value of the objective.
+    """
+
+    def __init__(
+        self,
+        network: DenseNetwork,
+        inputs: ModelInputs,
+        loss: Callable[[Tensor, Tensor], Tensor],
+        indices: Int64Array,
+        l2_strength: float,
+    ) -> None:
+        (layer,) = network.layers
+        assert isinstance(layer, nn.Linear)
+        self._loss = loss
+        self._num_samples = len(indices)
+        self._weight = layer.weight.detach().T
+        self._bias = layer.bias.detach()
+        self._initial_weight = self._weight.clone(memory_format=torch.contiguous_format)
+        self._initial_bias = self._bias.clone()
+        num_chunks = math.ceil(len(indices) * layer.out_features / MAX_CHUNK_LOGITS)
+        self._chunks = [
+            (torch.from_numpy(rows), _as_matrix(network.features(inputs, rows)))
+            for rows in np.array_split(indices, min(num_chunks, len(indices)))
+        ]
+        self._mean, self._scale = _mean_and_scale([matrix for _, matrix in self._chunks])
+        self._penalty = l2_strength / layer.out_features / len(indices)
+        # The change of the weights on standardized features. The last row is that of the bias.
+        self._update = torch.zeros(layer.in_features + 1, layer.out_features)
+        self._optimizer = _LBFGS(
+            [self._update], history_size=HISTORY_SIZE, line_search_fn="strong_wolfe"
+        )
+        self._last = self._update.clone(), *self._evaluate()
+        self.objective = self._last[1]
+
+    def run(self, num_iterations: int) -> None:
+        """Continue for ``num_iterations``, or until the line search makes no progress."""
+        limits = {
+            "max_iter": num_iterations,
+            "max_eval": num_iterations + MAX_LINE_SEARCH_EVALUATIONS,
+        }
+        self._optimizer.param_groups[0].update(limits)
+        self._optimizer.step(self._closure)  # type: ignore[no-untyped-call]
+        self.objective = self._closure()
+
+    def _closure(self) -> float:
+        # Each `step` starts with the point at which the previous one has ended.
+        if not torch.equal(self._last[0], self._update):
+            self._last = self._update.clone(), *self._evaluate()
+        _, objective, self._update.grad = self._last
+        return objective
+
+    def _evaluate(self) -> tuple[float, Tensor]:
+        """Apply the update to the layer, and return the objective and its gradient."""
+        update = self._update
+        weight = torch.add(self._initial_weight, update[:-1], alpha=1 / self._scale)
+        shift = BIAS_FEATURE * update[-1] - self._mean @ update[:-1] / self._scale
+        self._weight.copy_(weight)
+        self._bias.copy_(self._initial_bias + shift)
+        gradient = self._penalty * update
+        objective = float(gradient.flatten() @ update.flatten()) / 2
+        bias_gradient = torch.zeros_like(shift)
+        for rows, matrix in self._chunks:
+            logits = _multiply(matrix, weight).add_(self._bias).requires_grad_()
+            with torch.enable_grad():
+                loss = self._loss(logits, rows) * (len(rows) / self._num_samples)
+            (errors,) = torch.autograd.grad(loss, logits)
+            objective += float(loss.detach())
+            gradient[:-1].add_(_multiply(matrix.T, errors), alpha=1 / self._scale)
+            bias_gradient += errors.sum(dim=0)
+        gradient[:-1].addr_(self._mean, bias_gradient, alpha=-1 / self._scale)
+        gradient[-1].add_(bias_gradient, alpha=BIAS_FEATURE)
+        return objective, gradient
+
+
+def _as_matrix(features: Tensor) -> Any:
+    """Convert a sparse tensor to SciPy's format, whose products are several times faster."""
+    if not features.is_sparse:
+        return features
+    rows, columns = features._indices().numpy()
+    return sparse.csr_array((features._values().numpy(), (rows, columns)), shape=features.shape)
+
+
+def _multiply(matrix: Any, other: Tensor) -> Tensor:
+    if isinstance(matrix, Tensor):
+        return matrix @ other
+    return torch.from_numpy(matrix @ other.numpy())
+
+
+def _mean_and_scale(matrices: list[Any]) -> tuple[Tensor, float]:
+    """Return the mean of all rows and their root mean square norm.
+
+    Centering speeds up convergence, because embeddings share a large common component.
+    """
+    count = sum(matrix.shape[0] for matrix in matrices)
+    mean = torch.stack([torch.as_tensor(matrix.sum(0)) for matrix in matrices]).sum(dim=0) / count
+    mean_square = sum(float((matrix * matrix).sum()) for matrix in matrices) / count
+    return mean, math.sqrt(mean_square) or 1.0
