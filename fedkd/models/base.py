@@ -63,7 +63,16 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Protocol, Self, runtime_checkable
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    ClassVar,
+    Literal,
+    Protocol,
+    Self,
+    runtime_checkable,
+)
 
 from pydantic import Field, model_validator
 
@@ -338,7 +347,7 @@ class ShallowModel(TrainableModel):
 
     @model_validator(mode="after")
     def _check_solver(self) -> Self:
-        sgd_only = (*SGD_KEYS, "hidden_size", "num_subclasses")
+        sgd_only = ("hidden_size", "num_subclasses", *SGD_KEYS)
         for key in self.changed_keys(sgd_only if self.uses_lbfgs else ["l2_strength"]):
             message = f"$key is $value, which does not apply to `solver = '{self.solver}'`."
             hint = "Remove it, or choose the other solver."

@@ -11,6 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Int64Array
 
 if TYPE_CHECKING:
+    import torch
     from torch import Tensor
 
 BATCHES_PER_BUCKET = 32

@@ -426,7 +426,7 @@ def mean_loss(
             with autocast(classifier):
                 logits = classifier.logits(inputs, batch)
             totals.append(loss(logits.float(), torch.from_numpy(batch)) * len(batch))
-    return math.fsum(torch.stack(totals).tolist()) / len(indices)
+    return math.fsum(torch.stack(totals).cpu().tolist()) / len(indices)
 
 
 def training_step(
