@@ -5,6 +5,8 @@ from __future__ import annotations
 import shlex
 import sys
 import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -12,14 +14,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedkd.app.scenario.paths import relative_path, resolve_paths
-from fedkd.errors import DataError, ScenarioError, closest, rescope_error_key
+from fedkd.errors import DataError, ScenarioError, rescope_error_key
 
 if TYPE_CHECKING:
-    from fedkd.app.experiment.profile import ColumnRoles, Columns, DataProfile
+    from fedkd.app.experiment.profile import Columns, DataProfile
     from fedkd.app.report.terminal.plan import Plan
     from fedkd.data.readers.sources import ResolvedSource
 
-_NO_COLUMN = "none"
+_MAX_COLUMNS_LENGTH = 160
 
 
 def init(
@@ -42,6 +44,13 @@ def init(
     domain: Annotated[
         str | None, typer.Option(help="Column that assigns samples to clients, or 'none'.")
     ] = None,
+    group: Annotated[
+        str | None, typer.Option(help="Column that identifies a person's rows, or 'none'.")
+    ] = None,
+    bins: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of bins for a continuous label, or 0 if it has classes."),
+    ] = None,
     order: Annotated[
         str | None, typer.Option(help="Class order: 'low,medium,high', 'numeric' or 'none'.")
     ] = None,
@@ -51,63 +60,109 @@ def init(
         typer.Option(help="Classifier or predictions file to distill without labels. Repeatable."),
     ] = None,
 ) -> None:
-    """Generate a scenario for your dataset. Missing options are inferred or prompted for."""
+    """Generate a scenario for your dataset. Missing options are inferred or asked for."""
     from fedkd._utils.files import slugify, truncate_name
-    from fedkd.app.experiment.profile import (
-        ColumnRoles,
-        infer_column_roles,
-        profile_sources,
-        read_columns,
-    )
-    from fedkd.app.experiment.scaffold import (
-        default_num_clients,
-        scaffold_scenario,
-        scaffold_unlabeled,
-    )
-    from fedkd.app.report.terminal.table import print_text
+    from fedkd.app.cli import interview
+    from fedkd.app.experiment.profile import ColumnRoles, profile_sources, read_columns
+    from fedkd.app.experiment.scaffold import default_num_clients, scaffold_scenario
 
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
     interactive = can_ask and text is None and label is None
     data, resolved, target = _find_paths(data, files or [], can_ask=can_ask)
     sources = [relative_path(source.spec, target.parent) for source in resolved]
-    columns = max(map(read_columns, resolved), key=len)
-    domain = domain or (_NO_COLUMN if len(sources) > 1 else domain)
-    given = ColumnRoles(_column(text), label, _column(domain))
-    roles = infer_column_roles(columns, given)
+    tables = {source.spec: read_columns(source) for source in resolved}
+    domain = domain or (interview.NO_COLUMN if len(sources) > 1 else None)
+    given = ColumnRoles(
+        interview.to_column(text),
+        label,
+        interview.to_column(domain),
+        group=interview.to_column(group),
+    )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     if teacher:
-        if label or order or clients or given.domain:
-            message = "$key cannot be combined with --label, --order, --domain or --clients."
+        if label or order or clients or bins or given.domain or given.group:
+            message = "$key cannot be combined with options other than --text."
             raise ScenarioError(message, key="--teacher")
-        teachers = [relative_path(t, target.parent) if Path(t).exists() else t for t in teacher]
-        text = roles.text or (_ask_column("Text column", columns, None) if can_ask else "text")
-        draft = scaffold_unlabeled(name, sources, text, teachers)
-        with rescope_error_key("data.text_column", "--text"):
-            plan = _plan_draft(draft, target)
-        print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
-        print_text(f"classes   {', '.join(plan.class_names)}")
-        _write_scenario(target, draft, plan)
+        text = interview.choose_text(tables, given, can_ask=can_ask)
+        _init_unlabeled(name, sources, text, teacher, target=target)
         return
-    if interactive or (can_ask and None in (roles.text, roles.label)):
-        roles = _ask_roles(columns, roles)
-    profile = profile_sources(resolved, tuple(columns), roles)
-    positions = _choose_order(profile, order, can_ask=can_ask)
-    for index, source in enumerate(resolved):  # Kaggle's test.csv has no labels
-        has_test = "test" in source.files and len(source.files["train"]) == 1
-        if has_test and roles.label not in read_columns(source, "test"):
+    roles, left_out = interview.choose_roles(tables, given, can_ask=can_ask, confirm=interactive)
+    binning = interview.choose_bins(
+        tables, roles, 0 if order and not bins else bins, can_ask=can_ask
+    )
+    columns = tuple(dict.fromkeys(column for table in tables.values() for column in table))
+    with rescope_error_key("data.label_column", "--label"):
+        profile = profile_sources(resolved, columns, roles, binning)
+    positions = {} if binning else interview.choose_order(profile, order, can_ask=can_ask)
+    left_out |= interview.explain_unused(tables, profile, skip=left_out)
+    parts = list(tables.values())
+    for index, source in enumerate(resolved):
+        test = read_columns(source, "test") if "test" in source.files else None
+        if test is not None and roles.label in test:
+            parts.append(test)
+        elif test is not None and len(source.files["train"]) == 1:  # as in Kaggle's competitions
             sources[index] = relative_path(source.files["train"][0], target.parent)
+            left_out[source.origin("test")] = "a test file without labels"
     if interactive and clients is None and profile.domain is None and len(sources) == 1:
         clients = typer.prompt("Number of clients", default=default_num_clients(profile), type=int)
-    draft = scaffold_scenario(name, sources, profile, positions, clients)
-    try:
+    with _drafted_schema(profile, parts, target) as (schema_file, has_violations):
+        draft = scaffold_scenario(
+            name,
+            sources,
+            profile,
+            positions,
+            clients,
+            data_schema=schema_file.name if schema_file else None,
+            repair_cells=has_violations,
+        )
         plan = _plan_draft(draft, target)
-    except DataError as error:
-        if (error.key or "").startswith("clients"):
-            error.add_hint("To use fewer clients, pass `--clients N`.")
-        raise
-    _print_summary(data, profile, plan, by_file=len(plan.clients) == len(sources) > 1)
-    print_text(f"order     {' < '.join(sorted(positions, key=positions.__getitem__)) or 'none'}")
+    _print_summary(data, profile, plan, left_out, positions=positions)
+    _write_scenario(target, draft, plan, schema_file)
+
+
+def _init_unlabeled(
+    name: str, sources: list[str], text: str, teachers: list[str], *, target: Path
+) -> None:
+    from fedkd.app.experiment.scaffold import scaffold_unlabeled
+    from fedkd.app.report.terminal.table import print_text
+
+    teachers = [relative_path(t, target.parent) if Path(t).exists() else t for t in teachers]
+    draft = scaffold_unlabeled(name, sources, text, teachers)
+    with rescope_error_key("data.text_column", "--text"):
+        plan = _plan_draft(draft, target)
+    print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
+    print_text(f"classes   {', '.join(plan.class_names)}")
     _write_scenario(target, draft, plan)
+
+
+@contextmanager
+def _drafted_schema(
+    profile: DataProfile, tables: Sequence[Columns], target: Path
+) -> Iterator[tuple[Path | None, bool]]:
+    """Write a data schema beside the scenario, and remove it again if the block fails.
+
+    Yields:
+        The file, or None for inputs without a schema, and whether some cell violates it.
+    """
+    from fedkd.data.schema import apply_schema, draft_schema
+
+    if profile.inputs.name != "table" or not profile.features:
+        yield None, False
+        return
+    file = target.with_suffix(".schema.json")
+    if file.exists():
+        hint = f"Delete it, or choose another name than {target.name} for the scenario."
+        raise ScenarioError("$value already exists.", key="schema", value=str(file), hint=hint)
+    schema = draft_schema(tables, profile.features)
+    findings = (finding for table in tables for finding in apply_schema(schema, table)[1])
+    has_violations = any(finding.is_violation for finding in findings)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    schema.write(file)
+    try:
+        yield file, has_violations
+    except BaseException:
+        file.unlink()
+        raise
 
 
 def _find_paths(
@@ -139,60 +194,6 @@ def _find_paths(
         return data, resolve_sources([relative_path(path, Path()) for path in paths]), target
 
 
-def _choose_order(profile: DataProfile, order: str | None, *, can_ask: bool) -> dict[str, Decimal]:
-    """Return the positions of ordinal classes from ``--order``, their names or a prompt."""
-    from fedkd.app.experiment.profile import infer_label_order
-    from fedkd.data.readers.cleaning import all_numeric, sort_class_names
-
-    names = sort_class_names(profile.class_counts)
-    if order is None:
-        if (inferred := infer_label_order(profile.label, names)) is not None:
-            return inferred
-        if not (can_ask or profile.text):  # In tables, numbers are usually class codes.
-            return {}
-        question = f"Are the classes {', '.join(names)} ordered, like ratings?"
-        if not can_ask:
-            hint = "Pass `--order numeric` if so, or else `--order none`."
-            raise DataError(question, key="--order", code="undetected_order", hint=hint)
-        order = "numeric" if typer.confirm(question) else "none"
-    if order == "numeric" and all_numeric(names):
-        return {name: Decimal(name) for name in names}
-    listed = [] if order == "none" else [name.strip() for name in order.split(",")]
-    if listed and sorted(listed) != sorted(names):
-        message = f"$key is $value, but it must list each class once: {','.join(names)}."
-        raise DataError(message, key="--order", value=order)
-    return {name: Decimal(index) for index, name in enumerate(listed)}
-
-
-def _column(choice: str | None) -> str | None:
-    return "" if choice == _NO_COLUMN else choice
-
-
-def _ask_roles(columns: Columns, inferred: ColumnRoles) -> ColumnRoles:
-    from fedkd.app.experiment.profile import ColumnRoles, infer_column_roles
-    from fedkd.app.report.formatting import join_words
-
-    typer.echo(f"The columns are {join_words(columns)}.")
-    default = _NO_COLUMN if inferred.text == "" else inferred.text
-    choices = [*columns, _NO_COLUMN]
-    if inferred.input_type == "pair":
-        default = ",".join(inferred.features)
-        choices.append(default)
-    text = _ask_column(f"Text column, or {_NO_COLUMN} for a table", choices, default)
-    label = _ask_column("Label column", columns, inferred.label)
-    question = f"Column that assigns samples to clients, or {_NO_COLUMN}"
-    domain = _ask_column(question, [*columns, _NO_COLUMN], inferred.domain or _NO_COLUMN)
-    return infer_column_roles(columns, ColumnRoles(_column(text), label, _column(domain)))
-
-
-def _ask_column(question: str, names: Columns | list[str], default: str | None) -> str:
-    while (choice := str(typer.prompt(question, default=default))) not in names:
-        match = closest(choice, names)
-        hint = f"Did you mean {match!r}?" if match else f"Choose from {', '.join(names)}."
-        typer.echo(f"There is no column {choice!r}. {hint}")
-    return choice
-
-
 def _plan_draft(draft: str, target: Path) -> Plan:
     """Plan the generated scenario to verify that it can run before writing it."""
     from fedkd.app.scenario.load import parse_scenario
@@ -200,30 +201,61 @@ def _plan_draft(draft: str, target: Path) -> Plan:
 
     target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open
     values = resolve_paths(tomllib.loads(draft), target.parent)
-    return make_plan(parse_scenario(values, str(target), draft))
+    try:
+        return make_plan(parse_scenario(values, str(target), draft))
+    except DataError as error:
+        if (error.key or "").startswith("clients"):
+            error.add_hint("To use fewer clients, pass `--clients N`.")
+        raise
 
 
-def _print_summary(data: Path, profile: DataProfile, plan: Plan, *, by_file: bool) -> None:
+def _print_summary(
+    data: Path,
+    profile: DataProfile,
+    plan: Plan,
+    left_out: Mapping[str, str],
+    *,
+    positions: Mapping[str, Decimal],
+) -> None:
     from fedkd._utils.text import sanitize
     from fedkd.app.experiment.scaffold import describe_labels
     from fedkd.app.report.formatting import shorten
     from fedkd.app.report.terminal.plan import MAX_NAME_LENGTH
     from fedkd.app.report.terminal.table import print_text
 
-    names = [shorten(sanitize(client.name), MAX_NAME_LENGTH) for client in plan.clients]
-    shown = f"{', '.join(names[:8])}{' …' if len(names) > 8 else ''}"
     print_text(f"data      {data}, {profile.num_samples:,} samples")
-    texts = ", ".join(profile.features) if profile.inputs.name == "pair" else profile.text
-    print_text(f"texts     {texts}" if texts else f"inputs    {profile.inputs}")
-    if profile.inputs.name == "table" and profile.unused:
-        print_text(f"ignored   {', '.join(profile.unused)} (IDs, free text or copies of the label)")
+    if profile.text or profile.inputs.name == "pair":
+        print_text(f"texts     {profile.text or ', '.join(profile.features)}")
+    elif profile.inputs.name == "table" and profile.features:
+        shown = shorten(sanitize(", ".join(profile.features)), _MAX_COLUMNS_LENGTH)
+        print_text(f"inputs    {len(profile.features)} columns: {shown}")
+    else:
+        print_text(f"inputs    {profile.inputs}")
+    for reason in dict.fromkeys(left_out.values()):
+        names = (name or "the unnamed column" for name in left_out if left_out[name] == reason)
+        print_text(f"left out  {sanitize(', '.join(names))} ({reason})")
     print_text(f"labels    {profile.label}: {describe_labels(profile)}")
+    if profile.bins:
+        print_text("order     bins of a continuous target; predictions include the expected value")
+    else:
+        print_text(
+            f"order     {' < '.join(sorted(positions, key=positions.__getitem__)) or 'none'}"
+        )
+    if profile.group:
+        print_text(f"groups    {profile.group}: each stays in one split and client; not an input")
+    clients = [shorten(sanitize(client.name), MAX_NAME_LENGTH) for client in plan.clients]
+    shown = f"{', '.join(clients[:8])}{' …' if len(clients) > 8 else ''}"
+    by_file = plan.scenario.clients.partition.by == "source"
     by = profile.domain or ("file" if by_file else "random split")
-    print_text(f"clients   {len(names)}, by {by}: {shown}")
+    print_text(f"clients   {len(clients)}, by {by}: {shown}")
+    print_text(
+        f"transfer  {plan.num_transfer:,} of your samples are treated as public, without their "
+        "labels. To keep them private, set `data.transfer.source`."
+    )
 
 
-def _write_scenario(target: Path, draft: str, plan: Plan) -> None:
-    """Save the scenario with its schema, and print its warnings and the next steps."""
+def _write_scenario(target: Path, draft: str, plan: Plan, data_schema: Path | None = None) -> None:
+    """Save the scenario with its editor schema, and print its warnings and the next steps."""
     from fedkd._utils.files import write_json, write_text
     from fedkd.app.cli.schema import json_schema
     from fedkd.app.experiment.scaffold import SCHEMA_FILE
@@ -233,6 +265,11 @@ def _write_scenario(target: Path, draft: str, plan: Plan) -> None:
     write_json(target.with_name(SCHEMA_FILE), json_schema())
     for warning in plan.warnings:
         print_text(f"warning   {warning}")
+    if data_schema is not None:
+        print_text(
+            f"schema    {data_schema} derives from your files. Review its types, ranges and "
+            "categories before you share it: differential privacy does not cover it."
+        )
     typer.echo(f"scenario  {target}")
     file = shlex.quote(str(target))
     typer.echo(f"\nfedkd check {file}  # preview the run and what clients would send")

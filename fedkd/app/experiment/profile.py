@@ -9,41 +9,43 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from decimal import Decimal
-from itertools import filterfalse, permutations
+from itertools import chain, filterfalse, permutations
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from fedkd.data.bins import Bins
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_label
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
-from fedkd.data.samples import unknown_name_error
+from fedkd.data.records import record_keys
+from fedkd.data.schema.cells import parse_number
+from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MIN_TEXT_WORDS, infer_type
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.data.types.table import parse_column
 from fedkd.errors import DataError
 
 Columns = Mapping[str, Sequence[Any]]
 
 _PATTERNS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-_NAMES = _PATTERNS["columns"]
-_TABLE = _PATTERNS["table"]
+NAMES = _PATTERNS["columns"]
+TABLE_NAMES = _PATTERNS["table"]
 _SCALES = _PATTERNS["scales"]
-_DOMAINS = [f"{name}( name| id)?" for name in _NAMES["domain"]]
+_DOMAINS = [f"{name}( name| id)?" for name in NAMES["domain"]]
 _AMOUNT = re.compile(r"(\d+)[\s_-]+([^\W\d]+?)s?")  # "1 star", "2 stars"
 _WORD_START = re.compile(r"(?<!\S)[^\W\d]|[\u0e00-\u0eff\u3040-\u9fff]")  # Thai, CJK: no spaces
-_MAX_LEVELS = 11  # a scale from 0 to 10
-_MAX_CLASSES = 200
-_MAX_GUESSED_CLASSES = 30
+MAX_LEVELS = 11  # a scale from 0 to 10
+MAX_CLASSES = 200
+MAX_GUESSED_CLASSES = 30
 _MAX_DOMAINS = 20
 _SENTENCE_LENGTH = 6  # in words
 
 
 @dataclass(frozen=True)
 class ColumnRoles:
-    """Names of the text, label and domain columns; None if unknown or absent.
+    """Names of the text, label, domain and group columns; None if unknown or absent.
 
     ``text`` is "" for other input types, whose columns are ``features``.
     """
@@ -53,6 +55,7 @@ class ColumnRoles:
     domain: str | None
     features: tuple[str, ...] = ()
     input_type: str = "table"
+    group: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,35 +64,40 @@ class DataProfile(ColumnRoles):
 
     Attributes:
         num_samples: Number of valid training samples.
+        num_records: The same, counting copies of a record once.
         class_counts: Number of samples per class, in order of first occurrence.
         domain_counts: Number of samples per domain.
         columns: All column names.
-        inputs: The training samples of all sources.
+        inputs: The training samples of all sources. Tables, whose columns may differ, have only
+            those of the first.
+        bins: The classes of a continuous target.
     """
 
     num_samples: int
+    num_records: int
     label: str
     class_counts: Mapping[str, int]
     domain_counts: Mapping[str, int]
     columns: tuple[str, ...]
     inputs: Inputs
+    bins: Bins | None = None
 
     @property
     def unused(self) -> list[str]:
         """Names of the columns without a role."""
-        used = {self.text, self.label, self.domain, *self.features}
+        used = {self.text, self.label, self.domain, self.group, *self.features}
         return [name for name in self.columns if name not in used]
 
 
 def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequence[Any]]:
-    """Return every column of the first file of a split by name.
+    """Return every column of a split by name.
 
     Raises:
         DataError: If the file is empty or has no header.
     """
     from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
 
-    files = source.files[split][:1]
+    files = source.files[split]
     origin = source.spec
     if files[0].suffix.lower() == NPZ_SUFFIX:
         return {"label": ()}  # The reader knows the roles of the arrays.
@@ -103,14 +111,24 @@ def read_columns(source: ResolvedSource, split: str = "train") -> dict[str, Sequ
     return columns
 
 
+def merge_columns(files: Sequence[Columns]) -> dict[str, Sequence[Any]]:
+    """Return each column of any file, with its cells in the file that has the most rows.
+
+    The files are not concatenated, since each may number its rows from 1.
+    """
+    by_size = sorted(files, key=lambda columns: -max(map(len, columns.values())))
+    names = dict.fromkeys(chain(max(files, key=len), *files))
+    return {name: next(file[name] for file in by_size if name in file) for name in names}
+
+
 def _lacks_header(columns: Columns) -> bool:
     """Guess that the header is really data if a column name recurs as a value of its column."""
-    typical = *_NAMES["text"], *_TABLE["label"][:2]
-    if "0,1,2,3" in ",".join(columns) or any(_matches(name, *typical) for name in columns):
+    typical = *NAMES["text"], *TABLE_NAMES["label"][:2]
+    if "0,1,2,3" in ",".join(columns) or any(matches(name, *typical) for name in columns):
         return False
     return any(
-        count[to_class_name(name)] > 1 and len(count) <= _MAX_CLASSES
-        for name, count in _count_values(columns).items()
+        count[to_class_name(name)] > 1 and len(count) <= MAX_CLASSES
+        for name, count in count_values(columns).items()
     )
 
 
@@ -119,7 +137,7 @@ def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
 
     ``known.domain == ""`` means that there is no domain column, and likewise for the text.
     """
-    counts = _count_values(columns)
+    counts = count_values(columns)
     if pair := _find_pair(counts, known):
         others = {name: cells for name, cells in columns.items() if name != pair[1]}
         roles = infer_column_roles(others, replace(known, text=pair[0]))
@@ -145,22 +163,23 @@ def _find_pair(counts: Mapping[str, Counter[str]], known: ColumnRoles) -> tuple[
     if known.text is not None:
         is_pair = known.text not in counts and known.text.count(",") == 1
         return tuple(known.text.split(",")) if is_pair else ()
-    texts = [name for name, count in counts.items() if _count_words(count) > 1]
-    return next((p for p in permutations(texts, 2) if _matches(" ".join(p), *_NAMES["pair"])), ())
+    texts = [name for name, count in counts.items() if count_words(count) > 1]
+    return next((p for p in permutations(texts, 2) if matches(" ".join(p), *NAMES["pair"])), ())
 
 
 def _infer_table_roles(
     counts: Mapping[str, Counter[str]], columns: Columns, known: ColumnRoles
 ) -> ColumnRoles:
-    """Guess the roles in a table. Identifiers, free text and recoded labels are not features."""
-    sites = {n: c for n, c in counts.items() if _matches(n, _TABLE["domain"]) and n != known.label}
+    """Guess the roles in a table. Identifiers and recoded labels are not features."""
+    sites = {
+        n: c for n, c in counts.items() if matches(n, TABLE_NAMES["domain"]) and n != known.label
+    }
     domain = _find_domain(sites) if known.domain is None else known.domain or None
-    names = [n for n in counts if n != domain and not _is_identifier(n, columns[n])]
-    sizes = {name: len(counts[name].keys() - {""}) for name in names}
-    few = [n for n in names if 2 <= sizes[n] <= min(_MAX_GUESSED_CLASSES, counts[n].total() / 2)]
-    rankings = [[n for n in names if _matches(n, typical)] for typical in _TABLE["label"]]
+    names = [n for n in counts if n != domain and not is_identifier(n, counts[n])]
+    few = [name for name in names if has_few_values(counts[name])]
+    rankings = [[n for n in names if matches(n, typical)] for typical in TABLE_NAMES["label"]]
     rankings[2:] = ([n for n in found if n in few] for found in rankings[2:])  # y may be a position
-    rankings += [[n] for n in names[-1:] + names[:1] if n in few and not _is_metadata(n)]
+    rankings += [[n] for n in names[-1:] + names[:1] if n in few and not is_metadata(n)]
     label = known.label or _only_match(*rankings, few)
     labels = list(map(str, columns.get(str(label), ())))
 
@@ -171,78 +190,113 @@ def _infer_table_roles(
     return ColumnRoles("", label, domain, tuple(filterfalse(is_label, names)))
 
 
+def has_few_values(count: Counter[str]) -> bool:
+    """Return whether a column's distinct values are few enough to be classes."""
+    return 2 <= len(count.keys() - {""}) <= min(MAX_GUESSED_CLASSES, count.total() / 2)
+
+
 def _is_image(cell: object) -> bool:
     return isinstance(cell, dict) and "bytes" in cell  # the storage of `datasets.Image`
 
 
-def _is_identifier(name: str, cells: Sequence[Any]) -> bool:
+def is_identifier(name: str, count: Counter[str]) -> bool:
     """Return whether a column numbers the rows, or has too many distinct strings to learn from."""
-    values = parse_column(list(map(to_label, cells)))
-    is_named = _matches(name, _TABLE["identifier"]) and len(set(values)) > min(100, len(values) / 2)
-    if values.dtype == object:
-        return is_named or len(set(values)) > int(np.count_nonzero(values)) / 2
-    is_counter = len(values) > _MAX_LEVELS and (np.diff(np.sort(values)) == 1).all()
-    return bool(is_counter or (is_named and np.array_equal(values, values.round())))
+    values = [value for value in count if value]
+    is_named = matches(name, TABLE_NAMES["identifier"]) and len(values) > min(
+        100, count.total() / 2
+    )
+    numbers = np.array([n for n in map(parse_number, values) if n is not None])
+    if len(numbers) < MIN_PARSED_FRACTION * len(values):
+        is_distinct = len(values) > (count.total() - count[""]) / 2
+        # Dates, amounts and free text are mostly distinct too.
+        return is_named or (is_distinct and infer_type(name, values).kind == "category")
+    is_unique = MAX_LEVELS < len(numbers) == count.total()
+    is_counter = is_unique and (np.diff(np.sort(numbers)) == 1).all()
+    return bool(is_counter or (is_named and np.array_equal(numbers, numbers.round())))
 
 
 def _has_text(counts: Mapping[str, Counter[str]], table: ColumnRoles) -> bool:
     """Guess whether some column's words say more than the table's features."""
-    num_features = max(1, sum(not _is_metadata(name) for name in table.features))
+    features = [name for name in table.features if count_words(counts[name]) < MIN_TEXT_WORDS]
+    num_features = max(1, sum(not is_metadata(name) for name in features))
     for name in counts.keys() - {table.label, table.domain}:
-        words = _count_words(counts[name]) * (3 if _matches(name, *_NAMES["text"]) else 1)
-        if words and (name == "text" or len(table.features) < 2):
+        words = count_words(counts[name]) * (3 if matches(name, *NAMES["text"]) else 1)
+        if words and (name == "text" or len(features) < 2):
             return True
-        if words > min(num_features, _SENTENCE_LENGTH) and not _matches(name, _TABLE["identifier"]):
+        if words > min(num_features, _SENTENCE_LENGTH) and not matches(
+            name, TABLE_NAMES["identifier"]
+        ):
             return True
     return False
 
 
-def _count_words(count: Counter[str]) -> float:
+def count_words(count: Counter[str]) -> float:
     """Return the words per row, counting repeated values once, so that categories have few."""
     return len(_WORD_START.findall(" ".join(count))) / max(1, count.total())
 
 
 def profile_sources(
-    sources: Sequence[ResolvedSource], columns: Sequence[str], roles: ColumnRoles
+    sources: Sequence[ResolvedSource],
+    columns: Sequence[str],
+    roles: ColumnRoles,
+    bins: Bins | None = None,
 ) -> DataProfile:
     """Read the training splits as a run would, and summarize them.
+
+    Args:
+        sources: The datasets, such as one file per site.
+        columns: The names of all their columns.
+        roles: The columns to read.
+        bins: The bins of the label, if it is continuous.
 
     Raises:
         DataError: If a column is missing or undetected, or there are too few or too many classes.
     """
-    source = sources[0]
-    options = {"--text": roles.text, "--label": roles.label, "--domain": roles.domain}
-    for option, name in options.items():
-        if name and name not in columns:
-            raise unknown_name_error(f"column in {source.spec}", option, name, columns)
+    origin = sources[0].spec if len(sources) == 1 else f"the {len(sources)} files"
+    options = {"--text": roles.text, "--label": roles.label}
     if roles.text is None or roles.label is None:
         flags = [flag for flag in ("--text", "--label") if options[flag] is None]
-        message = f"Cannot tell which columns of {source.spec} to use: {', '.join(columns)}."
+        message = f"Cannot tell which columns of {origin} to use: {', '.join(columns)}."
         hint = f"Pass `{' COLUMN '.join(flags)} COLUMN`."
         hint += " To distill a pretrained model on unlabeled texts, pass `--teacher NAME`."
         raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
-    if roles.features:
-        names = replace(names, input_type=roles.input_type, inputs=roles.features)
-    tables = [read_source(each, names, ("train",)).tables["train"] for each in sources]
+    names = replace(names, group=roles.group, bins=bins.edges if bins else None)
+    is_table = bool(roles.features) and roles.input_type == "table"
+    tables = []
+    for source in sources:
+        if roles.features:
+            own = read_columns(source) if is_table and len(sources) > 1 else roles.features
+            features = [name for name in roles.features if name in own]
+            names = replace(names, input_type=roles.input_type, inputs=features)
+        tables.append(read_source(source, names, ("train",)).tables["train"])
     labels = Counter(label for table in tables for label in table.label or ())
-    if not 2 <= len(labels) <= _MAX_CLASSES:
+    if not 2 <= len(labels) <= MAX_CLASSES:
         others = [name for name in columns if name not in (roles.text, roles.label)]
-        message = f"Label column $value must have 2 to {_MAX_CLASSES} classes, not {len(labels)}."
+        message = f"Label column $value must have 2 to {MAX_CLASSES} classes, not {len(labels)}."
         hint = f"Choose another with `--label`: {', '.join(others)}."
         raise DataError(message, key="--label", value=roles.label, hint=hint if others else None)
-    spec = InputSpec.of(tables[0].inputs)
+    inputs = tables[0].inputs
+    if is_table:  # Unlike `columns`, the tables know about a saved pandas index.
+        columns = list(dict.fromkeys(chain(columns, *(table.columns for table in tables))))
+    else:
+        spec = InputSpec.of(inputs)
+        inputs = concat_inputs(spec.conform(table.inputs, table.origin) for table in tables)
+    records = (record_keys(table.inputs) for table in tables)
+    num_samples = sum(len(table.inputs) for table in tables)
     return DataProfile(
         **vars(roles),
-        num_samples=sum(len(table.inputs) for table in tables),
+        num_samples=num_samples,
+        num_records=num_samples if roles.text or roles.group else len(set(chain(*records))),
         class_counts=labels,
         domain_counts={} if roles.domain is None else Counter(d for t in tables for d in t.domain),
         columns=tuple(columns),
-        inputs=concat_inputs(spec.conform(table.inputs, table.origin) for table in tables),
+        inputs=inputs,
+        bins=bins,
     )
 
 
-def _count_values(columns: Columns) -> dict[str, Counter[str]]:
+def count_values(columns: Columns) -> dict[str, Counter[str]]:
     """Count the values of each column, skipping nested columns."""
     counts = {}
     for name, values in columns.items():
@@ -256,22 +310,24 @@ def _normalize(name: str) -> str:
     return re.sub(r"[\W_]+|(?<=[a-z])(?=[A-Z])", " ", name).strip().lower()
 
 
-def _matches(name: str, *patterns: str) -> bool:
+def matches(name: str, *patterns: str) -> bool:
+    """Return whether the lowercase words of a name match one of the regular expressions."""
     return any(re.fullmatch(pattern, _normalize(name)) for pattern in patterns)
 
 
-def _is_metadata(name: str) -> bool:
-    return name[0] == "_" or _matches(name, _NAMES["metadata"], *_DOMAINS)
+def is_metadata(name: str) -> bool:
+    """Return whether a name suggests an ID, a time or an origin rather than content."""
+    return name[0] == "_" or matches(name, NAMES["metadata"], *_DOMAINS)
 
 
 def _find_text(candidates: Mapping[str, Counter[str]]) -> str | None:
     """Guess the text column among the mostly non-empty ones: by name, or by far the most words."""
     words = {
-        name: _count_words(count)
+        name: count_words(count)
         for name, count in candidates.items()
-        if 2 * count[""] < count.total() and not _is_metadata(name)
+        if 2 * count[""] < count.total() and not is_metadata(name)
     }
-    named = [[name for name in words if _matches(name, typical)] for typical in _NAMES["text"]]
+    named = [[name for name in words if matches(name, typical)] for typical in NAMES["text"]]
     return _only_match(*named, [n for n in words if 1.5 * words[n] > max(words.values())])
 
 
@@ -280,10 +336,10 @@ def _find_label(candidates: Mapping[str, Counter[str]]) -> str | None:
     sizes = {name: len(count.keys() - {""}) for name, count in candidates.items()}
     if sizes.get("label") == 1 and "reject" in candidates.get("answer", ()):
         return "answer"  # Prodigy's binary annotation of a single label
-    usable = [name for name, size in sizes.items() if size <= _MAX_CLASSES or name == "label"]
-    named = [[name for name in usable if _matches(name, typical)] for typical in _NAMES["label"]]
+    usable = [name for name, size in sizes.items() if size <= MAX_CLASSES or name == "label"]
+    named = [[name for name in usable if matches(name, typical)] for typical in NAMES["label"]]
     categorical = [name for name in usable if 2 <= sizes[name] <= candidates[name].total() / 2]
-    return _only_match(*named, [name for name in categorical if not _is_metadata(name)])
+    return _only_match(*named, [name for name in categorical if not is_metadata(name)])
 
 
 def _only_match(*rankings: Sequence[str]) -> str | None:
@@ -295,7 +351,7 @@ def _only_match(*rankings: Sequence[str]) -> str | None:
 def _find_domain(candidates: Mapping[str, Counter[str]]) -> str | None:
     """Guess the domain column: one with a typical name, few distinct values and none missing."""
     usable = [n for n, c in candidates.items() if not c[""] and 2 <= len(c) <= _MAX_DOMAINS]
-    return next((name for typical in _DOMAINS for name in usable if _matches(name, typical)), None)
+    return next((name for typical in _DOMAINS for name in usable if matches(name, typical)), None)
 
 
 def infer_label_order(column: str, names: Sequence[str]) -> dict[str, Decimal] | None:
@@ -307,12 +363,12 @@ def infer_label_order(column: str, names: Sequence[str]) -> dict[str, Decimal] |
         return {}
     if all_numeric(names):
         values = {name: Decimal(name) for name in names}
-        if _matches(column, _NAMES["ordinal"]) or min(values.values()) == -max(values.values()):
+        if matches(column, NAMES["ordinal"]) or min(values.values()) == -max(values.values()):
             return values
-        are_indices = set(values.values()) == set(range(len(names))) or len(names) > _MAX_LEVELS
-        return {} if are_indices or _matches(column, _NAMES["nominal"]) else None
-    matches = {name: _AMOUNT.fullmatch(name.lower()) for name in names}
-    amounts = {name: match for name, match in matches.items() if match}
+        are_indices = set(values.values()) == set(range(len(names))) or len(names) > MAX_LEVELS
+        return {} if are_indices or matches(column, NAMES["nominal"]) else None
+    found = {name: _AMOUNT.fullmatch(name.lower()) for name in names}
+    amounts = {name: match for name, match in found.items() if match}
     if len(amounts) == len(names) and len({match[2] for match in amounts.values()}) == 1:
         return {name: Decimal(match[1]) for name, match in amounts.items()}
     for levels in _SCALES["levels"]:
@@ -321,7 +377,7 @@ def infer_label_order(column: str, names: Sequence[str]) -> dict[str, Decimal] |
             for index, level in enumerate(levels)
             for modifier, strength in (_SCALES["modifiers"] | {"": 0}).items()
             for name in names
-            if _matches(name, f"{modifier} ?({level})")
+            if matches(name, f"{modifier} ?({level})")
         }
         if len(ranked) == len(names):
             return {ranked[rank]: Decimal(index) for index, rank in enumerate(sorted(ranked))}

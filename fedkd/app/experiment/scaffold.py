@@ -9,6 +9,7 @@ from decimal import Decimal
 from fedkd._utils.text import sanitize
 from fedkd.app.experiment.profile import DataProfile
 from fedkd.app.report.parts import render_template
+from fedkd.data.bins import bin_names
 from fedkd.data.readers.cleaning import sort_class_names
 from fedkd.data.readers.tables import SUFFIXES
 
@@ -17,6 +18,8 @@ DEFAULT_NUM_CLIENTS = 4
 _MAX_TRANSFER = 2000
 _SMALL_DATASET_SIZE = 1000
 _MAX_SHOWN = 10
+_MIN_BINS = 3
+_MAX_BINS = 20
 _LINE_WIDTH = 100
 
 
@@ -26,6 +29,9 @@ def scaffold_scenario(
     profile: DataProfile,
     order: Mapping[str, Decimal],
     num_clients: int | None,
+    *,
+    data_schema: str | None = None,
+    repair_cells: bool = False,
 ) -> str:
     """Return a commented TOML scenario for one dataset, or for one dataset per client.
 
@@ -35,6 +41,8 @@ def scaffold_scenario(
         profile: Columns, classes and size of the data.
         order: Position of each class if the classes are ordinal, and otherwise empty.
         num_clients: Number of clients, or None to derive it from the data.
+        data_schema: Name of the drafted schema file beside the scenario, if there is one.
+        repair_cells: Whether the data has cells that violate that schema.
     """
     by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
     return render_template(
@@ -43,6 +51,8 @@ def scaffold_scenario(
         name=name,
         sources=sources,
         by_source=by_source,
+        data_schema=data_schema,
+        repair_cells=repair_cells,
         profile=profile,
         summary=f"{profile.num_samples:,} samples; classes: {describe_labels(profile)}",
         is_small=profile.text and profile.num_samples < _SMALL_DATASET_SIZE,
@@ -80,6 +90,8 @@ def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers
 def describe_labels(profile: DataProfile) -> str:
     """List the first classes with their sample counts."""
     names = sort_class_names(profile.class_counts)
+    if profile.bins:
+        names = tuple(name for name in bin_names(profile.bins.edges) if name in names)
     shown = [f"{sanitize(name)} ({profile.class_counts[name]:,})" for name in names[:_MAX_SHOWN]]
     more = [f"and {len(names) - _MAX_SHOWN} more"] if len(names) > _MAX_SHOWN else []
     return ", ".join([*shown, *more])
@@ -92,10 +104,14 @@ def default_num_clients(profile: DataProfile) -> int:
     return len(profile.domain_counts) or min(DEFAULT_NUM_CLIENTS, max_clients)
 
 
+def default_num_bins(num_samples: int) -> int:
+    """Suggest a number of bins, growing with the cube root of the data as in a histogram."""
+    return min(max(round(num_samples ** (1 / 3) * 2 / 3), _MIN_BINS), _MAX_BINS)
+
+
 def _transfer_size(profile: DataProfile) -> int:
-    # Table rows often repeat, and clients lose every copy of a transfer sample.
-    count = profile.num_samples if profile.text else len(set(profile.inputs.duplicate_keys()))
-    return max(1, min(_MAX_TRANSFER, count // 3))
+    # Clients lose every copy of a transfer sample.
+    return max(1, min(_MAX_TRANSFER, profile.num_records // 3))
 
 
 def _comment(text: str) -> str:

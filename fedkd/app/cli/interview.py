@@ -1,0 +1,235 @@
+"""The decisions of ``fedkd init``: taken from its options, inferred, or asked for.
+
+On a terminal, a question is a prompt. Elsewhere, it is an error that names the option to pass.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from decimal import Decimal
+
+import typer
+
+from fedkd.app.experiment import questions
+from fedkd.app.experiment.profile import (
+    ColumnRoles,
+    Columns,
+    DataProfile,
+    count_values,
+    infer_column_roles,
+    infer_label_order,
+    is_identifier,
+    merge_columns,
+)
+from fedkd.app.experiment.questions import NO_COLUMN, Question
+from fedkd.app.experiment.scaffold import default_num_bins
+from fedkd.app.report.formatting import join_words
+from fedkd.data.bins import Bins, quantile_bins
+from fedkd.data.readers.cleaning import all_numeric, sort_class_names
+from fedkd.data.samples import format_truncated, unknown_name_error
+from fedkd.errors import DataError, closest
+
+Tables = Mapping[str, Columns]  # the columns of each file, by its name
+
+
+def to_column(choice: str | None) -> str | None:
+    """Convert an option to a role: "" for no column, and None if it is left to inference."""
+    return "" if choice == NO_COLUMN else choice
+
+
+def choose_text(tables: Tables, given: ColumnRoles, *, can_ask: bool) -> str:
+    """Return the text column of unlabeled data."""
+    columns = merge_columns(list(tables.values()))
+    text = infer_column_roles(columns, given).text
+    return text or (_ask_column("Text column", columns, None) if can_ask else "text")
+
+
+def choose_roles(
+    tables: Tables, given: ColumnRoles, *, can_ask: bool, confirm: bool
+) -> tuple[ColumnRoles, dict[str, str]]:
+    """Decide which columns are the inputs, the label, the domain and the group.
+
+    Args:
+        tables: The columns of each file. The label is guessed among those that all files have.
+        given: The roles that options set.
+        can_ask: Whether there is a terminal to prompt on.
+        confirm: Whether to prompt even for the roles that seem clear.
+
+    Returns:
+        The roles, and why some usable columns are not inputs, by name.
+
+    Raises:
+        DataError: If a question cannot be asked, a column is missing or the target is unsupported.
+    """
+    columns = merge_columns(list(tables.values()))
+    questions.refuse_several_targets(columns, given.label or "")
+    _check_columns(tables, columns, given)
+    shared = {n: cells for n, cells in columns.items() if all(n in t for t in tables.values())}
+    roles = infer_column_roles(shared, given)
+    if not roles.text:
+        questions.refuse_survival(shared, roles.label, given.label)
+    text_question = questions.text_question(shared, roles, given)
+    if confirm or (can_ask and None in (roles.text, roles.label)):
+        if text_question:
+            roles = infer_column_roles(shared, replace(given, text=""))
+        roles = _confirm_roles(shared, roles)
+    else:
+        if text_question:
+            answer = _ask(text_question, [*shared, NO_COLUMN], can_ask=can_ask)
+            given = replace(given, text=to_column(answer))
+            roles = infer_column_roles(shared, given)
+        if given.label is None and (question := questions.label_question(shared, roles)):
+            label = _ask(question, shared, can_ask=can_ask)
+            roles = infer_column_roles(shared, replace(given, label=label))
+    if roles.text is None or roles.label is None:
+        return roles, {}  # `profile_sources` asks for them.
+    questions.refuse_label_lists(roles.label, columns.get(roles.label, ()))
+    group = questions.find_group(shared, roles) if given.group is None else given.group
+    if isinstance(group, Question):
+        group = to_column(_ask(group, [*shared, NO_COLUMN], can_ask=can_ask))
+    roles = replace(roles, group=group or None)
+    if roles.text or roles.input_type != "table" or not roles.features:
+        return roles, {}
+    return _choose_features(tables, columns, roles)
+
+
+def _check_columns(tables: Tables, columns: Columns, given: ColumnRoles) -> None:
+    """Check that every file has the columns that options name."""
+    is_pair = given.text not in columns and (given.text or "").count(",") == 1
+    texts = str(given.text).split(",") if is_pair else [given.text]
+    named = [("--label", given.label), ("--domain", given.domain), ("--group", given.group)]
+    for option, name in [*(("--text", text) for text in texts), *named]:
+        for file, table in tables.items():
+            is_array = not any(map(len, table.values()))  # Its reader checks the names.
+            if name and name not in table and not (is_array and option == "--group"):
+                raise unknown_name_error(f"column in {file}", option, name, table)
+
+
+def _choose_features(
+    tables: Tables, columns: Columns, roles: ColumnRoles
+) -> tuple[ColumnRoles, dict[str, str]]:
+    """Use the columns that at least half of the files have, except those that leak the label."""
+    questions.refuse_survival(columns, roles.label, roles.label)
+    usable = infer_column_roles(columns, ColumnRoles("", roles.label, roles.domain or "")).features
+    left_out = {}
+    for name in usable:
+        holders = [file for file, table in tables.items() if name in table]
+        if 2 * len(holders) < len(tables):
+            left_out[name] = f"only in {format_truncated(holders)}"
+    time, event = questions.find_survival_columns(columns) or (None, None)
+    if time and event == roles.label:
+        left_out[time] = "a follow-up time, which reveals the label; censoring is not modeled"
+    features = tuple(name for name in usable if name not in (*left_out, roles.group))
+    return replace(roles, features=features), left_out
+
+
+def explain_unused(tables: Tables, profile: DataProfile, skip: Collection[str]) -> dict[str, str]:
+    """Return why each column without a role, other than those in ``skip``, is not an input."""
+    names = [name for name in profile.unused if name not in skip]
+    if profile.inputs.name != "table":
+        return dict.fromkeys(names, f"not part of the {profile.inputs.name} inputs")
+    columns = merge_columns(list(tables.values()))
+    counts = count_values({name: columns[name] for name in names if name in columns})
+    reasons = {}
+    for name in names:
+        if name in counts:
+            is_id = is_identifier(name, counts[name])
+            reasons[name] = "IDs or mostly distinct strings" if is_id else "a copy of the label"
+        else:
+            reasons[name] = "nested values" if name in columns else "a saved row index"
+    return reasons
+
+
+def choose_bins(
+    tables: Tables, roles: ColumnRoles, num_bins: int | None, *, can_ask: bool
+) -> Bins | None:
+    """Return the bins of a continuous label, or None if it has classes.
+
+    Args:
+        tables: The columns of each file.
+        roles: The columns' roles.
+        num_bins: The value of ``--bins``, where 0 means classes, or None to infer it.
+        can_ask: Whether there is a terminal to prompt on.
+    """
+    if num_bins == 0 or roles.label is None:
+        return None
+    cells = [cell for table in tables.values() for cell in table.get(roles.label, ())]
+    target = questions.read_target(cells)
+    if target is None and num_bins is None:
+        return None
+    if target is None or num_bins == 1:
+        message = f"$key is $value, but it needs two or more bins and numbers in {roles.label!r}."
+        raise DataError(message, key="--bins", value=num_bins, hint="Pass `--bins 0` for classes.")
+    if num_bins is None:
+        num_bins = default_num_bins(len(target))
+        is_table = bool(roles.features) and roles.input_type == "table"
+        is_continuous = questions.is_continuous(roles.label, target, is_table=is_table)
+        if is_continuous is None:
+            text = f"Are the {len(set(target))} values of {roles.label!r} amounts, not class codes?"
+            if not can_ask:
+                hint = f"Pass `--bins {num_bins}` if so, or else `--bins 0`."
+                raise DataError(text, key="--bins", code="undetected_target", hint=hint)
+            is_continuous = typer.confirm(text)
+        if not is_continuous:
+            return None
+    return quantile_bins(target, num_bins)
+
+
+def choose_order(profile: DataProfile, order: str | None, *, can_ask: bool) -> dict[str, Decimal]:
+    """Return the positions of ordinal classes from ``--order``, their names or a prompt."""
+    names = sort_class_names(profile.class_counts)
+    if order is None:
+        if (inferred := infer_label_order(profile.label, names)) is not None:
+            return inferred
+        if not (can_ask or profile.text):  # In tables, numbers are usually class codes.
+            return {}
+        question = f"Are the classes {', '.join(names)} ordered, like ratings?"
+        if not can_ask:
+            hint = "Pass `--order numeric` if so, or else `--order none`."
+            raise DataError(question, key="--order", code="undetected_order", hint=hint)
+        order = "numeric" if typer.confirm(question) else "none"
+    if order == "numeric" and all_numeric(names):
+        return {name: Decimal(name) for name in names}
+    listed = [] if order == "none" else [name.strip() for name in order.split(",")]
+    if listed and sorted(listed) != sorted(names):
+        message = f"$key is $value, but it must list each class once: {','.join(names)}."
+        raise DataError(message, key="--order", value=order)
+    return {name: Decimal(index) for index, name in enumerate(listed)}
+
+
+def _ask(question: Question, names: Collection[str], *, can_ask: bool) -> str:
+    if can_ask:
+        return _ask_column(question.text, names, question.choices[0])
+    options = (f"`{question.option} {shlex.quote(choice)}`" for choice in question.choices)
+    raise DataError(
+        question.text,
+        key=question.option,
+        value=list(question.choices),
+        code="ambiguous_column",
+        hint=f"Pass {' or '.join(options)}.",
+    )
+
+
+def _confirm_roles(columns: Columns, inferred: ColumnRoles) -> ColumnRoles:
+    typer.echo(f"The columns are {join_words(columns)}.")
+    default = NO_COLUMN if inferred.text == "" else inferred.text
+    choices = [*columns, NO_COLUMN]
+    if inferred.input_type == "pair":
+        default = ",".join(inferred.features)
+        choices.append(default)
+    text = _ask_column(f"Text column, or {NO_COLUMN} for a table", choices, default)
+    doubt = questions.label_question(columns, inferred)
+    label = _ask_column(doubt.text if doubt else "Label column", columns, inferred.label)
+    question = f"Column that assigns samples to clients, or {NO_COLUMN}"
+    domain = _ask_column(question, [*columns, NO_COLUMN], inferred.domain or NO_COLUMN)
+    return infer_column_roles(columns, ColumnRoles(to_column(text), label, to_column(domain)))
+
+
+def _ask_column(question: str, names: Collection[str], default: str | None) -> str:
+    while (choice := str(typer.prompt(question, default=default))) not in names:
+        match = closest(choice, names)
+        hint = f"Did you mean {match!r}?" if match else f"Choose from {', '.join(names)}."
+        typer.echo(f"There is no column {choice!r}. {hint}")
+    return choice

@@ -1,0 +1,236 @@
+"""The doubts that ``fedkd init`` asks about, and the kinds of target that it refuses."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.app.experiment.profile import (
+    MAX_CLASSES,
+    MAX_GUESSED_CLASSES,
+    MAX_LEVELS,
+    NAMES,
+    TABLE_NAMES,
+    ColumnRoles,
+    Columns,
+    count_values,
+    count_words,
+    has_few_values,
+    infer_column_roles,
+    is_metadata,
+    matches,
+)
+from fedkd.data.readers.cleaning import all_numeric, to_target
+from fedkd.data.samples import format_truncated
+from fedkd.errors import DataError
+
+NO_COLUMN = "none"
+_MIN_GROUPS = 10  # Fewer distinct IDs are more likely a category.
+_MIN_UNNAMED_GROUPS = 20
+_MIN_MULTI_LABEL_FRACTION = 0.05  # Fewer rows are annotation conflicts, which are dropped.
+_MIN_NUMERIC_FRACTION = 0.9
+_LABEL_SEPARATOR = re.compile(r"[|;,]")
+_ONE_LABEL = "fedkd predicts one class or number per sample."
+
+
+@dataclass(frozen=True)
+class Question:
+    """A choice that the data does not settle.
+
+    Attributes:
+        text: The question, preceded by what was found.
+        option: The command line option that answers it.
+        choices: The plausible values of that option, most likely first.
+    """
+
+    text: str
+    option: str
+    choices: tuple[str, ...]
+
+
+def text_question(columns: Columns, roles: ColumnRoles, known: ColumnRoles) -> Question | None:
+    """Ask whether a file that was taken for texts is a table, if it has several other features."""
+    if known.text is not None or not roles.text or roles.text == "text":
+        return None
+    table = infer_column_roles(columns, replace(known, text=""))
+    counts = count_values(columns)
+    features = [
+        name
+        for name in table.features
+        if name not in (roles.text, roles.label, roles.domain) and not is_metadata(name)
+        if len(counts[name]) > 1 and count_words(counts[name]) <= 1
+    ]
+    if len(features) < (3 if matches(roles.text, *NAMES["text"]) else 2):
+        return None
+    text = (
+        f"The column {roles.text!r} holds text, but a text model would ignore "
+        f"{format_truncated(features)}. Which is the text column, or {NO_COLUMN} for a table?"
+    )
+    return Question(text, "--text", (NO_COLUMN, roles.text))
+
+
+def label_question(columns: Columns, roles: ColumnRoles) -> Question | None:
+    """Ask for a table's label, unless its name or its position at the end singles it out."""
+    label = roles.label
+    if roles.text != "" or roles.input_type != "table" or label is None:
+        return None
+    if matches(label, *TABLE_NAMES["label"]):
+        return None
+    counts = count_values(columns)
+    names = [name for name in counts if name == label or name in roles.features]
+    first, last = names[0], names[-1]
+    is_rival = {
+        first: has_few_values(counts[first]) and not matches(first, TABLE_NAMES["feature"]),
+        last: not matches(label, NAMES["nominal"]),  # which may be a continuous target
+    }
+    rivals = [name for name in is_rival if is_rival[name] and name != label]
+    if not rivals:
+        return None
+    text = f"Which column is the label? It could be {' or '.join(map(repr, [label, *rivals]))}."
+    return Question(text, "--label", (label, *rivals))
+
+
+def find_group(columns: Columns, roles: ColumnRoles) -> str | Question | None:
+    """Return the column that clearly identifies people with several rows, or ask about others."""
+    counts = count_values(columns)
+    taken = {roles.text, roles.label, roles.domain}
+    if roles.input_type != "table":
+        taken.update(roles.features)
+    repeating = {}  # the number of distinct values of each column in which some repeat
+    for name in (name for name in counts if name not in taken):
+        ids = counts[name] - Counter({"": counts[name][""]})
+        if _MIN_GROUPS <= len(ids) < ids.total():
+            repeating[name] = len(ids)
+    people = [name for name in repeating if matches(name, NAMES["person"])]
+    if len(people) == 1 and not counts[people[0]][""]:  # Rows without an ID would be dropped.
+        return people[0]
+    candidates = people
+    if not people and not roles.text:
+        many = (name for name, size in repeating.items() if size >= _MIN_UNNAMED_GROUPS)
+        labels = columns.get(str(roles.label), ())
+        candidates = [
+            name
+            for name in many
+            if matches(name, TABLE_NAMES["identifier"]) or _determines(columns[name], labels)
+        ]
+    if not candidates:
+        return None
+    name = candidates[0]
+    text = (
+        f"The column {name!r} has {repeating[name]} distinct values in {counts[name].total()} "
+        "rows. If it identifies a person, their rows must stay in one split, or the scores are too "
+        f"high. Which column identifies a person, or {NO_COLUMN}?"
+    )
+    return Question(text, "--group", (*candidates, NO_COLUMN))
+
+
+def _determines(ids: Sequence[Any], labels: Sequence[Any]) -> bool:
+    """Return whether strings that mostly repeat have one label each, as a person's ID would."""
+    distinct = set(map(str, ids))
+    pairs = set(zip(map(str, ids), map(str, labels), strict=False))
+    is_repeated = 2 * len(distinct) <= len(ids)
+    return is_repeated and len(pairs) == len(distinct) and not all_numeric(distinct - {""})
+
+
+def read_target(cells: Sequence[Any]) -> Float64Array | None:
+    """Return a label column's numbers, shape (num_valid,), or None if it is not numeric."""
+    target = to_target(cells)
+    numbers = target[~np.isnan(target)]
+    words = {str(cell) for cell, value in zip(cells, target, strict=True) if np.isnan(value)}
+    num_distinct = len(np.unique(numbers))
+    is_numeric = num_distinct >= _MIN_NUMERIC_FRACTION * (num_distinct + len(words - {"", "None"}))
+    return numbers if is_numeric and num_distinct > 1 else None
+
+
+def is_continuous(label: str, target: Float64Array, *, is_table: bool) -> bool | None:
+    """Guess whether numeric labels are a quantity rather than class codes. None means unclear.
+
+    Args:
+        label: Name of the label column.
+        target: Its numbers, shape (num_samples,).
+        is_table: Whether the inputs are table rows. Texts and images often have many classes.
+    """
+    values = np.unique(target)
+    if len(values) <= MAX_LEVELS:
+        return False
+    if (values % 1).any():
+        return True
+    if matches(label, NAMES["nominal"]):
+        return False
+    are_indices = values[0] in (0, 1) and values[-1] - values[0] == len(values) - 1
+    if are_indices and matches(label, *NAMES["label"][: 1 if is_table else 2]):
+        return False
+    is_many = len(values) > (MAX_CLASSES if are_indices else MAX_GUESSED_CLASSES)
+    return True if is_many else None
+
+
+def refuse_several_targets(columns: Columns, label: str) -> None:
+    """Raise :class:`DataError` if ``--label`` lists several columns."""
+    names = [name.strip() for name in label.split(",")]
+    if label in columns or len(names) < 2 or not set(names) <= set(columns):
+        return
+    if pair := find_survival_columns({name: columns[name] for name in names}):
+        raise _survival_error(*pair)
+    message = f"$key is $value, but multi-label targets are not supported: {_ONE_LABEL}"
+    hint = "Create one scenario per target."
+    raise DataError(message, key="--label", value=label, code="multi_label_target", hint=hint)
+
+
+def refuse_label_lists(label: str, cells: Sequence[Any]) -> None:
+    """Raise :class:`DataError` if many cells hold several labels, as lists or like "a|b"."""
+    singles = {cell.strip() for cell in cells if isinstance(cell, str)}
+
+    def has_several(cell: object) -> bool:
+        if not isinstance(cell, str):
+            return isinstance(cell, list) and len(cell) > 1
+        if cell.startswith("[") and cell.endswith("]"):  # a list that pandas wrote to a CSV file
+            return "," in cell and not re.fullmatch(r"\[[-\d. ]+,[-\d. ]+\]", cell)
+        parts = [part.strip() for part in _LABEL_SEPARATOR.split(cell)]
+        is_decimal = len(parts) == 2 and "," in cell and all_numeric(parts)
+        return len(parts) > 1 and singles.issuperset(parts) and not is_decimal
+
+    count = sum(map(has_several, cells))
+    if count > _MIN_MULTI_LABEL_FRACTION * len(cells):
+        message = (
+            f"{count} of {len(cells)} rows have several labels in the column $value, but "
+            f"multi-label targets are not supported: {_ONE_LABEL}"
+        )
+        hint = "Make a yes/no column for each label, and create one scenario per column."
+        raise DataError(message, key="--label", value=label, code="multi_label_target", hint=hint)
+
+
+def find_survival_columns(columns: Columns) -> tuple[str, str] | None:
+    """Return a follow-up time and the indicator of its event or censoring, if both are present."""
+    times = [n for n in columns if matches(n, TABLE_NAMES["time"])]
+    times = [name for name in times if read_target(columns[name]) is not None]
+    events = [n for n in columns if matches(n, TABLE_NAMES["event"])]
+    events = [name for name in events if 2 <= len(set(map(str, columns[name])) - {""}) <= 3]
+    return (times[0], events[0]) if times and events else None
+
+
+def refuse_survival(columns: Columns, guess: str | None, chosen: str | None) -> None:
+    """Raise :class:`DataError` if the label is a censored time, or was guessed beside one."""
+    pair = find_survival_columns(columns)
+    if pair is None:
+        return
+    is_named = guess is not None and guess not in pair and matches(guess, *TABLE_NAMES["label"])
+    if chosen == pair[0] or (chosen is None and not is_named):
+        raise _survival_error(*pair)
+
+
+def _survival_error(time: str, event: str) -> DataError:
+    return DataError(
+        f"The columns {time!r} and {event!r} look like a survival target, a time to an event with "
+        "censoring. Survival analysis is not supported.",
+        key="--label",
+        value=[time, event],
+        code="survival_target",
+        hint="Add a column that says whether the event occurred within a fixed time, drop the rows "
+        "censored before it, and pass it as `--label`. Any other column can be passed too.",
+    )

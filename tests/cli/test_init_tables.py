@@ -1,0 +1,215 @@
+"""``fedkd init`` on tables with the traits of real files: it is right, asks or refuses."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.datasets import load_diabetes
+from sklearn.linear_model import RidgeCV
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+
+import fedkd
+from fedkd.app.cli.init import init
+from fedkd.app.report.results import read_result
+from fedkd.app.scenario.load import load_scenario
+from fedkd.data.federation import split_federation
+from fedkd.data.schema import DataSchema
+from fedkd.errors import DataError, ScenarioError
+from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR
+from tests.errors import raises
+from tests.patients import patients, stays, symptoms, visits
+
+FEATURES = ("age", "glucose", "smoker", "ward")
+WORDS = ["seen", "today", "mild", "pain", "sleeps", "well", "no", "fever", "follow", "up", "rest"]
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def init_table(frame, **options):
+    frame.to_csv("a.csv", index=False)
+    init(Path("a.csv"), **options)
+    return load_scenario("a.toml")
+
+
+def init_sites(frames, **options):
+    Path("sites").mkdir()
+    for index, frame in enumerate(frames):
+        frame.to_csv(f"sites/site{index}.csv", index=False)
+    init(Path("sites"), **options)
+    return load_scenario("sites.toml")
+
+
+def with_notes(frame):
+    rng = np.random.default_rng(0)
+    notes = [" ".join(rng.choice(WORDS, 9)) for _ in range(len(frame))]
+    return frame.assign(notes=notes)[[*FEATURES, "notes", "outcome"]]
+
+
+def left_out(capsys):
+    lines = capsys.readouterr().out.splitlines()
+    listed = (line[10:].split(" (")[0] for line in lines if line.startswith("left out"))
+    return {name for names in listed for name in names.split(", ")}
+
+
+@pytest.mark.parametrize(
+    ("frame", "option", "choices"),
+    [
+        (with_notes(patients(100)), "--text", ["none", "notes"]),
+        (symptoms(100).rename(columns={"outcome": "arm"}), "--label", ["arm", "a"]),
+        (
+            stays(100)[["age", "smoker", "target"]].set_axis(list("abc"), axis=1),
+            "--label",
+            ["b", "c"],
+        ),
+        (visits().rename(columns={"patient_id": "id"}), "--group", ["id", "none"]),
+        (visits().rename(columns={"patient_id": "who"}), "--group", ["who", "none"]),
+        (patients(200).assign(outcome=lambda d: d.age // 4), "--bins", None),
+    ],
+    ids=["notes", "label-at-either-end", "continuous-last", "id", "unnamed-id", "integers"],
+)
+def test_init_stops_with_the_question_and_its_option(tmp_path, frame, option, choices):
+    with raises(DataError, key=option, value=choices):
+        init_table(frame)
+    assert [file.name for file in tmp_path.iterdir()] == ["a.csv"]
+
+
+def test_init_prompts_on_a_terminal(monkeypatch):
+    replies = iter(["none", "id"])
+    monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: next(replies))
+    for stream in (sys.stdin, sys.stdout):
+        monkeypatch.setattr(stream, "isatty", lambda: True, raising=False)
+    frame = with_notes(patients(200)).assign(id=np.arange(200) // 2)
+    data = init_table(frame, label="outcome").data
+    assert (data.input_type, data.group_column) == ("table", "id")
+    assert DataSchema.read(data.schema_).names == (*FEATURES, "notes")
+
+
+@pytest.mark.parametrize(
+    ("columns", "label", "code"),
+    [
+        ({}, "outcome,smoker", "multi_label_target"),
+        ({"outcome": ["a", "b", "a|b", "c"] * 25}, None, "multi_label_target"),
+        ({"outcome": [["a"], ["a", "b"]] * 50}, None, "multi_label_target"),
+        ({"time": range(0, 200, 2), "event": [0, 1] * 50}, "time", "survival_target"),
+        ({"time": range(0, 200, 2), "event": [0, 1] * 50}, "time,event", "survival_target"),
+        ({"futime": range(0, 200, 2), "status": [0, 1] * 50}, None, "survival_target"),
+    ],
+)
+def test_unsupported_targets_are_refused_by_name(columns, label, code):
+    frame = patients(100).drop(columns="outcome" if "status" in columns else [])
+    with raises(DataError, key="--label", code=code):
+        init_table(frame.assign(**columns), label=label)
+
+
+def test_init_lists_what_it_leaves_out_and_drafts_a_schema(capsys):
+    frame = patients(120).assign(row=range(120), copy=lambda d: d.outcome == "ill")
+    frame = frame.assign(time=np.arange(120) * 1.5).rename(columns={"outcome": "event"})
+    scenario = init_table(frame, label="event")
+    assert left_out(capsys) == {"row", "copy", "time"}
+    schema = DataSchema.read(scenario.data.schema_)
+    assert schema.is_drafted and schema.names == scenario.data.input_columns == FEATURES
+    assert "knot" in [method.name for method in scenario.method]
+    Path("a.toml").unlink()
+    with raises(ScenarioError, key="schema"):  # It may have been reviewed and edited.
+        init_table(frame, label="event")
+
+
+def test_init_lists_the_columns_beside_a_text(capsys):
+    init_table(with_notes(patients(100)), text="notes", label="outcome")
+    assert left_out(capsys) == set(FEATURES)
+
+
+def test_a_site_may_lack_a_column_or_have_an_extra_one(capsys):
+    sites = [patients(60, seed).rename(columns={"outcome": "sick"}) for seed in range(3)]
+    sites[0] = sites[0].drop(columns="glucose")
+    sites[1] = sites[1].assign(scanner=["old", "new"] * 30)
+    scenario = init_sites(sites)
+    assert (scenario.data.label_column, scenario.data.input_columns) == ("sick", FEATURES)
+    assert left_out(capsys) == {"scanner"}
+    clients = split_federation(scenario.data, scenario.labels, scenario.clients, 0).clients
+    missing = [client.train.inputs.to_python().glucose.isna().all() for client in clients]
+    assert missing == [True, False, False]
+
+
+def with_dates_and_percentages(frame):
+    days = pd.to_timedelta(frame.age * 365 + frame.index % 365, "D")
+    return frame.assign(
+        age=pd.Timestamp("2024-01-01") - days, glucose=frame.glucose.astype(str) + "%"
+    )
+
+
+def accuracy(run, rows):
+    return np.mean(np.array(run.student.predict(rows).labels) == rows.outcome)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "options"),
+    [
+        (lambda d: d.assign(glucose=d.glucose.where(d.index % 10 > 0, -999)), {}),
+        (with_dates_and_percentages, {}),
+        (with_notes, {"text": "none"}),
+    ],
+    ids=["missing-value-code", "dates-and-percentages", "notes"],
+)
+def test_unedited_scenario_uses_every_predictor(change, options):
+    init_table(change(patients(600)), **options)
+    # Without the age or the glucose, the best accuracy is about 0.83.
+    assert accuracy(fedkd.run("a.toml"), change(patients(1000, 1))) > 0.87
+
+
+@pytest.mark.slow
+def test_drafted_schema_keeps_a_column_that_is_constant_in_the_public_rows():
+    init_table(patients(600))
+    patients(200, 2).drop(columns="outcome").assign(smoker=0).to_csv("public.csv", index=False)
+    run = fedkd.run("a.toml", {"data.transfer": {"source": "public.csv"}})
+    is_reported = any("smoker" in warning for warning in run.warnings)
+    assert accuracy(run, patients(1000, 1)) > 0.87 or is_reported
+
+
+@pytest.mark.slow
+def test_unedited_scenario_learns_from_few_distinct_rows():
+    init_table(symptoms(1000))
+    assert accuracy(fedkd.run("a.toml"), symptoms(1000, 1)) > 0.95
+
+
+@pytest.mark.slow
+def test_coin_toss_per_patient_scores_at_chance():
+    assert init_table(visits()).data.group_column == "patient_id"
+    result = read_result(fedkd.run("a.toml").seeds[0])
+    for scores in (*result.methods.values(), result.baselines["centralized"]):
+        assert abs(scores["accuracy"] - 0.5) < scores[BOOTSTRAP_ERROR]["accuracy"]
+
+
+def test_init_proposes_ordered_bins_for_a_continuous_target():
+    frame = stays(400)
+    labels = init_table(frame).labels
+    assert labels.geometry == "ordinal" and 3 <= len(labels.values) <= 10
+    means = frame.target.groupby(
+        pd.cut(frame.target, labels.bins, right=False), observed=True
+    ).mean()
+    np.testing.assert_allclose(labels.values, means, atol=0.1)
+
+
+@pytest.mark.slow
+def test_binned_student_is_close_to_pooled_ridge_regression():
+    scenario = init_table(load_diabetes(as_frame=True).frame)
+    clients = split_federation(scenario.data, scenario.labels, scenario.clients, 0).clients
+    (x, y), (x_test, y_test) = (
+        (np.vstack([part.inputs.numbers for part in parts]), np.hstack([p.target for p in parts]))
+        for parts in ([c.train for c in clients], [c.test for c in clients])
+    )
+    ridge = make_pipeline(StandardScaler(), RidgeCV(np.logspace(-2, 3))).fit(x, y)
+    assert len(clients) == 4
+    assert (
+        fedkd.run("a.toml").metrics.mae.iloc[0]
+        < 1.1 * np.abs(ridge.predict(x_test) - y_test).mean()
+    )
