@@ -42,6 +42,8 @@ nav:
       - Languages and long texts: text.md
       - Tables: tables.md
       - Data schema: schema.md
+      - Several rows per person: groups.md
+      - Continuous targets: regression.md
       - Non-IID clients: non-iid.md
       - Comparing with FedAvg: fedavg.md
       - Different label sets: label-sets.md

@@ -18,6 +18,7 @@ DEFAULT_NUM_CLIENTS = 4
 _MAX_TRANSFER = 2000
 _SMALL_DATASET_SIZE = 1000
 _MAX_SHOWN = 10
+_MIN_SIZE_FOR_BINNED_MLP = 250  # samples per client
 _MIN_BINS = 3
 _MAX_BINS = 20
 _LINE_WIDTH = 100
@@ -45,6 +46,9 @@ def scaffold_scenario(
         repair_cells: Whether the data has cells that violate that schema.
     """
     by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
+    num_clients = len(sources) if by_source else num_clients or default_num_clients(profile)
+    client_size = (profile.num_samples - _transfer_size(profile)) / num_clients
+    is_binned_table = profile.bins is not None and profile.inputs.name == "table"
     return render_template(
         "scenario.toml.jinja",
         schema_file=SCHEMA_FILE,
@@ -59,7 +63,8 @@ def scaffold_scenario(
         class_names=sort_class_names(profile.class_counts),
         suggest_ordinal=2 < len(profile.class_counts) <= _MAX_SHOWN,
         order=sorted(order.items(), key=lambda item: item[1]),
-        num_clients=len(sources) if by_source else num_clients or default_num_clients(profile),
+        num_clients=num_clients,
+        linear_teacher=is_binned_table and client_size < _MIN_SIZE_FOR_BINNED_MLP,
         transfer_size=_transfer_size(profile),
         quote=_quote,
         comment=_comment,
