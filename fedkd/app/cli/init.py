@@ -64,6 +64,7 @@ def init(
     from fedkd._utils.files import slugify, truncate_name
     from fedkd.app.cli import interview
     from fedkd.app.experiment.profile import ColumnRoles, profile_sources, read_columns
+    from fedkd.app.experiment.questions import NO_COLUMN
     from fedkd.app.experiment.scaffold import default_num_clients, scaffold_scenario
 
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
@@ -71,7 +72,7 @@ def init(
     data, resolved, target = _find_paths(data, files or [], can_ask=can_ask)
     sources = [relative_path(source.spec, target.parent) for source in resolved]
     tables = {source.spec: read_columns(source) for source in resolved}
-    domain = domain or (interview.NO_COLUMN if len(sources) > 1 else None)
+    domain = domain or (NO_COLUMN if len(sources) > 1 else None)
     given = ColumnRoles(
         interview.to_column(text),
         label,

@@ -117,7 +117,8 @@ def merge_columns(files: Sequence[Columns]) -> dict[str, Sequence[Any]]:
     The files are not concatenated, since each may number its rows from 1.
     """
     by_size = sorted(files, key=lambda columns: -max(map(len, columns.values())))
-    names = dict.fromkeys(chain(max(files, key=len), *files))
+    widest = max(files, key=len)
+    names = dict.fromkeys(chain(widest, *files))
     return {name: next(file[name] for file in by_size if name in file) for name in names}
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
 
@@ -111,7 +112,7 @@ def default_num_clients(profile: DataProfile) -> int:
 
 def default_num_bins(num_samples: int) -> int:
     """Suggest a number of bins, growing with the cube root of the data as in a histogram."""
-    return min(max(round(num_samples ** (1 / 3) * 2 / 3), _MIN_BINS), _MAX_BINS)
+    return min(max(round(math.cbrt(num_samples) * 2 / 3), _MIN_BINS), _MAX_BINS)
 
 
 def _transfer_size(profile: DataProfile) -> int:
