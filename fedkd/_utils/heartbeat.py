@@ -16,9 +16,12 @@ class Activity:
     Attributes:
         progress: The latest progress message. It can reveal dataset sizes, so it must never be
             sent by a deployed client.
+        ran_out_of_memory: Whether a model has failed to allocate memory. A client turns that error
+            into a reply, so its worker could not tell otherwise.
     """
 
     def __init__(self) -> None:
+        self.ran_out_of_memory = False
         self.reset()
 
     def reset(self) -> None:

@@ -6,6 +6,7 @@ The driver's disk holds the only durable state, so losing a worker only loses un
 from __future__ import annotations
 
 import os
+import shutil
 import time
 import uuid
 from collections.abc import Callable, Mapping
@@ -14,6 +15,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar, cast
+
+from fedkd._utils.files import file_lock
 
 T = TypeVar("T")
 CHUNK_BYTES = 64 * 2**20
@@ -126,6 +129,7 @@ class Mirror:
 
     Attributes:
         root: Scratch directory. Up-to-date files from earlier tasks are not transferred again.
+            Read-only files are hard links into its sibling ``shared``, so a node gets them once.
         service: Handle of the :class:`DriverService`.
         working_dir: The driver's working directory.
         home: The driver's home directory.
@@ -154,14 +158,32 @@ class Mirror:
         """Call a function on the driver's node, with the original of ``path``."""
         return _get(self.service.call.remote(function, self.to_driver(path), *arguments))
 
-    def fetch(self, path: Path) -> Path:
+    def fetch(self, path: Path, *, read_only: bool = False) -> Path:
         """Update the copy of ``path``, once per task, and return its location."""
         local = self.to_local(path)
         if self._fetched.isdisjoint([local, *local.parents]):
-            apply_changes(local, self.call(read_changes, local, list_versions(local)))
+            if read_only:
+                self._link_shared(local)
+            else:
+                apply_changes(local, self.call(read_changes, local, list_versions(local)))
+                _unlink_from_shared(local)
             self._synced |= {local / name: v for name, v in list_versions(local).items()}
             self._fetched.add(local)
         return local
+
+    def _link_shared(self, local: Path) -> None:
+        """Update the node's shared copy of a path, and link its files to ``local``."""
+        shared_root = self.root.with_name("shared")
+        shared = shared_root / local.relative_to(self.root)
+        with file_lock(shared_root.with_suffix(".lock")):
+            apply_changes(shared, self.call(read_changes, local, list_versions(shared)))
+            wanted = list_versions(shared).items()
+            present = list_versions(local).items()
+            for name, _ in present - wanted:
+                (local / name).unlink()
+            for name, _ in wanted - present:
+                (local / name).parent.mkdir(parents=True, exist_ok=True)
+                os.link(shared / name, local / name, follow_symlinks=False)
 
     def publish(self, path: Path) -> None:
         """Send this task's changes at or below ``path`` to the driver."""
@@ -173,13 +195,26 @@ class Mirror:
         self._synced |= {local / name: v for name, v in list_versions(local).items()}
 
 
+def _unlink_from_shared(root: Path) -> None:
+    """Replace hard links with copies, so that writing in place does not affect other tasks."""
+    for name in list_versions(root):
+        file = root / name
+        if not file.is_symlink() and file.stat().st_nlink > 1:
+            copy = file.with_name(f".{uuid.uuid4().hex}.partial")
+            shutil.copy2(file, copy)
+            copy.replace(file)
+
+
 MIRROR: ContextVar[Mirror | None] = ContextVar("mirror", default=None)
 
 
-def fetch(path: str | Path) -> Path:
-    """Return an up-to-date local copy of a file or directory of the driver, which may not exist."""
+def fetch(path: str | Path, *, read_only: bool = False) -> Path:
+    """Return an up-to-date local copy of a file or directory of the driver, which may not exist.
+
+    The tasks of a node share ``read_only`` files, which they must not modify in place.
+    """
     mirror = MIRROR.get()
-    return mirror.fetch(Path(path)) if mirror else Path(path)
+    return mirror.fetch(Path(path), read_only=read_only) if mirror else Path(path)
 
 
 def publish(path: Path) -> None:
@@ -199,5 +234,5 @@ def call_on_driver(function: Callable[..., T], path: Path, *arguments: object) -
 
 def fetch_input(name: str) -> Path:
     """Locate a configured file or model directory, preferring the driver's to this machine's."""
-    path = fetch(name)
+    path = fetch(name, read_only=True)
     return path if path.exists() else Path(name).expanduser()

@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 
 from fedkd._utils.cache.stages import USED_DEVICES
+from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.runtime import (
     current_runtime,
 )
@@ -81,6 +82,7 @@ def explain_out_of_memory(key: str) -> Iterator[None]:
         found = re.search("(of|allocate) memory|bad_alloc|ALLOC_FAILED", repr(error))
         if not (found or isinstance(error, MemoryError)) or isinstance(error, FedkdError):
             raise
+        ACTIVITY.ran_out_of_memory = True
         hint = (
             "A transformer also needs less with `dtype = 'bfloat16'`, a lower `max_length` and, in "
             "training, `num_microbatches`, `gradient_checkpointing` or `lora_rank`."

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import pickle
 import shutil
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from fedkd._utils import registry, remote_files
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.cache.texts import cached_results, read_results
 from fedkd._utils.remote_files import MIRROR, fetch, publish
+from fedkd.app.engines.ray_worker import serialize_task
+from fedkd.data.types.image import Images
+from fedkd.data.types.storage import load_dataset, write_dataset
+from fedkd.errors import DataError
 from fedkd.models.teachers.callable import CallableTeacher
+from tests.errors import raises
 
 
 @pytest.fixture
@@ -84,3 +91,53 @@ def test_plugin_stays_available_to_later_runs_and_child_processes(worker, tmp_pa
     registry._plugins.clear()
     (child,) = registry.plugin_modules(registry.load_plugins(copies, copies))
     assert child.__name__ == module.__name__
+
+
+def test_read_only_files_reach_a_node_once_and_follow_the_driver(worker, tmp_path, monkeypatch):
+    (public := tmp_path / "public").mkdir()
+    for name in ("kept", "changed", "deleted"):
+        (public / name).write_text(name)
+    sent = []
+    read_changes = remote_files.read_changes
+
+    def record(*arguments):
+        changes = read_changes(*arguments)
+        sent.extend(name for name, change in changes.items() if change)
+        return changes
+
+    def read(name):
+        with worker(name):
+            return {file.name: file.read_text() for file in fetch(public, read_only=True).iterdir()}
+
+    monkeypatch.setattr(remote_files, "read_changes", record)
+    assert read("a") == read("b") == {name: name for name in ("kept", "changed", "deleted")}
+    (public / "changed").write_text("new")
+    (public / "deleted").unlink()
+    assert read("b") == read("a") == {"kept": "kept", "changed": "new"}
+    assert sorted(sent) == ["changed", "changed", "deleted", "kept"]
+
+
+def test_writing_to_a_file_that_was_shared_does_not_affect_other_tasks(worker, tmp_path):
+    (file := tmp_path / "ledger").write_text("1")
+    for name in "ab":
+        with worker(name):
+            other = fetch(file, read_only=True)
+    with worker("a"), fetch(file).open("a") as copy:
+        copy.write("2")
+    assert other.read_text() == file.read_text() == "1"
+
+
+def test_stored_images_travel_by_path_unless_their_file_was_replaced(worker, tmp_path):
+    pixels = np.random.default_rng(0).integers(0, 256, (6, 64, 64, 3), np.uint8)
+    write_dataset(file := tmp_path / "set.jsonl", Images.from_python(pixels, "x"))
+    subset = load_dataset(file)["inputs"][[4, 1]]
+    payload = serialize_task(subset)
+    assert len(payload) < pixels[0].nbytes / 4
+    with worker("a"):
+        np.testing.assert_array_equal(pickle.loads(payload).to_array((64, 64, 3)), pixels[[4, 1]])
+    write_dataset(file, Images.from_python(pixels[:2], "x"))
+    with worker("a"):
+        copied = pickle.loads(serialize_task(subset))
+        np.testing.assert_array_equal(copied.to_array((64, 64, 3)), pixels[[4, 1]])
+        with raises(DataError, code="file_changed"):
+            pickle.loads(payload)

@@ -27,6 +27,9 @@ from fedkd.errors import EngineError
 from fedkd.federation.run_directory import completed_seeds
 from fedkd.models.training.checkpoints import Checkpoint
 from tests.errors import raises
+from tests.inputs.test_images import scenario as image_scenario
+from tests.inputs.test_images import write_folder
+from tests.inputs.test_tables import customers
 from tests.system.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
 from tests.system.small import MIXED_TEACHERS, run, same_result, small, write_scenario
 from tests.system.test_pretrained_federation import generate_reviews
@@ -176,7 +179,22 @@ def local_model(out: Path, settings):
     return small(out, method=METHOD, teacher=teacher, run=settings)
 
 
-@pytest.mark.parametrize("make", [rounds, topics, secure_aggregation, local_model])
+def tables(out: Path, run):
+    customers(200).to_csv(source := out / "customers.csv", index=False)
+    data = {"source": str(source), "input_type": "table", "transfer": {"max_samples": 40}}
+    mlp = {"model": "mlp", "max_steps": 10}
+    values = {"name": "table", "data": data, "clients": {"count": 2}, "method": METHOD}
+    return parse_scenario(values | {"teacher": mlp, "student": mlp, "run": run})
+
+
+def images(out: Path, run):
+    """With ``device = "auto"``, the tasks run in the long-lived workers of the logical GPUs."""
+    write_folder(out / "images", 120)
+    values = image_scenario(str(out / "images"), out)
+    return parse_scenario(values | {"method": METHOD, "run": run | {"device": "auto"}})
+
+
+@pytest.mark.parametrize("make", [rounds, topics, secure_aggregation, local_model, tables, images])
 def test_cluster_matches_inline_backend(make, out):
     inline, remote = (make(out, options(out, backend)) for backend in ("inline", "ray"))
     expected = run_scenario(inline).seeds[0]
@@ -234,8 +252,10 @@ def test_teacher_that_trains_for_five_times_the_timeout_finishes(out, tmp_path):
     assert not [e for e in folder.records("events") if e.get("request", "").startswith("train")]
 
 
-def test_seeds_overlap_and_resume_after_a_node_dies_mid_epoch(cluster, out, tmp_path):
+@pytest.mark.parametrize("device", ["cpu", "auto"], ids=["tasks", "gpu-workers"])
+def test_seeds_overlap_and_resume_after_a_node_dies_mid_epoch(device, cluster, out, tmp_path):
     overrides = ['method=[{name="observed"}]', "data.transfer.num_augmented=0"]
+    overrides.append(f"run.device={device}")
     student = {"epochs": 3, "batch_size": 50}  # three steps per epoch
     inline, remote = (
         with_plugin(out, tmp_path, overrides, seeds=[0, 1], student=student, run=options(out, name))

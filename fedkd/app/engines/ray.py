@@ -1,5 +1,7 @@
 """The Ray engine: client requests, students and baselines run as stateless Ray tasks.
 
+Those that use a GPU run in the long-lived workers of :mod:`~fedkd.app.engines.ray_gpus`.
+
 Seeds and sweep trials only coordinate, so they are threads of the driver. These threads take turns
 whenever one waits for Ray, because PyTorch's random state and thread limits are process-wide.
 """
@@ -32,7 +34,8 @@ from fedkd._utils.progress import log_status
 from fedkd._utils.remote_files import DriverService
 from fedkd.app.engines import ray_worker
 from fedkd.app.engines.placement import find_shortage, ray_request, relative_cost
-from fedkd.app.engines.ray_cluster import connect
+from fedkd.app.engines.ray_cluster import connect, live_nodes
+from fedkd.app.engines.ray_gpus import CRASHES, MAX_RETRIES, Call, GpuPool, Reservation
 from fedkd.app.engines.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.errors import EngineError
@@ -41,16 +44,15 @@ logger = logging.getLogger(__name__)
 
 MAX_IN_FLIGHT = 512  # tasks per seed
 MAX_CONCURRENT_RUNS = 16
-MAX_RETRIES = 3  # after the death of a worker or node
 _JOB_DIR = "working_dir_files"  # where Ray unpacks the working directory of a job
-_CRASHES = (exceptions.WorkerCrashedError, exceptions.OutOfMemoryError, exceptions.NodeDiedError)
 
 
-@dataclass
+@dataclass(eq=False)
 class _Submitted:
     index: int
     task: Task[Any]
-    id: str = field(default_factory=lambda: uuid.uuid4().hex)
+    call: Call
+    is_pooled: bool
     last_feasible: float = field(default_factory=time.monotonic)
 
 
@@ -66,33 +68,34 @@ class RayEngine:
     stopped: threading.Event = field(default_factory=threading.Event)
     running_keys: set[Hashable] = field(default_factory=set)
     used_nodes: set[str] = field(default_factory=set)
+    pool: GpuPool = field(default_factory=GpuPool)
 
     def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
         """Run tasks, the most expensive models first, and yield their results in order."""
         queue = sorted(enumerate(tasks), key=lambda item: (relative_cost(item[1].model), -item[0]))
-        running: dict[Any, _Submitted] = {}
+        running: list[_Submitted] = []
         results: dict[int, Any] = {}
         next_index = 0
         last_check = time.monotonic()
         try:
             while queue or running:
                 self._submit(queue, running)
-                for ref in self._wait(list(running)):
-                    item = running.pop(ref)
+                for item in self._wait(running):
+                    running.remove(item)
                     self.running_keys.discard(item.task.key)
-                    results[item.index] = self._result(ref, item.task)
+                    results[item.index] = self._result(item.call.result, item.task)
                 if time.monotonic() - last_check > INTERVAL_SECONDS:
-                    for ref in list(self._find_stalled(running)):
-                        item = running.pop(ref)
-                        self._cancel(ref, item)
+                    for item in list(self._find_stalled(running)):
+                        running.remove(item)
+                        self._cancel(item)
                         results[item.index] = None
                     last_check = time.monotonic()
                 while next_index in results:
                     yield results.pop(next_index)
                     next_index += 1
         finally:
-            for ref, item in running.items():
-                self._cancel(ref, item)
+            for item in running:
+                self._cancel(item)
 
     def coordinate(
         self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
@@ -124,52 +127,66 @@ class RayEngine:
         finally:
             self.turn.acquire()
 
-    def _wait(self, refs: list[Any]) -> list[Any]:
+    def _wait(self, running: list[_Submitted]) -> list[_Submitted]:
+        """Let other threads run until there is news, and return the tasks that have ended."""
+        self.pool.update()
+        references = [item.call.result for item in running if item.call.result is not None]
+        references += self.pool.pending
         with self._yield_turn():
-            if refs:
-                ray.wait(refs, timeout=INTERVAL_SECONDS)
+            if references:
+                ray.wait(references, timeout=INTERVAL_SECONDS)
             else:  # Other threads are running tasks with the same keys.
                 time.sleep(0.05)
         if self.stopped.is_set():
             raise CancelledError
-        return ray.wait(refs, num_returns=len(refs), timeout=0)[0]
+        self.pool.update()
+        items = {item.call.result: item for item in running if item.call.result is not None}
+        return [items[ref] for ref in ray.wait(list(items), num_returns=len(items), timeout=0)[0]]
 
-    def _submit(self, queue: list[tuple[int, Task[Any]]], running: dict[Any, _Submitted]) -> None:
+    def _submit(self, queue: list[tuple[int, Task[Any]]], running: list[_Submitted]) -> None:
         blocked = []
         while queue and len(running) < MAX_IN_FLIGHT:
             index, task = queue.pop()
             if task.key is not None and task.key in self.running_keys:
                 blocked.append((index, task))
                 continue
-            item = _Submitted(index, task)
             request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
-            uses_cuda = bool(request["GPU"].amount) and self.config.device != "cpu"
-            remote = _remote_function(uses_cuda, *(demand.amount for demand in request.values()))
+            cpus, gpus, memory = (demand.amount for demand in request.values())
             cache_setting = os.environ.get(CACHE_VARIABLE, "")
-            payload = ray_worker.serialize((replace(task, runtime=self.config), cache_setting))
-            running[remote.remote(self.driver, self.plugins, item.id, payload)] = item
+            job = (replace(task, runtime=self.config), cache_setting)
+            arguments = (self.driver, self.plugins, ray_worker.serialize_task(job))
+            call = Call(Reservation(cpus, gpus, int(memory)), arguments)
+            is_pooled = bool(gpus) and self.config.device != "cpu"
+            if is_pooled:
+                self.pool.submit(call)
+            else:
+                call.result = _remote_function(call.reservation).remote(call.id, *arguments)
+                call.arguments = ()  # Ray keeps its own copy.
+            running.append(_Submitted(index, task, call, is_pooled))
             self.running_keys.add(task.key)
         queue.extend(reversed(blocked))
 
-    def _cancel(self, ref: Any, item: _Submitted) -> None:
-        if ray.is_initialized():  # An abandoned iterator may outlive the connection.
-            ray.cancel(ref, force=True)
+    def _cancel(self, item: _Submitted) -> None:
+        if item.is_pooled:
+            self.pool.cancel(item.call)
+        elif ray.is_initialized():  # An abandoned iterator may outlive the connection.
+            ray.cancel(item.call.result, force=True)
         self.running_keys.discard(item.task.key)
 
     def _result(self, ref: Any, task: Task[Any]) -> Any:
         try:
-            node, result = ray.get(ref)
-        except _CRASHES as error:
-            request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
-            raise EngineError(
-                f"The worker for {task.name} died repeatedly, probably from a lack of memory.",
-                key=request["memory"].key,
-                code="worker_died",
-                hint=f"Raise `{request['memory'].key}` or lower `{task.role}.batch_size`, then "
-                "run the command again to resume.",
-            ) from error
+            outcome = ray.get(ref)
         except exceptions.RayError as error:
             missing_module = "ModuleNotFoundError" in str(error)
+            if isinstance(error, CRASHES) and not missing_module:
+                request = ray_request(self.config, task.role, task.model, has_gpus=self.has_gpus)
+                raise EngineError(
+                    f"The worker for {task.name} died repeatedly, probably from a lack of memory.",
+                    key=request["memory"].key,
+                    code="worker_died",
+                    hint=f"Raise `{request['memory'].key}` or lower `{task.role}.batch_size`, then "
+                    "run the command again to resume.",
+                ) from error
             if isinstance(error, exceptions.RayTaskError) and not missing_module:
                 raise error.cause from error
             raise EngineError(
@@ -177,24 +194,28 @@ class RayEngine:
                 code="ray_failed",
                 hint="Check `ray status`, and that every node has fedkd and your packages.",
             ) from error
-        self.used_nodes.add(node)
-        if isinstance(result, Exception):
-            raise result
-        return pickle.loads(result)
+        self.used_nodes.add(outcome.node)
+        if isinstance(outcome.result, Exception):
+            raise outcome.result
+        return pickle.loads(outcome.result)
 
-    def _find_stalled(self, running: dict[Any, _Submitted]) -> Iterator[Any]:
+    def _find_stalled(self, running: list[_Submitted]) -> Iterator[_Submitted]:
         """Show the progress of running tasks, and yield those that have exceeded their timeout."""
-        nodes = _live_nodes()
-        beats = ray.get(self.driver.service.heartbeats.remote([s.id for s in running.values()]))
-        for ref, item in running.items():
-            node, progress, idle, arrival = beats.get(item.id, ("", "", 0.0, 0.0))
+        nodes = live_nodes()
+        beats = ray.get(self.driver.service.heartbeats.remote([item.call.id for item in running]))
+        waiting = set()
+        for item in running:
+            node, progress, idle, arrival = beats.get(item.call.id, ("", "", 0.0, 0.0))
             if node not in nodes:  # Queued, or being rescheduled after its node died.
                 self._check_feasible(item, nodes.values())
+                waiting.add(item.call.reservation)
                 continue
             item.last_feasible = time.monotonic()
             log_status(item.task.name, progress)
             if max(idle, time.monotonic() - arrival - GRACE_SECONDS) > item.task.timeout:
-                yield ref
+                yield item
+        for reservation in waiting:
+            self.pool.make_room(reservation, nodes)
 
     def _check_feasible(self, item: _Submitted, nodes: Iterable[dict[str, float]]) -> None:
         """Give the autoscaler ``run.timeout`` seconds to add a node that fits a pending task."""
@@ -231,30 +252,25 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
         session = uuid.uuid4().hex
         service = _on_node(DriverService, node, max_concurrency=64).remote()
         driver = ray_worker.DriverInfo(session, node, service, code_hash(), Path.cwd(), Path.home())
-        engine = RayEngine(config, plugins, driver, any("GPU" in n for n in _live_nodes().values()))
+        engine = RayEngine(config, plugins, driver, any("GPU" in n for n in live_nodes().values()))
         try:
             with use_engine(engine):
                 yield
         finally:
             engine.stopped.set()
+            engine.pool.close()
             ray.kill(service)
-            others = engine.used_nodes.intersection(_live_nodes()) - {node}
+            others = engine.used_nodes.intersection(live_nodes()) - {node}
             refs = [_on_node(ray_worker.remove_scratch_dir, n).remote(session) for n in others]
             ray.wait(refs, num_returns=len(refs), timeout=GRACE_SECONDS)
 
 
 @cache
-def _remote_function(uses_cuda: bool, num_cpus: float, num_gpus: float, memory: float) -> Any:
-    # A process cannot switch GPUs once it has initialized CUDA, so it runs only one such task.
-    options: dict[str, Any] = {"max_calls": int(uses_cuda), "max_retries": MAX_RETRIES}
-    remote = ray.remote(num_cpus=num_cpus, num_gpus=num_gpus, memory=int(memory), **options)
-    return remote(ray_worker.execute)
+def _remote_function(reservation: Reservation) -> Any:
+    options: dict[str, Any] = {"max_calls": 0, "max_retries": MAX_RETRIES, **reservation._asdict()}
+    return ray.remote(**options)(ray_worker.execute)
 
 
 def _on_node(target: Any, node: str, **options: Any) -> Any:
     strategy = NodeAffinitySchedulingStrategy(node, soft=False)
     return ray.remote(target).options(num_cpus=0, scheduling_strategy=strategy, **options)
-
-
-def _live_nodes() -> dict[str, dict[str, float]]:
-    return {n["NodeID"]: n["Resources"] for n in ray.nodes() if n["Alive"]}  # type: ignore[no-untyped-call]  # untyped in Ray

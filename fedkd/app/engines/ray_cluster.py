@@ -61,6 +61,11 @@ def connect(configured: str | None) -> Iterator[None]:
         yield
 
 
+def live_nodes() -> dict[str, dict[str, float]]:
+    """Return the total resources of each live node, by its ID."""
+    return {n["NodeID"]: n["Resources"] for n in ray.nodes() if n["Alive"]}  # type: ignore[no-untyped-call]  # untyped in Ray
+
+
 def _check_reachable(address: str, configured: str | None) -> None:
     """Fail fast, since ``ray.init`` would retry for minutes and cannot be interrupted."""
     host, _, port = address.rpartition(":")

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import itertools
 import os
 import pickle
 import platform
+import random
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import numpy as np
 import ray
 from ray import cloudpickle
 
@@ -24,6 +28,7 @@ from fedkd._utils.cache.stages import CACHE_VARIABLE
 from fedkd._utils.files import file_lock
 from fedkd._utils.garbage_collection import tune_gc
 from fedkd._utils.heartbeat import ACTIVITY, heartbeats
+from fedkd._utils.mapped_files import reduce_mapped
 from fedkd._utils.progress import disable_progress
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.remote_files import MIRROR, Mirror, fetch, publish
@@ -42,6 +47,14 @@ class DriverInfo:
     home: Path
 
 
+class Outcome(NamedTuple):
+    """A task's node, its serialized result or user error, and whether its worker can go on."""
+
+    node: str
+    result: bytes | FedkdError
+    is_healthy: bool = True
+
+
 class _PathPickler(cloudpickle.Pickler):
     def reducer_override(self, value: object) -> Any:
         if not isinstance(value, Path):
@@ -49,6 +62,11 @@ class _PathPickler(cloudpickle.Pickler):
         mirror = MIRROR.get()
         path = mirror.to_driver(value) if mirror else value
         return _load_path, (str(path),)
+
+
+class _TaskPickler(_PathPickler):
+    def reducer_override(self, value: object) -> Any:
+        return reduce_mapped(value) or super().reducer_override(value)
 
 
 def _load_path(path: str) -> Path:
@@ -63,18 +81,63 @@ def serialize(value: object) -> bytes:
     return buffer.getvalue()
 
 
-def execute(
-    driver: DriverInfo, plugins: tuple[str, ...], task_id: str, payload: bytes
-) -> tuple[str, bytes | FedkdError]:
-    """Run a serialized task. Return this node's ID and the serialized result or a user error.
+def serialize_task(value: object) -> bytes:
+    """Pickle like :func:`serialize`, but refer to memory-mapped datasets by their paths."""
+    buffer = io.BytesIO()
+    _TaskPickler(buffer).dump(value)  # type: ignore[no-untyped-call]  # untyped in Ray
+    return buffer.getvalue()
+
+
+class GpuWorker:
+    """The Ray actor that runs the tasks of one GPU slot, one after another.
+
+    Tasks share its imports and the caches of frozen models. Trainable models are built or loaded
+    by each task, which also gets its own context variables and random state.
+    """
+
+    def node(self) -> str:
+        """Return the ID of this worker's node."""
+        return str(ray.get_runtime_context().get_node_id())
+
+    def execute(self, *arguments: Any) -> Outcome:
+        """Call :func:`execute`, and then release the task's GPU memory."""
+        ACTIVITY.ran_out_of_memory = False
+        outcome = execute(*arguments)
+        return outcome._replace(is_healthy=_release_gpu() and not ACTIVITY.ran_out_of_memory)
+
+
+def _release_gpu() -> bool:
+    """Free unused memory for other slots of the GPU, and tell whether CUDA still works."""
+    torch = sys.modules.get("torch")
+    if torch is not None and torch.cuda.is_initialized():
+        gc.collect()
+        try:
+            torch.cuda.synchronize()
+            torch.cuda.empty_cache()
+        except RuntimeError:  # After a failed kernel, every CUDA call of the process fails.
+            return False
+    return True
+
+
+def _reseed() -> None:
+    """Seed the global generators from the system, as in a new process."""
+    random.seed()
+    np.random.seed()  # for the code of users
+    if torch := sys.modules.get("torch"):
+        torch.seed()
+
+
+def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload: bytes) -> Outcome:
+    """Run a serialized task in this process.
 
     Args:
+        task_id: Identifies the task in its heartbeats.
         driver: The submitting process, which serves the task's files and receives its heartbeats.
         plugins: Plugin files to import before the task is unpickled.
-        task_id: Identifies the task in its heartbeats.
         payload: The pickled task and the driver's cache setting.
     """
     tune_gc()
+    _reseed()
     node = ray.get_runtime_context().get_node_id()
     try:
         _check_code(driver.code_hash)
@@ -82,16 +145,18 @@ def execute(
             load_plugins(plugins)
             task, cache = pickle.loads(payload)
             os.environ[CACHE_VARIABLE] = cache if cache in ("", "off") else str(_load_path(cache))
-            for path in (*task.reads, *task.writes):
+            for path in task.writes:
                 fetch(path)
+            for path in task.reads:
+                fetch(path, read_only=True)
             with heartbeats(partial(driver.service.beat.remote, task_id, node)):
                 result = task.run()
                 with ACTIVITY.busy():
                     for path in task.writes:
                         publish(path)
-            return node, serialize(result)
+            return Outcome(node, serialize(result))
     except FedkdError as error:  # If raised, Ray would add a traceback to its message.
-        return node, error
+        return Outcome(node, error)
 
 
 def _check_code(expected: str) -> None:
@@ -110,7 +175,7 @@ def _driver_files(driver: DriverInfo, node: str) -> Iterator[None]:
         if node == driver.node:
             os.chdir(driver.working_dir)
         else:
-            for slot in itertools.count():  # Concurrent tasks never share a copy.
+            for slot in itertools.count():  # Concurrent tasks only share read-only files.
                 root = _scratch_dir(driver.session) / str(slot)
                 with suppress(BlockingIOError):
                     stack.enter_context(file_lock(root.with_suffix(".lock"), wait=False))

@@ -32,7 +32,8 @@ class Task(Generic[Result]):
         name: Label in progress and error messages.
         role: Selects the resources, together with ``model``. Baselines count as students.
         model: Type and settings of the model that the task runs.
-        reads: Files and directories to copy to the worker.
+        reads: Files and directories to copy to the worker's node, whose tasks share them. They must
+            not be modified in place.
         writes: Files and directories to copy to the worker and back. Cached stages and
             checkpoints copy their own files.
         timeout: Seconds without activity after which a worker is killed. The result is then None.

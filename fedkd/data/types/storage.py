@@ -9,12 +9,12 @@ from __future__ import annotations
 import base64
 import hashlib
 import io
-import mmap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
 from fedkd._utils.files import atomic_open, read_rows, write_rows
+from fedkd._utils.mapped_files import MappedFile
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.text import Texts
@@ -59,8 +59,7 @@ def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
     binary = path.with_suffix(INPUTS_SUFFIX)
     inputs: Inputs = Texts(rows.get("text", ()))
     if "key" in rows or (not rows and binary.is_file()):
-        with binary.open("rb") as file:
-            inputs = _parse(memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)))
+        inputs = _parse(memoryview(MappedFile(binary)))
     dataset: StoredDataset = {"inputs": inputs, "label": rows.get("label", [])}
     if "group" in rows:
         dataset["group"] = rows["group"]
