@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
@@ -71,6 +71,25 @@ class Subset:
     def batch(self, indices: Int64Array) -> dict[str, Tensor]:
         """Return a batch, with ``indices`` of shape (batch_size,) relative to the subset."""
         return self.source.batch(self.indices[indices])
+
+    def prefetch(self, batches: list[Int64Array]) -> Iterator[Int64Array]:
+        """Yield the batches, each of shape (batch_size,), while the source loads them ahead."""
+        loaded = prefetch(self.source, (self.indices[batch] for batch in batches))
+        for batch, _ in zip(batches, loaded, strict=True):
+            yield batch
+
+
+def prefetch(inputs: ModelInputs, batches: Iterable[Int64Array]) -> Iterable[Int64Array]:
+    """Return the same batches, while their samples are loaded ahead of ``inputs.batch``.
+
+    This does nothing unless the inputs have a ``prefetch`` method, as images on disk do.
+
+    Args:
+        inputs: The featurized dataset.
+        batches: Indices into ``inputs``, each of shape (batch_size,).
+    """
+    method = getattr(inputs, "prefetch", None)
+    return batches if method is None else method(list(batches))
 
 
 def take_rows(values: Tensor, indices: Tensor, device: torch.device | None = None) -> Tensor:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -15,7 +16,7 @@ from PIL import Image
 from pydantic import Field, model_validator
 from torch import Tensor, nn
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.cache.texts import cached_embeddings
 from fedkd._utils.files import hash_directory, read_json_or_none
 from fedkd._utils.imports import import_optional
@@ -25,16 +26,31 @@ from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.data.types.image import Images
 from fedkd.models import serialization as files
-from fedkd.models.base import Classifier, Epochs, ExportSpec, LearningRate, TrainableModel
+from fedkd.models.base import (
+    Classifier,
+    Epochs,
+    ExportSpec,
+    LearningRate,
+    Precision,
+    TrainableModel,
+)
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.hf import hub, loading
 from fedkd.models.inputs import eval_batches
+from fedkd.models.pipeline import collect_rows, to_device
 from fedkd.models.runtime import use_hardware
-from fedkd.models.vision.classifier import ImageClassifier
+from fedkd.models.vision.classifier import ImageClassifier, load_pixels
 
 EVAL_BATCH_SIZE = 16
-_SOURCES = ("models/vision/backbone.py", "models/hf/loading.py", "data/types/image.py")
+FROZEN_CUDA_BATCH_SIZE = 64
+_SOURCES = (
+    "models/vision/backbone.py",
+    "models/hf/loading.py",
+    "data/types/image.py",
+    "models/pipeline.py",
+    "models/vision/classifier.py",
+)
 
 
 class BackboneModel(TrainableModel):
@@ -51,6 +67,16 @@ class BackboneModel(TrainableModel):
     hidden_size: int = Field(0, ge=0, description="Hidden size of the head, or 0 if it is linear.")
     epochs: Epochs = Field(20, description="Maximum training epochs (default 4 if fine-tuning).")
     learning_rate: LearningRate = Field(0.003, description="Initial rate (1e-5 if fine-tuning).")
+    dtype: Precision | None = Field(
+        None,
+        description="Precision of the backbone. The default is float32, or bfloat16 for "
+        "fine-tuning on a GPU that supports it.",
+    )
+    eval_batch_size: PositiveInt | None = Field(
+        None,
+        description="Images per batch for embedding and prediction. The default is 16, or 64 for a "
+        "frozen backbone on CUDA.",
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -68,7 +94,8 @@ class BackboneModel(TrainableModel):
 
     def open_set_model(self) -> BackboneModel:
         """Return a head on the frozen backbone, which cannot memorize the background."""
-        return BackboneModel(name=self.name, image_size=self.image_size)
+        shared = {"name", "image_size", "dtype", "eval_batch_size"}
+        return BackboneModel(**self.model_dump(include=shared))
 
     def build(
         self, num_classes: int, *, seed: int, cache_dir: Path | None = None, **_: Any
@@ -86,10 +113,11 @@ class BackboneModel(TrainableModel):
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
             head = Head(backbone.dim, [self.hidden_size], num_classes)
         if not self.fine_tune:
-            return FrozenClassifier(head, backbone, cache_dir)
+            return FrozenClassifier(head, backbone, cache_dir, self.dtype, self.eval_batch_size)
         vars(head.out)["needs_probe"] = True  # see trainer.fit
         module = nn.Sequential(backbone, head).to(default_device())
-        return FineTunedClassifier(num_classes, module, backbone.shape)
+        size = self.eval_batch_size or EVAL_BATCH_SIZE
+        return FineTunedClassifier(num_classes, module, backbone.shape, self.dtype, size)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
@@ -160,6 +188,12 @@ class Backbone(nn.Module):
 _shared_backbone = lru_cache(maxsize=2)(Backbone)
 
 
+def _autocast(dtype: Precision | None, device: torch.device) -> AbstractContextManager[object]:
+    if dtype is None or dtype == "float32":
+        return nullcontext()
+    return torch.autocast(device.type, getattr(torch, dtype))
+
+
 def _fingerprint(name: str) -> str:
     folder = hub.locate(name)
     weights = list(folder.glob("*.safetensors")) or folder.glob("*.bin")
@@ -172,33 +206,45 @@ class FrozenClassifier(FeatureClassifier):
 
     backbone: Backbone
     cache_dir: Path | None
+    dtype: Precision | None = None
+    embedding_batch_size: int | None = None
 
     def embed(self, samples: Images) -> Float32Array:
         """Embed images, reusing cached embeddings."""
         backbone = self.backbone
         keys = samples.content_keys()
         device = default_device()
+        default_size = FROZEN_CUDA_BATCH_SIZE if device.type == "cuda" else EVAL_BATCH_SIZE
+        size = self.embedding_batch_size or default_size
         rows = {key: row for row, key in enumerate(keys)}
 
         def compute(missing: Sequence[str]) -> Float32Array:
             images = samples[[rows[key] for key in missing]]
-            size = EVAL_BATCH_SIZE
             vectors = np.empty((len(images), backbone.dim), np.float32)
-            batches = list(eval_batches(np.arange(len(images)), None, size))
-            with use_hardware(backbone.to(device), "model.image_size"), torch.no_grad():
-                for indices in track(batches, "Embedding images"):
-                    # Rounding depends on the batch size, so cached results use full batches.
-                    batch = np.resize(indices, size) if self.cache_dir else indices
-                    pixels = torch.from_numpy(images[batch].to_array(backbone.shape))
-                    vectors[batch] = backbone(pixels.to(device)).cpu().numpy()
+            with use_hardware(backbone.to(device), "model.eval_batch_size"), torch.no_grad():
+                collect_rows(self._embed_batches(images, size, device), vectors)
             return vectors
 
         if self.cache_dir is None:
             return compute(keys)
-        identity = backbone.fingerprint, backbone.shape, device.type
+        identity = backbone.fingerprint, backbone.shape, device.type, self.dtype or "float32", size
         return cached_embeddings(
             self.cache_dir, identity, keys, backbone.dim, compute, sources=_SOURCES
         )
+
+    def _embed_batches(
+        self, images: Images, size: int, device: torch.device
+    ) -> Iterator[tuple[Int64Array, Tensor]]:
+        """Yield the indices of each batch and its embeddings, which stay on the device."""
+        batches = list(eval_batches(np.arange(len(images)), None, size))
+        loaded = load_pixels(images, self.backbone.shape, batches)
+        for indices, pixels in zip(track(batches, "Embedding images"), loaded, strict=True):
+            # Rounding depends on the batch size, so cached results use full batches.
+            is_padded = self.cache_dir is not None and len(indices) < size
+            batch = np.resize(pixels, (size, *pixels.shape[1:])) if is_padded else pixels
+            with _autocast(self.dtype, device):
+                vectors = self.backbone(to_device(torch.from_numpy(batch), device))
+            yield indices, vectors[: len(indices)]
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification of the backbone and head."""
@@ -207,21 +253,30 @@ class FrozenClassifier(FeatureClassifier):
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the head, and the backbone's name and fingerprint."""
-        values = self.backbone.metadata(self.module, name=self.backbone.name)
+        values = self.backbone.metadata(
+            self.module,
+            name=self.backbone.name,
+            dtype=self.dtype,
+            eval_batch_size=self.embedding_batch_size,
+        )
         files.save_classifier(
             self, folder, class_names, "backbone", self.module.state_dict(), **values
         )
 
 
+@dataclass(frozen=True)
 class FineTunedClassifier(ImageClassifier):
     """A trainable backbone followed by a head."""
 
-    eval_batch_size = EVAL_BATCH_SIZE
+    precision: Precision | None = None
+    eval_batch_size: int = EVAL_BATCH_SIZE
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the head, and the backbone in the ``save_pretrained`` format."""
         backbone, head = list[Any](self.module)
-        values = backbone.metadata(head, fine_tune=True)
+        values = backbone.metadata(
+            head, fine_tune=True, dtype=self.precision, eval_batch_size=self.eval_batch_size
+        )
         files.save_classifier(self, folder, class_names, "backbone", head.state_dict(), **values)
         with loading.quiet_transformers():
             backbone.model.save_pretrained(folder / "backbone")

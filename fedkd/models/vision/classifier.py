@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,12 +11,22 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.data.types.image import Images
 from fedkd.models.base import ExportSpec
+from fedkd.models.inputs import eval_batches
+from fedkd.models.pipeline import load_batches, to_device
 from fedkd.models.serialization import CARD
 
 MAX_DECODED_BYTES = 2**29
+DECODING_BATCH_SIZE = 32
+
+
+def load_pixels(
+    images: Images, shape: Sequence[int], batches: Sequence[Int64Array]
+) -> Iterator[AnyArray]:
+    """Yield uint8 pixels, shape (batch_size, *shape), for each batch of indices into ``images``."""
+    return load_batches(lambda batch: images[batch].to_array(shape), batches)
 
 
 class PixelInputs:
@@ -24,9 +35,14 @@ class PixelInputs:
     lengths = None
 
     def __init__(self, images: Images, shape: tuple[int, ...]) -> None:
-        fits = len(images) * math.prod(shape) <= MAX_DECODED_BYTES
-        self.images = images.to_array(shape) if fits else images
+        self.images: Images | AnyArray = images
         self.shape = shape
+        self._prefetched: dict[int, AnyArray] = {}  # the current batch's pixels, by sample index
+        if len(images) * math.prod(shape) <= MAX_DECODED_BYTES:
+            self.images = np.empty((len(images), *shape), np.uint8)
+            batches = list(eval_batches(np.arange(len(images)), None, DECODING_BATCH_SIZE))
+            for batch, pixels in zip(batches, load_pixels(images, shape, batches), strict=True):
+                self.images[batch] = pixels
 
     def __len__(self) -> int:
         return len(self.images)
@@ -37,9 +53,24 @@ class PixelInputs:
         Args:
             indices: Sample indices, shape (batch_size,).
         """
-        batch = self.images[indices]
-        pixels = batch.to_array(self.shape) if isinstance(batch, Images) else batch
+        if not isinstance(self.images, Images):
+            pixels = self.images[indices]
+        elif self._prefetched and self._prefetched.keys() >= set(indices.tolist()):
+            pixels = np.stack([self._prefetched[index] for index in indices.tolist()])
+        else:
+            pixels = self.images[indices].to_array(self.shape)
         return {"images": torch.from_numpy(pixels)}
+
+    def prefetch(self, batches: list[Int64Array]) -> Iterator[Int64Array]:
+        """Yield each batch of indices, shape (batch_size,), once its images are decoded."""
+        if not isinstance(self.images, Images):
+            yield from batches
+            return
+        loaded = load_pixels(self.images, self.shape, batches)
+        for batch, pixels in zip(batches, loaded, strict=True):
+            self._prefetched = dict(zip(batch.tolist(), pixels, strict=True))
+            yield batch
+        self._prefetched = {}
 
 
 @dataclass(frozen=True)
@@ -62,7 +93,8 @@ class ImageClassifier:
             indices: The batch, as indices into ``inputs``, shape (batch_size,).
         """
         images = inputs.batch(indices)["images"]
-        return torch.as_tensor(self.module(images.to(next(self.module.parameters()).device)))
+        device = next(self.module.parameters()).device
+        return torch.as_tensor(self.module(to_device(images, device)))
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, which includes the normalization."""
