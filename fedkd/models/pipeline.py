@@ -120,7 +120,9 @@ def collect_rows(results: Iterable[tuple[Int64Array, Tensor]], out: AnyArray) ->
     size = 0
     for indices, rows in results:
         # A view, such as the first token's state, would keep the whole activation in memory.
-        pending.append((indices, rows.to(torch.float32, copy=True)))
+        pending.append(
+            (indices, rows.to(torch.promote_types(rows.dtype, torch.float32), copy=True))
+        )
         size += rows.numel()
         if size >= MAX_PENDING_VALUES:
             _flush(pending, out)

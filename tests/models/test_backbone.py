@@ -66,3 +66,23 @@ def test_replaced_backbone_and_text_model_are_refused(tiny_bert, tmp_path):
         load_classifier(tmp_path / "saved")
     with raises(ModelError, key="model.name", value=tiny_bert):
         BackboneModel(name=tiny_bert).check_files()
+
+
+@pytest.mark.parametrize("fine_tune", [False, True])
+def test_precision_and_batch_size_are_used_and_saved(fine_tune, tmp_path):
+    save_checkpoint(tmp_path / "base", "vit")
+    options = {"name": str(tmp_path / "base"), "fine_tune": fine_tune, "hidden_size": 4}
+    cache = tmp_path / "cache"
+    exact = trainer.predict_proba(
+        BackboneModel(**options).build(2, seed=0, cache_dir=cache), IMAGES
+    )
+    config = BackboneModel(**options, dtype="bfloat16", eval_batch_size=5)
+    config.build(2, seed=0).save(tmp_path / "saved", "ab")
+    loaded = load_classifier(tmp_path / "saved", cache)
+    calls = []
+    backbone = loaded.module[0] if fine_tune else loaded.backbone
+    with backbone.register_forward_pre_hook(
+        lambda _, x: calls.append((len(x[0]), torch.is_autocast_enabled("cpu")))
+    ):
+        np.testing.assert_allclose(trainer.predict_proba(loaded, IMAGES), exact, atol=0.03)
+    assert calls == [(5, True)] * 4

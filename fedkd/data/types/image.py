@@ -156,7 +156,7 @@ class Images(Inputs):
         for index, entry in enumerate(self._entries):
             data = entry.read()
             if data.shape != pixels.shape[1:]:
-                image = _decode(data).convert("L" if shape[2] == 1 else "RGB")
+                image = _decode(data, max(shape[:2])).convert("L" if shape[2] == 1 else "RGB")
                 data = np.asarray(image.resize((shape[1], shape[0]))).reshape(shape)
             pixels[index] = data
         return pixels
@@ -213,9 +213,12 @@ def _to_pixels(batch: AnyArray, origin: str) -> AnyArray:
     raise DataError(message, file=origin, code="bad_array", hint=hint)
 
 
-def _decode(data: AnyArray) -> Image.Image:
+def _decode(data: AnyArray, target_size: int | None = None) -> Image.Image:
     if data.ndim == 1:
-        return _standardize(Image.open(io.BytesIO(data.data), formats=_FORMATS))
+        image = Image.open(io.BytesIO(data.data), formats=_FORMATS)
+        if target_size:  # JPEG can skip fine detail. Twice the size avoids aliasing (`thumbnail`).
+            image.draft(None, (2 * target_size, 2 * target_size))
+        return _standardize(image)
     return _standardize(Image.fromarray(data[..., 0] if data.shape[2] == 1 else data))
 
 

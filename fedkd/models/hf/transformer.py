@@ -48,6 +48,7 @@ from fedkd.models.hf.loading import (
     wrap_load_errors,
 )
 from fedkd.models.hf.tokenization import TokenInputs, token_export_spec, tokenize, train_tokenizer
+from fedkd.models.pipeline import to_device
 from fedkd.models.runtime import explain_out_of_memory
 from fedkd.models.serialization import read_metadata, save_classifier
 
@@ -322,7 +323,7 @@ class TransformerClassifier:
             indices: The batch, as indices into ``inputs``, shape (batch_size,).
         """
         device = next(self.module.parameters()).device
-        batch = {name: x.to(device) for name, x in inputs.batch(indices).items()}
+        batch = {name: to_device(x, device) for name, x in inputs.batch(indices).items()}
         logits: Tensor = self.module(**batch).logits
         return logits
 

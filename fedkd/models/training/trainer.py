@@ -30,7 +30,15 @@ from fedkd.models.base import (
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
 from fedkd.models.hf.encoder import EncoderModel
-from fedkd.models.inputs import ModelInputs, VectorInputs, eval_batches, take_rows, training_batches
+from fedkd.models.inputs import (
+    ModelInputs,
+    VectorInputs,
+    eval_batches,
+    prefetch,
+    take_rows,
+    training_batches,
+)
+from fedkd.models.pipeline import collect_rows
 from fedkd.models.runtime import use_hardware
 from fedkd.models.training.checkpoints import Checkpoint, copy_weights
 from fedkd.models.training.linear import fit_linear
@@ -204,9 +212,13 @@ def layer_inputs(
     vectors = np.empty((len(inputs), layer.in_features), np.float32)
     with evaluating(classifier) as size, autocast(classifier), capture_inputs(layer) as features:
         batches = list(eval_batches(np.arange(len(inputs)), inputs.lengths, size))
-        for batch in track(batches, "Embedding samples"):
+
+        def embed(batch: Int64Array) -> tuple[Int64Array, Tensor]:
             classifier.logits(inputs, batch)
-            vectors[batch] = pool_features(features.pop(), inputs, batch).float().cpu().numpy()
+            return batch, pool_features(features.pop(), inputs, batch)
+
+        loaded = zip(track(batches, "Embedding samples"), prefetch(inputs, batches), strict=True)
+        collect_rows((embed(batch) for batch, _ in loaded), vectors)
     return vectors
 
 
@@ -270,7 +282,7 @@ class _TrainingLoop:
                 module.train()
                 status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
                 batches = training_batches(self.indices, lengths, settings.batch_size, rng)
-                for batch in islice(batches, self.steps - step):
+                for batch in prefetch(self.inputs, islice(batches, self.steps - step)):
                     take_step(step, batch)
                     step += 1
                     bar.advance(postfix="" if settings.max_steps else status)
@@ -318,12 +330,11 @@ def predict_proba(
 ) -> Float64Array:
     """Return float64 class probabilities, shape (num_samples, num_classes)."""
     inputs = as_inputs(classifier, samples)
-    probs = np.empty((len(inputs), classifier.num_classes))
+    logits = np.empty((len(inputs), classifier.num_classes))
     with evaluating(classifier) as size, autocast(classifier):
-        for indices in eval_batches(np.arange(len(inputs)), inputs.lengths, batch_size or size):
-            logits = classifier.logits(inputs, indices).cpu()  # MPS has no float64
-            probs[indices] = torch.softmax(logits.double(), dim=-1).numpy()
-    return probs
+        batches = eval_batches(np.arange(len(inputs)), inputs.lengths, batch_size or size)
+        collect_rows(((b, classifier.logits(inputs, b)) for b in prefetch(inputs, batches)), logits)
+    return torch.softmax(torch.from_numpy(logits), dim=-1).numpy()
 
 
 @contextmanager
@@ -422,7 +433,7 @@ def mean_loss(
     """
     totals = []  # read once at the end, so that the host does not wait for each batch
     with evaluating(classifier) as size:
-        for batch in eval_batches(indices, inputs.lengths, size):
+        for batch in prefetch(inputs, eval_batches(indices, inputs.lengths, size)):
             with autocast(classifier):
                 logits = classifier.logits(inputs, batch)
             totals.append(loss(logits.float(), torch.from_numpy(batch)) * len(batch))
