@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -15,6 +15,7 @@ from torch.nn import functional as F
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
+from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError
 from fedkd.models.base import (
@@ -65,6 +66,11 @@ class EncoderModel(ShallowModel):
     dtype: Precision | None = Field(
         None, description="Floating-point precision of the encoder. The default is float32."
     )
+    eval_batch_tokens: PositiveInt | None = Field(
+        None,
+        description="Tokens per batch of the encoder, including padding. The default is 256 on the "
+        "CPU and 1024 on a GPU. Raise it for large datasets on a large GPU.",
+    )
 
     @model_validator(mode="before")
     @classmethod
@@ -82,7 +88,7 @@ class EncoderModel(ShallowModel):
 
     def open_set_model(self) -> EncoderModel:
         """Return a linear head on the same encoder."""
-        encoder = self.model_dump(include={"name", "max_length", "dtype"})
+        encoder = self.model_dump(include={"name", "max_length", "dtype", "eval_batch_tokens"})
         return EncoderModel(**encoder)
 
     def check_files(self) -> None:
@@ -112,7 +118,7 @@ class EncoderModel(ShallowModel):
         """
         load = open_sentence_encoder if cache_dir else load_sentence_encoder
         encoder = load(self.name, self.max_length)
-        encoder = encoder.with_precision(self.dtype)
+        encoder = replace(encoder.with_precision(self.dtype), batch_tokens=self.eval_batch_tokens)
         pairs = isinstance(fit_inputs, TextPairs)
         dim = encoder.embedding_dim * (4 if pairs else 1)
         with fork_rng(derive_seed(seed, "", 0, "initial weights")):
@@ -137,6 +143,7 @@ class EncoderModel(ShallowModel):
         load = open_sentence_encoder if is_shared else load_sentence_encoder
         encoder = load(name, metadata.get_int("max_length"))
         encoder = encoder.with_precision(metadata.values.get("dtype"))
+        encoder = replace(encoder, batch_tokens=metadata.values.get("eval_batch_tokens"))
         if not is_copy and encoder.fingerprint != metadata.values.get("encoder_fingerprint"):
             raise ModelError(
                 "The encoder $value differs from the one that the classifier was trained with.",
@@ -184,6 +191,7 @@ class EncoderClassifier(FeatureClassifier):
             "max_length": self.encoder.max_tokens,
             "hidden_size": self.module.hidden_sizes[0],
             "dtype": self.encoder.precision,
+            "eval_batch_tokens": self.encoder.batch_tokens,
         }
         save_classifier(self, folder, class_names, "encoder", self.module.state_dict(), **values)
 

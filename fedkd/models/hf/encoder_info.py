@@ -23,6 +23,7 @@ SOURCES = (  # all of fedkd's code that can change an embedding or a description
     "models/hf/loading.py",
     "models/hf/sentence_encoder.py",
     "models/hf/tokenization.py",
+    "models/pipeline.py",
 )
 
 

@@ -33,6 +33,7 @@ from fedkd.models.hf.encoder_info import (
 from fedkd.models.hf.hub import find_base_model, model_files, model_load_error, resolve_model_dir
 from fedkd.models.hf.tokenization import static_tokenizer
 from fedkd.models.inputs import eval_batches
+from fedkd.models.pipeline import collect_rows, to_device
 from fedkd.models.runtime import use_hardware
 
 EVAL_BATCH_SIZE = 64
@@ -52,12 +53,14 @@ class SentenceEncoder:
         info: Its properties, which are known without loading it.
         loaded: The network and its tokenizer, or None to load them on first use.
         precision: Floating-point precision; None means float32.
+        batch_tokens: Tokens per batch, including padding, or None for the device's default.
     """
 
     name: str
     info: EncoderInfo
     loaded: tuple[Any, Any] | None = None
     precision: Precision | None = None
+    batch_tokens: int | None = None
 
     @property
     def fingerprint(self) -> str:
@@ -126,10 +129,14 @@ class SentenceEncoder:
         """
         if cache_dir is None:
             lengths = self._count_tokens(texts)
-            batches = eval_batches(np.arange(len(texts)), lengths, EVAL_BATCH_SIZE)
+            size = EVAL_BATCH_SIZE
+            if self.batch_tokens:
+                size = max(1, self.batch_tokens // int(lengths.max(initial=1)))
+            batches = eval_batches(np.arange(len(texts)), lengths, size)
             return self._embed(texts, lengths, list(batches))
         threads = current_runtime().numerics.threads  # like the device, they affect rounding
-        key = hashlib.sha256(f"{self.fingerprint} {self._device} {threads}".encode()).hexdigest()
+        identity = f"{self.fingerprint} {self._device} {threads} {self.batch_tokens}"
+        key = hashlib.sha256(identity.encode()).hexdigest()
         return cached_embeddings(
             cache_dir, key, texts, self.embedding_dim, self.embed_batch_invariant, sources=SOURCES
         )
@@ -141,7 +148,7 @@ class SentenceEncoder:
         the batch size are derived only from the length of the text.
         """
         lengths = np.minimum(padded_lengths(self._count_tokens(texts)), self.max_tokens)
-        batches = fixed_shape_batches(lengths, BATCH_TOKENS[self._device.type])
+        batches = fixed_shape_batches(lengths, self.batch_tokens or BATCH_TOKENS[self._device.type])
         return self._embed(texts, lengths, list(batches))
 
     @property
@@ -163,12 +170,17 @@ class SentenceEncoder:
         device = self._device
         dtype = getattr(torch, self.precision or "bfloat16")
         autocast = torch.autocast(device.type, dtype, self.precision is not None)
+
+        def embed(indices: Int64Array) -> tuple[Int64Array, torch.Tensor]:
+            inputs = self.preprocess([texts[i] for i in indices], int(lengths[indices].max()))
+            batch = {
+                k: to_device(v, device) if torch.is_tensor(v) else v for k, v in inputs.items()
+            }
+            return indices, self.network(batch)["sentence_embedding"]
+
         with use_hardware(self.network, "model.max_length"), torch.no_grad(), autocast:
             self.network.to(device)
-            for indices in track(batches, "Embedding texts"):
-                inputs = self.preprocess([texts[i] for i in indices], int(lengths[indices].max()))
-                batch = {k: v.to(device) if torch.is_tensor(v) else v for k, v in inputs.items()}
-                vectors[indices] = self.network(batch)["sentence_embedding"].float().cpu().numpy()
+            collect_rows(map(embed, track(batches, "Embedding texts")), vectors)
         return vectors
 
 
