@@ -44,11 +44,13 @@ class FrameWriter:
     Attributes:
         root: Directory of all snapshots.
         columns: The columns to save, or None for all. Of the others, only the names are saved.
+        is_table: Whether the inputs are table rows, whose columns may mix numbers and words.
         keys: The scenario key of each saved file, for error messages.
     """
 
     root: Path
     columns: Collection[str] | None
+    is_table: bool = False
     keys: dict[str, str] = field(default_factory=dict)
 
     def save(self, source: Any, key: str, name: str = "data") -> str:
@@ -86,7 +88,7 @@ class FrameWriter:
             metadata = frame.features.arrow_schema.metadata  # has the names of a ClassLabel
         names = [str(name) for name, _ in columns]
         arrays = [
-            _to_arrow(column, name, key)
+            _to_arrow(column, name, key, is_table=self.is_table)
             if self.columns is None or name in self.columns
             else pa.nulls(len(frame))
             for name, (_, column) in zip(names, columns, strict=True)
@@ -97,15 +99,16 @@ class FrameWriter:
         return bytes(buffer.getvalue())
 
 
-def _to_arrow(column: Any, name: str, key: str) -> Any:
-    """Convert a column. Intervals, periods and mixed types become text, as in a CSV file."""
+def _to_arrow(column: Any, name: str, key: str, *, is_table: bool) -> Any:
+    """Convert a column. Intervals, periods and a table's mixed types become text, as in CSV."""
     if not isinstance(column, pd.Series):
         return column
     dtype = getattr(getattr(column.dtype, "categories", column), "dtype", None)
-    if not isinstance(dtype, pd.IntervalDtype | pd.PeriodDtype):
+    is_range = isinstance(dtype, pd.IntervalDtype | pd.PeriodDtype)
+    if not is_range:
         with suppress(pa.ArrowException):
             return pa.array(column)
-    if not all(pd.api.types.is_scalar(cell) for cell in column):
+    if not (is_range or (is_table and all(map(pd.api.types.is_scalar, column)))):
         message = "The column $value of $key mixes types that cannot be saved together."
-        raise ArgumentError(message, key=key, value=name, hint="Convert it or drop it.")
+        raise ArgumentError(message, key=key, value=name, hint="Convert it with `.astype(str)`.")
     return pa.array([None if pd.isna(cell) else str(cell) for cell in column], pa.string())

@@ -250,7 +250,9 @@ def _save_frames(values: Table) -> dict[str, str]:
     inputs = data.get("input_columns", ())
     kind = data.get("input_type") or "text"
     saved = [*columns.values(), *inputs] if inputs or kind == "text" else None
-    writer = FrameWriter(local_output_dir(output_dir).resolve() / ".data", saved)
+    writer = FrameWriter(
+        local_output_dir(output_dir).resolve() / ".data", saved, is_table=kind == "table"
+    )
     if not data.get("labeled", True):
         clients.setdefault("count", 1)
     if frames := client_frames(data.get("source")):

@@ -49,10 +49,13 @@ def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSp
         return data, InputSpec.of(data, columns)
     samples = read_inputs(data, columns, key)
     inputs = to_inputs(samples, key)
-    if "columns" in inputs.schema and columns != ["text"]:
+    has_names = "columns" in inputs.schema and columns != ["text"]
+    if has_names:
         inputs = InputSpec(inputs.name, columns).read(samples, key)
     if isinstance(inputs, TableRows):
         inputs = _apply_schema(inputs, infer_schema([inputs]), key)
+    if has_names:  # not the schema's names, which differ for one column of vectors
+        return inputs, InputSpec(inputs.name, columns, inputs.schema)
     return inputs, InputSpec.of(inputs, columns)
 
 
