@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pandas as pd
+import polars
 import pyarrow as pa
 import pytest
 from scipy.sparse import csr_matrix
@@ -212,7 +213,7 @@ def test_private_run_discloses_a_drafted_schema(tmp_path):
         (lambda f: f.assign(age=pd.cut(f.age, [0, 40, 60, 100])), 2),
         (lambda f: f.assign(age=f.age.astype(object).where(f.index % 5 > 0, "unknown")), 3),
         (pa.table, 3),
-        (lambda f: pytest.importorskip("polars").from_pandas(f), 3),
+        (polars.from_pandas, 3),
     ],
     ids=["intervals", "numbers and a word", "arrow", "polars"],
 )

@@ -269,7 +269,10 @@ NO_SERVER_DATA = Feature(
 AUGMENTATION = Feature("an augmented transfer set", keys("data.transfer.num_augmented"))
 BASELINES = Feature("supervised baselines", tables("baseline"))
 NO_TEST_SET = Feature("a simulation without a test set", finders.missing_test_set)
-UNLABELED = Feature("unlabeled data", keys("data.labeled", where=lambda labeled: not labeled))
+UNLABELED = Feature(  # Topic models never need labels.
+    "unlabeled data",
+    keys("data.labeled", where=lambda labeled: not labeled, given=lambda s: bool(s.methods)),
+)
 _DEFAULT_TEST_SIZE = DataConfig(source="").test_size
 _OTHER_TRANSFER_SPLIT = keys("data.transfer.from", where=lambda split: split != "train")
 LABELED_DATA_OPTIONS = Feature(
