@@ -39,6 +39,7 @@ nav:
       - Choosing models and settings: choosing.md
       - Input types: inputs.md
       - Images: images.md
+      - The coverage check: coverage.md
       - Languages and long texts: text.md
       - Tables: tables.md
       - Data schema: schema.md

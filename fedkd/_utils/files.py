@@ -230,13 +230,13 @@ def write_arrays(path: Path, arrays: Mapping[str, AnyArray], *, compress: bool =
         save(file, allow_pickle=False, **dict(arrays))
 
 
-def read_arrays(path: Path) -> dict[str, GenericArray]:
-    """Return the arrays of an npz file by name."""
+def read_arrays(path: Path, names: Sequence[str] | None = None) -> dict[str, GenericArray]:
+    """Return the arrays of an npz file by name, or only those of them that are in ``names``."""
     loaded = np.load(path, allow_pickle=False)
     if isinstance(loaded, np.ndarray):
         raise ValueError("the file was written with np.save instead of np.savez")
     with loaded as arrays:
-        return {name: arrays[name] for name in arrays.files}
+        return {name: arrays[name] for name in arrays.files if not names or name in names}
 
 
 def write_array(path: Path, array: AnyArray) -> None:

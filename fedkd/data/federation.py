@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 
@@ -13,11 +13,11 @@ import numpy as np
 from fedkd._utils.session import current_session
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_corpus
+from fedkd.data.corpus import Corpus, load_corpus
 from fedkd.data.partition import ClientPartition, partition
 from fedkd.data.quality_checks import find_similar_names
 from fedkd.data.readers.sources import resolve_sources
-from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.samples import Samples, concat_datasets, format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
@@ -64,6 +64,7 @@ class Federation:
         server: The server's labeled data, or None without a ``[server]`` table.
         num_augmented: Number of augmented samples at the end of ``transfer``.
         text_loss: How much text each model loses, unless it is enough for a warning.
+        sites: All labeled samples by domain or source, before any split, for the coverage check.
     """
 
     class_names: tuple[str, ...]
@@ -75,9 +76,10 @@ class Federation:
     server: ServerDataset | None = None
     num_augmented: int = 0
     text_loss: tuple[str, ...] = ()
+    sites: Mapping[str, Samples] = field(default_factory=dict, compare=False)
 
-    def with_text_loss(self, notes: Sequence[Notice]) -> Federation:
-        """Add the results of :func:`fedkd.models.coverage.measure_text_loss`."""
+    def with_coverage(self, notes: Sequence[Notice]) -> Federation:
+        """Add the results of :func:`fedkd.models.coverage.check_coverage`."""
         warnings = (*self.warnings, *(note for note in notes if note.code))
         return replace(self, warnings=warnings, text_loss=tuple(n for n in notes if not n.code))
 
@@ -176,7 +178,19 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         transfer=transfer_split.transfer,
         warnings=(*corpus.warnings, *warnings),
         server=server_data,
+        sites=_group_by_site(corpus, data),
     )
+
+
+def _group_by_site(corpus: Corpus, data: DataConfig) -> dict[str, Samples]:
+    """Group the samples by domain. Random partitions differ by design, so they count as one."""
+    samples = concat_datasets(corpus.splits.values())
+    first, *others = resolve_sources(data.source)
+    default = "the labeled data" if others else first.name
+    rows: dict[str, list[int]] = {}
+    for row, domain in enumerate(samples.domain):
+        rows.setdefault(domain or default, []).append(row)
+    return {name: samples.select(rows[name]) for name in sorted(rows)}
 
 
 def source_names(data: DataConfig, private: Samples) -> tuple[str, ...]:

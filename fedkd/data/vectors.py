@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zipfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,9 @@ NUM_CLUSTERS = 20
 NUM_FEATURES = 20
 DIGIT_SPLITS = {"train": 800, "test": 600, "transfer": 397}
 CLUSTER_SPLITS = {"train": 3000, "test": 2000, "transfer": 1000}
+# The names of a split's inputs and labels in MedMNIST and in Keras.
+_NPZ_LAYOUTS = (("{}_images", "{}_labels"), ("x_{}", "y_{}"), ("X_{}", "y_{}"))
+_NPZ_SPLITS = {"train": "train", "test": "test", "val": "validation"}
 
 
 def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Table]:
@@ -65,29 +70,51 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
     return tables
 
 
-def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
+def find_npz_splits(path: Path) -> dict[str, tuple[str, str]]:
+    """Return the names of each split's input and label arrays, if an npz file has splits."""
+    arrays = set()
+    with suppress(OSError, zipfile.BadZipFile), zipfile.ZipFile(path) as file:  # reported later
+        arrays = {name.removesuffix(".npy") for name in file.namelist()}
+    return {
+        split: (inputs.format(name), labels.format(name))
+        for inputs, labels in _NPZ_LAYOUTS
+        for name, split in _NPZ_SPLITS.items()
+        if inputs.format(name) in arrays and "x" not in arrays
+    }
+
+
+def read_vectors(path: Path, origin: str, columns: ColumnNames, split: str = "train") -> RawTable:
     """Read an npz file with ``x`` (feature vectors or images), ``y`` and optionally ``domain``.
 
     Groups are read from the array that ``columns.group`` names.
+
+    Args:
+        path: The file.
+        origin: Name to show in messages instead of the path.
+        columns: Whether to read labels and domains.
+        split: The split to read if the file has several, such as MedMNIST's ``train_images`` and
+            ``test_images``, or the ``x_train`` and ``x_test`` of Keras.
 
     Raises:
         DataError: If the file is unreadable, or an array is missing or has the wrong shape.
     """
     columns.check_no_context(origin)
+    splits = find_npz_splits(path)
+    inputs, labels = splits.get(split, ("x", "y"))
     try:
-        contents = read_arrays(path)
+        contents = read_arrays(path, (inputs, labels, columns.group or labels) if splits else None)
     except Exception as error:  # corrupt archives raise zipfile, zlib and NumPy errors
         message = f"Cannot read the file ({type(error).__name__}: {error})."
         is_object = "Object arrays" in str(error)  # refused because unpickling can run code
         hint = "Save `y.astype(str)`." if is_object else "Write it with `np.savez(file, x=…, y=…)`."
         raise DataError(message, file=origin, code="unreadable_file", hint=hint) from error
-    rows = contents.get("x")
+    rows = contents.get(inputs)
     if rows is None or rows.ndim < 2 or not rows.size or rows.dtype.kind not in "bfiu":
         found = ", ".join(f"{name} {array.shape}" for name, array in contents.items())
         message = f"A numeric array `x` of feature vectors or images is required in {origin}."
         raise DataError(f"{message} Found {found or 'no arrays'}.", code="bad_array", value="x")
     values: dict[str, list[Any]] = {}
-    selected = {"label": ("y", columns.label), "domain": ("domain", columns.domain)}
+    selected = {"label": (labels, columns.label), "domain": ("domain", columns.domain)}
     if columns.group and (columns.group_required or columns.group in contents):
         selected["group"] = (columns.group, columns.group)
     for key, (name, column) in selected.items():
@@ -96,10 +123,13 @@ def read_vectors(path: Path, origin: str, columns: ColumnNames) -> RawTable:
             continue
         if array is None:
             raise DataError(f"{origin} has no array $value.", code="missing_array", value=name)
+        if splits and array.shape == (len(rows), 1):
+            array = array.ravel()
         if array.shape != (len(rows),):
             message = f"The array $value must have shape ({len(rows)},), got {array.shape}."
             fix = "`ravel()`" if array.size == len(rows) else "`argmax(axis=1)` if it is one-hot"
-            raise DataError(message, file=origin, code="bad_array", value=name, hint=f"Use {fix}.")
+            hint = f"Use {fix}. Multi-label targets are not supported."
+            raise DataError(message, file=origin, code="bad_array", value=name, hint=hint)
         values[key] = to_python_values(array)
     return RawTable(("label", "domain"), values, inputs=to_inputs(rows, origin))
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
-from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
+from fedkd.models.base import Classifier, ClassifierWrapper, EstimatorModel, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.serialization import METADATA_FILE, corrupt_model_error, read_metadata
 from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
@@ -42,6 +43,14 @@ def load_class_names(folder: Path) -> tuple[str, ...]:
     metadata = read_metadata(folder)
     subclasses = read_layout(folder)
     return metadata.class_names if subclasses is None else subclasses[0]
+
+
+def find_tokenizer(classifier: Classifier) -> tuple[Any, int] | None:
+    """Return the tokenizer and length limit of a trained classifier, if it has them."""
+    if isinstance(classifier, ClassifierWrapper):
+        classifier = classifier.inner
+    owner: Any = getattr(classifier, "encoder", classifier)  # the classifier may be a plugin's
+    return (owner.tokenizer, owner.max_tokens) if hasattr(owner, "tokenizer") else None
 
 
 def _model_class(folder: Path) -> type[TrainableModel | EstimatorModel]:

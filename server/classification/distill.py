@@ -25,6 +25,7 @@ from fedkd.methods.base import Method
 from fedkd.methods.training import StudentSetup, student_seed, train_student
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import Classifier, TrainableModel
+from fedkd.models.coverage import save_reference
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import ModelInputs
 from fedkd.models.serialization import HISTORY_FILE
@@ -174,6 +175,8 @@ class StudentTrainer:
         InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
         if self.bins is not None:
             self.bins.save(folder)
+        num_original = len(self.transfer) - predictions.num_augmented
+        save_reference(folder, to_inputs(self.transfer)[:num_original].summarize())
         self._log_history(method, folder, trained.history, temperature)
         for warning in trained.warnings:
             self.folder.warn(Notice(f"{method.key}: {warning}", code=getattr(warning, "code", "")))

@@ -216,7 +216,8 @@ def test_init_run_predict_audit_and_export(tmp_path):
     new.iloc[:, ::-1].to_csv(file := tmp_path / "new.csv")
     expected, lines = run.student.predict(new), predict_arguments(run.folder, [str(file)])
     assert accuracy(run.student) > 0.95
-    assert tuple(line.split()[0] for line in lines) == expected.labels
+    assert tuple(line.split()[0] for line in lines[:-1]) == expected.labels
+    assert [finding["column"] for finding in lines[-1].details["findings"]] == ["plan"]
     audit_run(run.folder, max_samples=10, log=print)
     export_onnx(find_student_dir(run.folder, None), tmp_path / "a.onnx")
     _, probs = FrozenTeacher(name=str(tmp_path / "a.onnx")).predict_raw(rows(new))

@@ -8,6 +8,7 @@ import logging
 import os
 import shutil
 import sys
+import textwrap
 from contextlib import nullcontext
 from io import TextIOWrapper
 from pathlib import Path
@@ -32,7 +33,7 @@ from fedkd.app.cli.init import init
 from fedkd.app.cli.listing import list_results, show
 from fedkd.app.cli.push import push
 from fedkd.app.cli.sweep import sweep
-from fedkd.errors import FedkdError
+from fedkd.errors import FedkdError, Notice
 
 logger = logging.getLogger(__name__)
 
@@ -132,7 +133,7 @@ def run(
             log(f"reused   {reused}")
         get_task(scenario).print_table(results.folder)
         for text in run_warnings(results.seeds):
-            typer.echo(f"warning  {text}", err=True)
+            _print_warning(text)
     typer.echo(f"report   {results.report}")
     for folder in results.seeds:
         typer.echo(f"result   {folder.result}")
@@ -161,7 +162,7 @@ def redistill(
         results = redistill_run(sources, scenario, exclude or [])
     get_task(scenario).print_table(results.folder)
     for text in results.warnings:
-        typer.echo(f"warning  {text}", err=True)
+        _print_warning(text)
     typer.echo(f"report   {results.report}")
 
 
@@ -208,7 +209,20 @@ def predict(
         with report_corruption(run_folder):
             lines = predict_arguments(run_folder, inputs, method, column)
     for line in lines:
-        typer.echo(line)
+        if isinstance(line, Notice):
+            _print_warning(line)
+        else:
+            typer.echo(line)
+
+
+def _print_warning(text: str) -> None:
+    """Print a warning on standard error, wrapped if that is a terminal."""
+    from fedkd._utils.text import sanitize
+
+    line = f"warning  {sanitize(text)}"
+    if sys.stderr.isatty():
+        line = textwrap.fill(line, shutil.get_terminal_size().columns, subsequent_indent=" " * 9)
+    typer.echo(line, err=True)
 
 
 @app.command()

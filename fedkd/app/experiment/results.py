@@ -102,7 +102,7 @@ def predict_arguments(
         text: Name of the files' text column, if it differs from the student's.
 
     Returns:
-        The lines to print.
+        The lines to print, followed by the coverage check's warnings as ``Notice`` objects.
 
     Raises:
         DataError: If a file is invalid, or the values do not fill the student's input columns.
@@ -110,7 +110,7 @@ def predict_arguments(
     student = find_student_dir(run, method)
     task = task_from_student(student)
     spec = InputSpec.load(student)
-    parts: list[Inputs] = []
+    parts: list[tuple[str, Inputs]] = []
     kind = get_input_type(spec.input_type)
     names = spec.columns or kind.default_columns(["x"])
     inputs = () if kind is Texts else spec.columns
@@ -121,14 +121,15 @@ def predict_arguments(
         if is_file:
             with rescope_error_key("data.text_column", "--text"):
                 tables = [read_table(Path(file), file, columns)[0] for file in group]
-            parts += [spec.conform(table.inputs, table.origin) for table in tables]
+            parts += [(t.origin, spec.conform(t.inputs, t.origin)) for t in tables]
         elif len(group) % len(names):
             message = "$key must be a data file, or one value for each of the columns $value."
             raise DataError(message, key="INPUTS", value=list(names))
         else:
             cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
-            parts.append(replace(spec, columns=names).read(cells, "INPUTS"))
-    return task.format_predictions(student, concat_inputs(parts))
+            parts.append(("the arguments", replace(spec, columns=names).read(cells, "INPUTS")))
+    by_origin = {name: concat_inputs(x for n, x in parts if n == name) for name, _ in parts}
+    return task.format_predictions(student, concat_inputs(x for _, x in parts), by_origin)
 
 
 def _is_data_file(argument: str) -> bool:

@@ -100,8 +100,13 @@ class TaskType(Protocol):
     def load_student(self, folder: Path) -> Student:
         """Load a saved student for inference."""
 
-    def format_predictions(self, student: Path, inputs: Inputs, /) -> list[str]:
-        """Format a saved student's predictions for ``inputs`` as lines of terminal output."""
+    def format_predictions(
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], /
+    ) -> list[str]:
+        """Format a saved student's predictions for ``inputs`` as lines of terminal output.
+
+        ``parts`` holds the same inputs by file. Warnings about them come last, as ``Notice``.
+        """
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a saved student to ONNX and return a line that reports the numerical error."""

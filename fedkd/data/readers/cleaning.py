@@ -17,6 +17,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.text import NA_MARKERS, to_number, to_text
 from fedkd.data.bins import assign_bins, bin_names
 from fedkd.data.readers.dialogues import join_context
+from fedkd.data.readers.images import apply_image_schema
 from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
 from fedkd.data.types import get_input_type
@@ -95,7 +96,9 @@ def clean_tables(
             raise DataError(message, file=origins[split], code="empty_file", hint=hint)
         if columns.bins and table.target is not None:
             warnings += _find_outside_bins(table.target, columns.bins, table.origin)
-    return tables, tuple(warnings)
+    tables, inferred = apply_image_schema(tables, columns)
+    skipped = (text for table in raw.values() for text in table.warnings)
+    return tables, (*warnings, *skipped, *inferred)
 
 
 def to_target(cells: Sequence[object]) -> Float64Array:

@@ -43,18 +43,21 @@ _EXCEL_SEP_LINE = re.compile(r'"?sep=(.)"?\s*')
 _MAX_FIELD_SIZE = 2**31 - 1
 
 
-def read_files(paths: Sequence[Path], origin: str, columns: ColumnNames) -> RawTable:
+def read_files(
+    paths: Sequence[Path], origin: str, columns: ColumnNames, split: str = "train"
+) -> RawTable:
     """Read and concatenate the files of one split, without writing any cache files.
 
     Args:
         paths: Data files, image folders, or directories written by ``Dataset.save_to_disk``.
         origin: Name to show in messages instead of the path, which may be confidential.
         columns: Columns to read.
+        split: The split to read from an npz file that holds several.
 
     Raises:
         DataError: If a file is missing or unreadable, or lacks a required column.
     """
-    first, *others = [replace(_read_file(p, origin, columns), root=p.parent) for p in paths]
+    first, *others = [replace(_read_file(p, origin, columns, split), root=p.parent) for p in paths]
     if not others:
         return first
     values = {key: list(column) for key, column in first.values.items()}
@@ -87,11 +90,11 @@ def read_csv_cells(path: Path) -> list[list[str]]:
         return [row for row in _csv_rows(lines, AllColumns()) if any(map(str.strip, row))]
 
 
-def _read_file(path: Path, origin: str, columns: ColumnNames) -> RawTable:
+def _read_file(path: Path, origin: str, columns: ColumnNames, split: str = "train") -> RawTable:
     suffix = path.suffix.lower()
     with _checked(path, origin):
         if suffix == NPZ_SUFFIX:
-            return read_vectors(path, origin, columns)
+            return read_vectors(path, origin, columns, split)
         if (path / "state.json").is_file():
             from datasets import Dataset  # noqa: PLC0415  # slow import
 

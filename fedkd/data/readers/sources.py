@@ -16,9 +16,9 @@ from fedkd.data.catalog.recipes import Recipe, find_dataset, load_catalog
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.cleaning import HOLD_OUT_HINT, clean_tables, to_class_name
 from fedkd.data.readers.images import METADATA_FILES, find_images
-from fedkd.data.readers.tables import SUFFIXES, ColumnNames, RawTable, Table
+from fedkd.data.readers.tables import NPZ_SUFFIX, SUFFIXES, ColumnNames, RawTable, Table
 from fedkd.data.samples import format_truncated, unknown_name_error
-from fedkd.data.vectors import CLASS_NAMES, DATASET_NAMES, generate_vectors
+from fedkd.data.vectors import CLASS_NAMES, DATASET_NAMES, find_npz_splits, generate_vectors
 from fedkd.errors import DataError, closest
 
 Points = dict[str, tuple[float, ...]]
@@ -233,7 +233,7 @@ def _read_split(split: str, paths: Sequence[Path], origin: str, columns: ColumnN
     from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
 
     try:
-        return read_files(paths, origin, columns)
+        return read_files(paths, origin, columns, split)
     except DataError as error:
         if error.key == "data.label_column":
             unlabeled = "To distill pretrained teachers without labels, set `data.labeled = false`."
@@ -271,7 +271,8 @@ def _resolve_source(spec: str) -> ResolvedSource:
         if path.suffix.lower() not in SUFFIXES:
             hint = "Decompress it." if path.suffix.lower() in _COMPRESSED else "Save it as CSV."
             raise _source_error(f"$key must end in {', '.join(SUFFIXES)}, got $value.", spec, hint)
-        return ResolvedSource(path.stem, spec, {"train": (path,)})
+        splits = find_npz_splits(path) if path.suffix.lower() == NPZ_SUFFIX else {}
+        return ResolvedSource(path.stem, spec, dict.fromkeys(["train", *splits], (path,)))
     if path.is_dir():
         return ResolvedSource(path.resolve().name, spec, _find_splits(path))
     similar = suggest_path(path)
@@ -307,10 +308,11 @@ def _find_splits(folder: Path) -> dict[str, tuple[Path, ...]]:
     parts = _data_files(folder)
     if parts and all(_SPARK_PART.match(path.name) for path in parts):
         return {"train": tuple(parts)}
-    if not parts and (folder / "data").is_dir():
-        return _find_splits(folder / "data")
+    if not parts and (nested := _find_nested_data(folder)):
+        return _find_splits(nested)
     if not parts and any(find_images(folder)):
         names = {path: _SPLIT_DIR.fullmatch(path.name) for path in sorted(folder.glob("[!.]*/"))}
+        names.pop(folder / "__MACOSX", None)
         splits = {match[1].lower() if match else p.name: (p,) for p, match in names.items()}
         # "train" may also be a class. Unlike a split, it then holds nothing but images.
         inner = splits["train"][0].glob("[!.]*") if "train" in splits else ()
@@ -331,6 +333,17 @@ def _find_splits(folder: Path) -> dict[str, tuple[Path, ...]]:
             message = f"The split {split!r} should have {int(shard[2])} shards, but has $value."
             raise DataError(message, value=len(paths), file=str(folder), code="missing_shards")
     return _require_train(folder, {split: tuple(paths) for split, paths in files.items()})
+
+
+def _find_nested_data(folder: Path) -> Path | None:
+    """Return the ``data`` subdirectory, or the one that an archive puts around its splits."""
+    if (folder / "data").is_dir():
+        return folder / "data"
+    children = [path for path in folder.glob("[!.]*/") if path.name != "__MACOSX"]
+    if len(children) != 1 or _SPLIT_DIR.fullmatch(children[0].name):
+        return None
+    has_splits = any(_SPLIT_DIR.fullmatch(path.name) for path in children[0].glob("*/"))
+    return children[0] if has_splits else None
 
 
 def _require_train(folder: Path, files: dict[str, tuple[Path, ...]]) -> dict[str, tuple[Path, ...]]:

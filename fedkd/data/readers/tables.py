@@ -13,6 +13,7 @@ from numpy import float64
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd.data.config import ReaderConfig
 from fedkd.data.samples import unknown_name_error
+from fedkd.data.schema import DataSchema, ImageSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.errors import DataError
@@ -56,6 +57,8 @@ class ColumnNames:
         group: Name of the group column, or None to skip it.
         group_required: Whether a file must have the group column.
         bins: Bin edges if the label column is a continuous target.
+        image: The declared size, channels and pixel range of images.
+        infer_images: Whether to infer a folder's layout and pixel range from all of its images.
     """
 
     text: str = "text"
@@ -75,6 +78,8 @@ class ColumnNames:
     group: str | None = None
     group_required: bool = True
     bins: Sequence[float] | None = None
+    image: ImageSchema | None = None
+    infer_images: bool = True
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
@@ -92,6 +97,7 @@ class ColumnNames:
             infer_types=data.schema_ is None,
             ignored=(data.label_column, getattr(data, "domain_column", None)),
             group=data.group_column,
+            image=DataSchema.read(data.schema_).image if data.schema_ else None,
         )
         get_input_type(data.input_type or "text")  # A typo must not look like an unreadable file.
         if data.label_column in data.input_columns:
@@ -193,6 +199,7 @@ class RawTable:
         classes: Class names indexed by integer labels, if the source declares them.
         inputs: The samples, if the reader built them instead of returning their columns.
         root: The directory that paths in the input columns are relative to.
+        warnings: The reader's warnings, such as for skipped files.
     """
 
     columns: tuple[str, ...]
@@ -201,6 +208,7 @@ class RawTable:
     classes: tuple[str, ...] | None = None
     inputs: Inputs | None = None
     root: Path | None = None
+    warnings: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         return len(next(iter(self.values.values()), ()) if self.inputs is None else self.inputs)

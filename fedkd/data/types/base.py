@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, ClassVar, Self, overload
 
@@ -12,6 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.cache.keys import Digestible
+from fedkd.data.coverage.findings import Finding, Labels, Summary
 
 Schema = Mapping[str, Any]
 
@@ -95,6 +96,23 @@ class Inputs(Sequence[Any], Digestible):
     def invalid_samples(self) -> Mapping[int, str]:
         """Map the index of each unusable sample to a phrase such as "no text"."""
         return {}
+
+    def summarize(self) -> Summary:
+        """Describe public inputs as JSON for :meth:`check_coverage`. Students are saved with it."""
+        return {}
+
+    @classmethod
+    def check_coverage(
+        cls, reference: Summary, datasets: Mapping[str, Self], labels: Labels
+    ) -> Iterable[Finding]:
+        """Find what a model cannot see or has never seen, and datasets that differ from the rest.
+
+        Args:
+            reference: The result of :meth:`summarize` for the model's training inputs, or empty.
+            datasets: The non-empty inputs of each site or file, by name.
+            labels: The class indices of the datasets that have them, shape (num_samples,).
+        """
+        return ()
 
     def duplicate_keys(self) -> Sequence[str]:
         """Return keys that are equal for samples too similar to be in different splits."""

@@ -4,23 +4,36 @@ from __future__ import annotations
 
 import hashlib
 import io
+import json
+import math
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO, Self
 
 import numpy as np
-from PIL import Image, ImageOps
+from PIL import Image
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.progress import track
-from fedkd.data.types.base import Inputs
+from fedkd.data.coverage.findings import Finding, Labels, Summary
+from fedkd.data.coverage.images import MAX_IMAGES, ImageSample, check_images, summarize_images
+from fedkd.data.schema.model import ImageSchema
+from fedkd.data.types.base import Inputs, Schema
+from fedkd.data.types.pixels import (
+    PixelRange,
+    infer_pixel_range,
+    open_image,
+    standardize,
+    to_8_bit,
+    to_pixels,
+)
 from fedkd.errors import DataError
 
-_FORMATS = ("PNG", "JPEG", "BMP", "GIF", "WEBP", "TIFF", "PPM")  # not EPS, which runs Ghostscript
 _HEADER = struct.Struct("<3I")
+_DEEP = 0x100  # added to the channels in the header of int32 pixels
 
 
 @dataclass(slots=True, eq=False)
@@ -30,6 +43,7 @@ class _Entry:
     source: str | AnyArray
     key: str = ""
     pixel_key: str = ""
+    extrema: PixelRange | None = None  # of a deep image, once it has been decoded
 
     def read(self) -> AnyArray:
         if not isinstance(self.source, str):
@@ -42,12 +56,19 @@ class _Entry:
             data = self.read()
             self.key = _hash(data)
             if decode:
-                self.pixel_key = self.key if data.ndim == 3 else _hash(np.asarray(_decode(data)))
+                pixels = data if data.ndim == 3 else np.asarray(open_image(data))
+                if pixels.dtype != np.uint8:
+                    self.extrema = float(pixels.min()), float(pixels.max())
+                self.pixel_key = self.key if data.ndim == 3 else _hash(pixels)
         return self
 
 
 class Images(Inputs):
     """Image files, encoded bytes, PIL images or arrays. Each sample is a PIL image.
+
+    Attributes:
+        declared: The size, channels and pixel range that a schema or a saved student declares.
+        inferred_range: The pixel range that the deep images seem to have, if there are any.
 
     Example:
         >>> Images.from_python(np.zeros((5, 28, 28)), "x")[:2].to_array((8, 8, 3)).shape
@@ -57,8 +78,15 @@ class Images(Inputs):
     name = "image"
     default_model = "cnn"
 
-    def __init__(self, entries: Sequence[_Entry]) -> None:
+    def __init__(
+        self,
+        entries: Sequence[_Entry],
+        declared: ImageSchema | None = None,
+        inferred_range: PixelRange | None = None,
+    ) -> None:
         self._entries = entries
+        self.declared = declared or ImageSchema()
+        self.inferred_range = inferred_range
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -79,7 +107,7 @@ class Images(Inputs):
             raise DataError(message, key="data.input_columns", value=list(columns))
         (cells,) = columns.values()
         if isinstance(cells, np.ndarray) and cells.ndim > 2:
-            return cls(list(map(_Entry, _to_pixels(cells, origin))))
+            return cls(list(map(_Entry, to_pixels(cells, origin))))
         return cls([_Entry(_parse_cell(cell, origin, root)) for cell in cells])
 
     @classmethod
@@ -88,19 +116,62 @@ class Images(Inputs):
         images = super().from_python(data, origin)
         for index, reason in images.invalid_samples().items():
             raise DataError(f"Sample $value of $key has {reason}.", key=origin, value=index)
-        return images
+        return images.with_inferred_range()
+
+    @property
+    def pixel_range(self) -> PixelRange | None:
+        """The stored values of black and white in deep images. It does not affect 8-bit ones."""
+        return self.declared.pixel_range or self.inferred_range
+
+    @property
+    def schema(self) -> Schema:
+        """The ``size``, ``channels`` and ``pixelRange``, as far as they are known."""
+        known = self.declared.model_copy(update={"pixel_range": self.pixel_range})
+        return known.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+    def conform(self, schema: Schema, origin: str) -> Self:
+        """Adopt a schema, except where these images declare their own, such as a site's range."""
+        own = self.declared.model_dump(by_alias=True, exclude_none=True)
+        declared = ImageSchema.model_validate({**schema, **own})
+        return type(self)(self._entries, declared, self.inferred_range)
+
+    def with_declared(self, declared: ImageSchema | None) -> Self:
+        """Return these images with nothing but a declared format, so each is read on its own."""
+        return type(self)(self._entries, declared)
+
+    def draft_schema(self) -> ImageSchema:
+        """Propose the typical size and channels, and a range in which deep images have contrast."""
+        height, width, channels = self.typical_shape(2**16)
+        sample = self.coverage_sample()
+        pixel_range = self.pixel_range
+        if sample.stored and sample.num_flat:  # Outliers, such as hot pixels, widened the range.
+            pixel_range = sample.suggested_range
+        return ImageSchema(
+            size=(height, width), channels=1 if channels == 1 else 3, pixel_range=pixel_range
+        )
+
+    def with_inferred_range(self) -> Self:
+        """Infer a pixel range that holds the values of all deep images, which must be readable."""
+        unread = (entry for entry in self._entries if not _is_8_bit_array(entry.source))
+        extrema = [value for entry in unread for value in entry.hashed(decode=True).extrema or ()]
+        inferred = infer_pixel_range(min(extrema), max(extrema)) if extrema else None
+        return type(self)(self._entries, self.declared, inferred)
 
     def sample(self, index: int) -> Image.Image:
-        """Decode one image, in grayscale or RGB."""
-        return _decode(self._entries[index].read())
+        """Decode one image, in 8-bit grayscale or RGB."""
+        return to_8_bit(open_image(self._entries[index].read()), self.pixel_range)
 
     def select(self, indices: Int64Array) -> Self:
         """Return a view of the images at ``indices``, shape (num_selected,)."""
-        return type(self)([self._entries[index] for index in indices.tolist()])
+        return self._with_entries([self._entries[index] for index in indices.tolist()])
+
+    def _with_entries(self, entries: Sequence[_Entry]) -> Self:
+        return type(self)(entries, self.declared, self.inferred_range)
 
     def concat(self, others: Sequence[Self]) -> Self:
-        """Return a view of these images followed by ``others``."""
-        return type(self)([entry for part in (self, *others) for entry in part._entries])
+        """Return a view of these images followed by ``others``, with the first pixel range."""
+        first = next((part for part in (self, *others) if part.pixel_range), self)
+        return first._with_entries([entry for part in (self, *others) for entry in part._entries])
 
     def display_names(self) -> Sequence[str]:
         """Name image files by their paths."""
@@ -129,54 +200,98 @@ class Images(Inputs):
         return reasons
 
     def write(self, file: BinaryIO) -> None:
-        """Write each image's shape, or (size, 0, 0) if it is encoded, and then its bytes."""
+        """Write each image's shape, or (size, 0, 0) if it is encoded, and then its bytes.
+
+        A schema comes first, as JSON with the header (0, size, 0).
+        """
+        if self.schema:
+            text = json.dumps(self.schema).encode()
+            file.write(_HEADER.pack(0, len(text), 0) + text)
         for entry in self._entries:
             data = entry.read()
-            file.write(_HEADER.pack(*(*data.shape, 0, 0)[:3]) + data.tobytes())
+            size, width, channels = (*data.shape, 0, 0)[:3]
+            channels += 0 if data.dtype == np.uint8 else _DEEP
+            file.write(_HEADER.pack(size, width, channels) + data.tobytes())
 
     @classmethod
     def from_buffer(cls, buffer: memoryview) -> Self:
         """Return views of the buffer, which therefore cannot name a local file."""
         entries = []
+        declared = None
         end = 0
+        if len(buffer) > _HEADER.size and _HEADER.unpack_from(buffer)[0] == 0:
+            end = _HEADER.size + _HEADER.unpack_from(buffer)[1]
+            declared = ImageSchema.model_validate_json(bytes(buffer[_HEADER.size : end]))
         while end + _HEADER.size < len(buffer):
             start = end + _HEADER.size
-            size, width, channels = shape = _HEADER.unpack_from(buffer, end)
-            end = start + (size * width * channels if channels else size)
+            size, width, channels = _HEADER.unpack_from(buffer, end)
+            dtype = np.dtype(np.int32 if channels > _DEEP else np.uint8)
+            channels -= _DEEP if channels > _DEEP else 0
+            shape = (size, width, channels) if channels else (size,)
+            end = start + math.prod(shape) * dtype.itemsize
             if channels > 4 or not start < end <= len(buffer):
                 raise ValueError("invalid image shape")
-            entries.append(_Entry(np.ndarray(shape if channels else size, np.uint8, buffer, start)))
+            entries.append(_Entry(np.ndarray(shape, dtype, buffer, start)))
         if end != len(buffer):
             raise ValueError("truncated image")
-        return cls(entries)
+        return cls(entries, declared)
 
     def to_array(self, shape: Sequence[int]) -> AnyArray:
         """Resize to ``shape`` = (height, width, 1 or 3), as uint8 of shape (num_images, *shape)."""
         pixels = np.empty((len(self), *shape), np.uint8)
         for index, entry in enumerate(self._entries):
             data = entry.read()
-            if data.shape != pixels.shape[1:]:
-                image = _decode(data, max(shape[:2])).convert("L" if shape[2] == 1 else "RGB")
+            if data.shape != pixels.shape[1:] or data.dtype != np.uint8:
+                image = to_8_bit(open_image(data, max(shape[:2])), self.pixel_range)
+                image = image.convert("L" if shape[2] == 1 else "RGB")
                 data = np.asarray(image.resize((shape[1], shape[0]))).reshape(shape)
             pixels[index] = data
         return pixels
 
     def typical_shape(self, max_size: int) -> tuple[int, int, int]:
-        """Estimate the median height and width, up to ``max_size``, and the number of channels."""
+        """Return the declared or median height and width, up to ``max_size``, and the channels."""
         shapes = np.array([np.atleast_3d(image).shape for image in self[:: len(self) // 64 + 1]])
-        height, width, _ = np.median(shapes, axis=0).clip(max=max_size)
-        return int(height), int(width), int(shapes[:, 2].max())
+        height, width, _ = np.median(shapes, axis=0)
+        height, width = (min(side, max_size) for side in self.declared.size or (height, width))
+        return int(height), int(width), self.declared.channels or int(shapes[:, 2].max())
+
+    def summarize(self) -> Summary:
+        """Measure the size, color and contrast of some of the images."""
+        return summarize_images(self.coverage_sample())
+
+    @classmethod
+    def check_coverage(
+        cls, reference: Summary, datasets: Mapping[str, Self], labels: Labels
+    ) -> Iterator[Finding]:
+        """Find images with almost no contrast, or with another scale, size or color."""
+        samples = {name: images.coverage_sample() for name, images in datasets.items()}
+        return check_images(reference, samples)
+
+    def coverage_sample(self) -> ImageSample:
+        """Decode evenly spaced images for the coverage check, and shrink them by striding."""
+        sample = ImageSample(self.pixel_range, is_inferred=not self.declared.pixel_range)
+        sample.channels = self.declared.channels
+        for entry in self._entries[:: len(self) // MAX_IMAGES + 1]:
+            stored = open_image(entry.read())
+            deep = None if isinstance(stored, Image.Image) else stored
+            sample.add(np.atleast_3d(np.asarray(to_8_bit(stored, self.pixel_range))), deep)
+        return sample
 
     def augment(self, count: int, rng: np.random.Generator) -> Self:
         """Blend random pairs of images (mixup, Zhang et al., 2018)."""
         shape = self.typical_shape(224)
         pairs = rng.integers(len(self), size=(count, 2))
         mixed = (np.average(self[p].to_array(shape), 0, rng.dirichlet((1, 1))) for p in pairs)
-        return type(self)([_Entry(pixels.round().astype(np.uint8)) for pixels in mixed])
+        return self._with_entries([_Entry(pixels.round().astype(np.uint8)) for pixels in mixed])
 
     def content_free(self, count: int, rng: np.random.Generator) -> Self:
         """Return images of uniform noise."""
-        return self.from_python(rng.integers(0, 256, (count, *self.typical_shape(64)), "u1"), "")
+        noise = rng.integers(0, 256, (count, *self.typical_shape(64)), "u1")
+        return self._with_entries(list(map(_Entry, noise)))
+
+
+def _is_8_bit_array(source: str | AnyArray) -> bool:
+    return not isinstance(source, str) and source.ndim == 3 and source.dtype == np.uint8
 
 
 def _hash(data: AnyArray) -> str:
@@ -192,42 +307,9 @@ def _parse_cell(cell: Any, origin: str, root: Path | None) -> str | AnyArray:
             raise DataError(f"{origin} lists image paths.", code="image_paths", hint=hint)
         return str(cell)
     if isinstance(cell, Image.Image):
-        cell = np.asarray(_standardize(cell))
+        cell = np.asarray(standardize(cell))
+        if cell.dtype == np.int32:
+            return np.asarray(cell)
     if isinstance(cell, bytes | memoryview):
         return np.frombuffer(cell, np.uint8)
-    return _to_pixels(np.asarray(cell)[None], origin)[0] if np.ndim(cell) else np.empty(0, np.uint8)
-
-
-def _to_pixels(batch: AnyArray, origin: str) -> AnyArray:
-    """Convert a batch to uint8 of shape (num_images, height, width, channels)."""
-    pixels = batch[..., None] if batch.ndim == 3 else batch
-    pixels = np.moveaxis(pixels, 1, -1) if pixels.shape[-1] > 4 else pixels
-    scale = {"f": 255, "b": 255, "i": 1, "u": 1}.get(batch.dtype.kind)
-    if scale and pixels.ndim == 4 and pixels.shape[3] <= 4 and all(pixels.shape[1:]):
-        if pixels.dtype == np.uint8:
-            return pixels
-        if pixels.min(initial=0) >= 0 and pixels.max(initial=0) <= 255.4 / scale:
-            return np.asarray(np.rint(pixels * scale), np.uint8)
-    message = "Images need 1 to 4 channels of integers in [0, 255] or floats in [0, 1]."
-    hint = f"Reshape or rescale these {batch.dtype} arrays of shape {batch.shape[1:]}."
-    raise DataError(message, file=origin, code="bad_array", hint=hint)
-
-
-def _decode(data: AnyArray, target_size: int | None = None) -> Image.Image:
-    if data.ndim == 1:
-        image = Image.open(io.BytesIO(data.data), formats=_FORMATS)
-        if target_size:  # JPEG can skip fine detail. Twice the size avoids aliasing (`thumbnail`).
-            image.draft(None, (2 * target_size, 2 * target_size))
-        return _standardize(image)
-    return _standardize(Image.fromarray(data[..., 0] if data.shape[2] == 1 else data))
-
-
-def _standardize(image: Image.Image) -> Image.Image:
-    """Convert to upright 8-bit grayscale or RGB, with white for transparent pixels."""
-    image = ImageOps.exif_transpose(image) if "exif" in image.info else image
-    if image.mode[0] in "IF":  # `convert` would clip 16-bit values and round floats
-        scaled = np.asarray(image)[None] / (1 if image.mode == "F" else 65535)
-        return Image.fromarray(_to_pixels(scaled, "image")[0, ..., 0])
-    if image.has_transparency_data:
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
-    return image.convert("L" if image.mode in ("1", "L") else "RGB")
+    return to_pixels(np.asarray(cell)[None], origin)[0] if np.ndim(cell) else np.empty(0, np.uint8)

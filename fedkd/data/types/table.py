@@ -14,6 +14,8 @@ from typing import Any, BinaryIO, Self
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd.data.coverage import findings as coverage
+from fedkd.data.coverage.tables import check_tables, summarize_table
 from fedkd.data.schema import Column, DataSchema, Finding, apply_schema, sample_column
 from fedkd.data.schema.cells import number_name, parse_number
 from fedkd.data.schema.draft import (
@@ -177,6 +179,24 @@ class TableRows(Inputs):
         names = self.numeric
         cells = np.argwhere(np.isinf(self.numbers)).tolist()
         return {row: f"an invalid number in the column {names[i]!r}" for row, i in cells}
+
+    def summarize(self) -> coverage.Summary:
+        """Summarize each column's range, frequent values and correlations."""
+        return summarize_table(self._comparable_arrays())
+
+    def _comparable_arrays(self) -> dict[str, AnyArray]:
+        """Omit dates and free text, which are expected to differ between sites and over time."""
+        fields = self.data_schema.fields if self.data_schema else ()
+        omitted = {column.name for column in fields if column.kind in ("date", "text")}
+        return {name: cells for name, cells in self._arrays().items() if name not in omitted}
+
+    @classmethod
+    def check_coverage(
+        cls, reference: coverage.Summary, datasets: Mapping[str, Self], labels: coverage.Labels
+    ) -> list[coverage.Finding]:
+        """Find uncovered values, suspicious columns, and sites with other units or codes."""
+        tables = {name: rows._comparable_arrays() for name, rows in datasets.items()}
+        return check_tables(reference, tables, labels)
 
     def sample(self, index: int) -> tuple[float | str, ...]:
         """Return one row's cells."""

@@ -20,6 +20,7 @@ from fedkd._utils.progress import disable_progress, track
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
+from fedkd.data.coverage.findings import Summary
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
@@ -52,6 +53,8 @@ from fedkd.methods.distillation.teachers import (
     align_label_set,
     as_names,
     by_teacher,
+    check_numbering,
+    find_unread_columns,
     infer_classes,
     predict_teacher,
 )
@@ -59,6 +62,7 @@ from fedkd.methods.lelp import LELP
 from fedkd.methods.training import StudentSetup, TrainedStudent, student_seed, train_student
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
+from fedkd.models.coverage import TextUse, check_coverage, save_reference
 from fedkd.models.determinism import fork_rng
 from fedkd.models.standalone import make_standalone
 from fedkd.models.student import Prediction
@@ -102,6 +106,7 @@ class DistillResult:
         else:
             trained.model.save(folder, self.class_names)
             trained.spec.save(folder)
+            save_reference(folder, trained.reference or {})
             make_standalone(folder)
 
 
@@ -209,12 +214,8 @@ def distill(
     data = data if schema is None else read_declared(transfer, columns, schema, "transfer")
     config, samples, spec = parse_student(student, data, columns, **training)
     _check_device(device, config)
-    if (
-        isinstance(config, ModuleConfig)
-        and isinstance(method, LELP)
-        and method.label_head == "tuned"
-    ):
-        method = method.model_copy(update={"label_head": "none"})  # a module's outputs are fixed
+    reference = _check_transfer(samples[: len(samples) - num_generated], config)
+    method = _adapt_method(method, config)
     if embeddings is not None:
         follow_up = local_follow_up(
             teachers, embeddings, head_weights, num_samples=len(inputs), seed=seed
@@ -256,8 +257,9 @@ def distill(
         )
         with rescope_error_key("model", "student"):
             trained = train_student(method, ensemble, space, setup)
-    model = TrainedClassifier(trained.classifier, classes, spec)
-    _warn([*trained.warnings, *_check_trained(trained, model, samples)])
+    model = TrainedClassifier(trained.classifier, classes, spec, reference=reference)
+    unread = find_unread_columns(teachers, transfer, columns)
+    _warn([*unread, *trained.warnings, *_check_trained(trained, model, samples)])
     result = trained.classifier.module if isinstance(config, ModuleConfig) else model
     labels = trained.targets.probs.numpy()[: len(inputs) - added.num_augmented]
     return DistillResult(result, labels, classes, trained.history, trained.method, model)
@@ -327,6 +329,14 @@ def _check_arguments(
         )
 
 
+def _adapt_method(method: Method, student: TrainableModel) -> Method:
+    """Drop LELP's label head for a user's module, whose outputs are fixed."""
+    has_head = isinstance(method, LELP) and method.label_head == "tuned"
+    if has_head and isinstance(student, ModuleConfig):
+        return method.model_copy(update={"label_head": "none"})
+    return method
+
+
 def _check_device(device: str | torch.device | None, config: TrainableModel) -> None:
     is_movable = not config.cpu_only and config.model != "encoder"
     if torch.device("cpu" if device is None else device).type != "cpu" and not is_movable:
@@ -381,6 +391,8 @@ def _query(
         key = f"teachers[{name!r}]"
         model = teacher._classifier if isinstance(teacher, DistillResult) else teacher
         outputs[key] = predict_teacher(model, inputs, transfer, key)
+    relabeled = {f"teachers[{name!r}]" for name in label_sets}
+    _warn(check_numbering({k: v for k, v in outputs.items() if k not in relabeled}), stacklevel=4)
     classes = classes or infer_classes(outputs, order_matters=order_matters)
     aligned = []
     groups = {}
@@ -395,10 +407,20 @@ def _query(
     return classes, np.stack(aligned, axis=1), groups
 
 
+def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:
+    """Run the coverage check for a built-in student, and return the summary that it keeps."""
+    if not isinstance(samples, Inputs):  # A user's module does its own preprocessing.
+        return None
+    use = TextUse("student", student, train=samples.as_text())
+    notices = check_coverage({}, {"transfer": samples}, texts=[use])
+    _warn((notice for notice in notices if notice.code), stacklevel=4)
+    return samples.summarize()
+
+
 def _check_trained(trained: TrainedStudent, model: TrainedClassifier, inputs: Any) -> list[str]:
     """Return a warning if the student did not learn."""
     rows = slice(None, None, 1 + len(inputs) // MAX_CHECKED_SAMPLES)
-    is_constant = len(set(model.predict(inputs[rows]).labels)) == 1
+    is_constant = len(set(replace(model, reference=None).predict(inputs[rows]).labels)) == 1
     has_several_classes = np.ptp(trained.targets.probs.numpy()[rows].argmax(axis=1)) > 0
     if trained.improved and not (is_constant and has_several_classes):
         return []
@@ -407,6 +429,6 @@ def _check_trained(trained: TrainedStudent, model: TrainedClassifier, inputs: An
     return [Notice(text, code="student_untrained")]
 
 
-def _warn(notices: Iterable[str]) -> None:
+def _warn(notices: Iterable[str], stacklevel: int = 3) -> None:
     for notice in notices:
-        warnings.warn(notice, RuntimeWarning, stacklevel=3)
+        warnings.warn(notice, RuntimeWarning, stacklevel=stacklevel)

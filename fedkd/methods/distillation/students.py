@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,13 +17,17 @@ from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.registry import parse_config
 from fedkd.data.bins import Bins
+from fedkd.data.coverage.findings import Summary
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
-from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
+from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError, Notice
 from fedkd.methods.distillation.inputs import read_inputs, read_typed
 from fedkd.methods.training import min_epochs
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
+from fedkd.models.classifier import find_tokenizer
+from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.student import Prediction
@@ -53,15 +58,33 @@ class RawInputs:
 
 @dataclass(frozen=True)
 class TrainedClassifier:
-    """A distilled classifier, ready for inference. ``bins`` is set for a continuous target."""
+    """A distilled classifier, ready for inference.
+
+    Attributes:
+        model: The trained model.
+        class_names: Class names, in output order.
+        spec: The input type, columns and schema.
+        bins: The bins of a continuous target, or None for classes.
+        reference: The summary of the transfer set for the coverage check, or None to skip it.
+    """
 
     model: Classifier
     class_names: tuple[str, ...]
     spec: InputSpec = field(default_factory=InputSpec)
     bins: Bins | None = None
+    reference: Summary | None = field(default=None, repr=False)
+
+    def check_coverage(self, datasets: Mapping[str, Inputs]) -> list[Notice]:
+        """Return warnings about what the model cannot see in named inputs, or has never seen."""
+        if self.reference is None:
+            return []
+        texts = [text for inputs in datasets.values() for text in inputs.as_text()]
+        uses = [TextUse("student", self.model, other=texts)] if find_tokenizer(self.model) else []
+        notices = check_coverage(self.reference, {}, others=datasets, texts=uses)
+        return [notice for notice in notices if notice.code]
 
     def predict(self, inputs: Any) -> Prediction:
-        """Return the class probabilities of each sample."""
+        """Return the class probabilities of each sample, and warn if the inputs are unfamiliar."""
         model = self.model
         if isinstance(model, FeatureDistillationWrapper | MarginalizedClassifier):
             model = model.inner
@@ -69,6 +92,8 @@ class TrainedClassifier:
             inputs = read_inputs(inputs, self.spec.columns, "inputs")
         else:
             inputs = self.spec.read(inputs, "inputs")
+            for notice in self.check_coverage({"inputs": inputs}):
+                warnings.warn(notice, RuntimeWarning, stacklevel=2)
         with single_thread():
             probs = predict_proba(self.model, inputs)
         return Prediction(self.class_names, probs, self.bins.values if self.bins else None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from functools import partial
+from itertools import permutations
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Any
@@ -19,9 +20,10 @@ from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.registry import parse_config
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.label_sets import LabelSetConfig
+from fedkd.data.samples import format_truncated
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.text import is_pair
-from fedkd.errors import ArgumentError, ArgumentTypeError, rescope_error_key
+from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 from fedkd.methods.distillation.students import TrainedClassifier, eval_logits
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.student import Prediction
@@ -31,6 +33,7 @@ from fedkd.transport.ground_cost import LabelSpace
 
 Names = tuple[str, ...]
 NamedProbs = tuple[Names | None, AnyArray]
+MIN_SHIFTED_AGREEMENT = 0.5
 
 
 def by_teacher(values: Any, key: str, teachers: Mapping[Any, Any] | None = None) -> dict[Any, Any]:
@@ -86,7 +89,7 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
             names = [labels[index] for index in range(len(labels))]
     elif hasattr(teacher, "predict_proba"):
         by_name = isinstance(transfer, pd.DataFrame) and hasattr(teacher, "feature_names_in_")
-        features = transfer.filter(items=teacher.feature_names_in_) if by_name else inputs
+        features = _select_features(transfer, teacher.feature_names_in_, key) if by_name else inputs
         names, probs = _parse(teacher.predict_proba(features), key)
         names = names or getattr(teacher, "classes_", None)
     elif isinstance(teacher, TrainedClassifier):
@@ -107,6 +110,33 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         raise ArgumentError(message, key=key, value=probs.shape)
     check_distributions(key, probs)
     return None if names is None else as_names(names, key), probs
+
+
+def _select_features(frame: pd.DataFrame, names: Iterable[str], key: str) -> pd.DataFrame:
+    """Select an estimator's columns in its order, given that LightGBM renames "a b" to "a_b"."""
+    columns = {re.sub(r"\s", "_", str(name)): name for name in frame.columns}
+    columns |= {str(name): name for name in frame.columns}
+    names = list(map(str, names))
+    if names == [f"Column_{index}" for index in range(frame.shape[1])]:  # LightGBM on an array
+        return frame
+    if missing := [name for name in names if name not in columns]:
+        message = "$key needs the columns $value, which `transfer` lacks."
+        raise ArgumentError(message, key=key, value=missing, code="missing_columns")
+    return frame[[columns[name] for name in names]]
+
+
+def find_unread_columns(
+    teachers: Mapping[Any, Any], transfer: Any, columns: Iterable[str]
+) -> list[Notice]:
+    """Warn about the varying columns of a DataFrame that teachers read, but not the student."""
+    if not isinstance(transfer, pd.DataFrame):
+        return []
+    used = {name for t in teachers.values() for name in getattr(t, "feature_names_in_", ())}
+    unread = sorted(used.intersection(transfer.columns).difference(columns))
+    if not (unread := [name for name in unread if transfer[name].astype(str).nunique() > 1]):
+        return []
+    text = f"Teachers use the columns {format_truncated(unread)}, which the student cannot see."
+    return [Notice(f"{text} Add them to `input_column`.", code="ignored_column", columns=unread)]
 
 
 def _unwrap(teacher: Any) -> Any:
@@ -160,6 +190,30 @@ def infer_classes(outputs: Mapping[str, NamedProbs], *, order_matters: bool) -> 
             return longest
     message = "$key is required to define the classes and their order. The teachers have $value."
     raise ArgumentError(message, key="class_names", value=sorted(union))
+
+
+def check_numbering(outputs: Mapping[str, NamedProbs]) -> list[Notice]:
+    """Warn if two teachers rarely agree, but would if one's class numbers were shifted by one."""
+    numbered = {}
+    for key, (given, probs) in outputs.items():
+        names = given or tuple(map(str, range(probs.shape[1])))
+        if all(name.removeprefix("-").isdecimal() for name in names):
+            numbered[key] = list(map(int, names)), np.array(names, int)[probs.argmax(axis=1)]
+    # Teachers with equal classes cannot be shifted, so one of each kind is enough.
+    kinds = {tuple(sorted(classes)): key for key, (classes, _) in numbered.items()}
+    for (lower, one), (upper, other) in permutations(kinds.items(), 2):
+        difference = numbered[other][1] - numbered[one][1]
+        agreement, shifted = np.mean(difference == 0), np.mean(difference == 1)
+        is_shifted = upper[0] == lower[0] + 1 and len(set(numbered[one][1])) > 1
+        if is_shifted and shifted > max(MIN_SHIFTED_AGREEMENT, 2 * agreement):
+            text = (
+                f"{one} (classes {lower[0]} to {lower[-1]}) and {other} ({upper[0]} to "
+                f"{upper[-1]}) agree on {agreement:.0%} of the samples, but on {shifted:.0%} if "
+                "shifted by one. Their classes may be numbered differently. If so, pass "
+                "`class_names`, and DataFrames of probabilities with these columns as teachers."
+            )
+            return [Notice(text, code="shifted_classes", teachers=[one, other])]
+    return []
 
 
 def align_classes(output: NamedProbs, classes: Names, key: str) -> Float32Array:

@@ -48,6 +48,7 @@ _SOURCES = (
     "models/vision/backbone.py",
     "models/hf/loading.py",
     "data/types/image.py",
+    "data/types/pixels.py",
     "models/pipeline.py",
     "models/vision/classifier.py",
 )
@@ -227,7 +228,8 @@ class FrozenClassifier(FeatureClassifier):
 
         if self.cache_dir is None:
             return compute(keys)
-        identity = backbone.fingerprint, backbone.shape, device.type, self.dtype or "float32", size
+        settings = self.dtype or "float32", size, samples.pixel_range
+        identity = backbone.fingerprint, backbone.shape, device.type, *settings
         return cached_embeddings(
             self.cache_dir, identity, keys, backbone.dim, compute, sources=_SOURCES
         )

@@ -18,7 +18,7 @@ import numpy as np
 from fedkd._utils.arrays import Float16Array, FloatArray
 from fedkd._utils.cache.texts import cached_embeddings
 from fedkd.errors import ModelError, Notice, rescope_error_key
-from fedkd.models.coverage import measure_text_loss
+from fedkd.models.coverage.text import measure_text_loss
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.sentence_encoder import load_sentence_encoder, open_sentence_encoder
 from fedkd.topics.model.lsa import LSA, check_num_components, fit_lsa, load_lsa

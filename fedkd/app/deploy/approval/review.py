@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import chdir
 
 from fedkd._utils.cache.keys import digest
 from fedkd.app.deploy.approval.plan import JobPlan
@@ -22,6 +23,8 @@ from fedkd.federation.privacy.description import (
 )
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.requests import REQUESTS
+from fedkd.models import parse_teacher
+from fedkd.models.coverage import TextUse, check_coverage
 
 
 def describe_plan(plan: JobPlan) -> Iterator[str]:
@@ -82,6 +85,37 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = f"{count} public samples are also private ones, which eases membership inference."
         yield Notice(text, code="public_duplicates", count=count)
     yield from dict.fromkeys(plan.notes)
+    if not plan.scenario.topics:
+        yield from _describe_coverage(plan)
+
+
+def _describe_coverage(plan: JobPlan) -> list[str]:
+    """Compare the private data with the job's transfer set, for the operator alone.
+
+    This is not part of :class:`JobPlan`, so no finding or failure can affect an approval.
+    """
+    public, data = plan.job.public[plan.scenario.seeds[0]], plan.settings.data
+    try:
+        transfer = public.transfer[: len(public.transfer) - public.num_augmented]
+        with chdir(plan.folder):
+            teacher = parse_teacher(plan.settings.teacher, "teacher")
+            notices = check_coverage(
+                transfer.summarize(),
+                {data.path: plan.private.inputs},
+                labels={data.path: plan.private.label},
+                others={data.test: plan.test.inputs} if data.test else {},
+                texts=[TextUse("teacher", teacher, plan.private.text, transfer.as_text())],
+            )
+    except Exception as error:  # The job's data is untrusted, and the teacher not yet validated.
+        return [Notice(f"The coverage check failed: {error}", code="coverage_failed")]
+    lines: list[str] = [notice for notice in notices if notice.code]
+    if lines and plan.mechanism.unit:
+        text = (
+            "These findings stay on this client, and epsilon does not cover them. The coordinator "
+            "sees your decision, so do not base it on findings about a few samples."
+        )
+        lines.append(Notice(text, code="unprotected_findings"))
+    return lines
 
 
 def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:

@@ -28,6 +28,7 @@ from fedkd.app.tasks.classification.unlabeled import (
 )
 from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
 from fedkd.data.corpus import load_corpus
+from fedkd.data.coverage.findings import REFERENCE
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
@@ -46,7 +47,7 @@ from fedkd.federation.requests import RequestKind
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
-from fedkd.models.coverage import measure_text_loss
+from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.models.teachers.base import PretrainedTeacher
 
 
@@ -94,7 +95,7 @@ class ClassifierClientSetup(ClientSetup):
         if self.scenario.labels.bins and not (data.bins or data.class_names):
             message = "The job has a continuous target, so it needs $key = $value in client.toml."
             raise DataError(message, key="data.bins", value=list(self.scenario.labels.bins))
-        columns = ColumnNames.of(data, infer_types=False, bins=data.bins)
+        columns = ColumnNames.of(data, infer_types=False, infer_images=False, bins=data.bins)
         declared = tuple(classes) if data.bins else data.class_names or tuple(classes)
         table, warnings = read_table(file.path, file.raw_path, columns, declared)
         label = np.array([classes[name] for name in table.label or ()], np.int64)
@@ -156,8 +157,7 @@ class ClassifierClientSetup(ClientSetup):
         if self.public.labeled:
             file = folder / config.public_dir / LABELED_FILE
             write_dataset(file, self.public.labeled, label=self.public.labels)
-        losses = measure_text_loss("teacher", teacher, private.text, self.public.transfer.as_text())
-        return [*notes, *(note for note in losses if note.code)]
+        return notes
 
 
 @dataclass(frozen=True)
@@ -200,8 +200,14 @@ class ClassifierServerSetup(ServerSetup):
             evaluate = self.scenario.clients.evaluate_student
             check_server_model(server, student, public.class_names, (), client_evaluation=evaluate)
             self.labeled.write(folder.server)
-        losses = measure_text_loss("student", student, public.transfer.text, public.test.text)
-        return [note for note in losses if note.code]
+        transfer = public.transfer.inputs[: len(public.transfer) - public.num_augmented]
+        notes = check_coverage(
+            transfer.summarize(),
+            {"the test set": public.test.inputs},
+            others={REFERENCE: transfer},
+            texts=[TextUse("student", student, public.transfer.text, public.test.text)],
+        )
+        return [note for note in notes if note.code]
 
 
 def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +14,7 @@ from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
@@ -41,7 +42,6 @@ from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import DenseClassifier, EstimatorModel
-from fedkd.models.coverage import measure_text_loss
 from fedkd.models.hf.hub import local_model_files
 from fedkd.models.spec import TeacherSpec
 from fedkd.models.teachers.base import (
@@ -179,8 +179,8 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
-    losses = list(_text_losses(federation, teachers, student, test.as_text()))
-    return replace(federation, warnings=(*federation.warnings, *notes)).with_text_loss(losses)
+    coverage = check_federation(scenario, federation, teachers, student)
+    return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
 
 
 def _warn_about_group_privacy(scenario: Scenario, federation: Federation) -> Federation:
@@ -201,19 +201,6 @@ def _name_client(name: str, note: str) -> Notice:
     if isinstance(note, Notice):
         return Notice(f"{name}: {note}", code=note.code, **note.details)
     return Notice(f"{name}: {note}")
-
-
-def _text_losses(
-    data: Federation, teachers: Sequence[ModelConfig], student: ModelConfig, test: Sequence[str]
-) -> Iterator[Notice]:
-    """Measure the student, and each distinct teacher on the pooled texts of its clients."""
-    public = data.transfer.text[: len(data.transfer) - data.num_augmented]
-    groups: dict[str, tuple[ModelConfig, list[str]]] = {}
-    for client, teacher in zip(data.clients, teachers, strict=True):
-        groups.setdefault(repr(teacher), (teacher, []))[1].extend(client.train.text)
-    for teacher, private in groups.values():
-        yield from measure_text_loss("teacher", teacher, private, public)
-    yield from measure_text_loss("student", student, public, test)
 
 
 def _check_models(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from rich.cells import cell_len
@@ -29,6 +31,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.distillation.students import TrainedClassifier
 from fedkd.models import check_model_specs, classifier
+from fedkd.models.coverage import load_reference
 
 
 class ClassificationTask:
@@ -79,17 +82,24 @@ class ClassificationTask:
             classifier.load_class_names(folder),
             InputSpec.load(folder),
             Bins.load(folder),
+            load_reference(folder),
         )
 
-    def format_predictions(self, student: Path, inputs: Inputs) -> list[str]:
-        """Return ``label  probability  text or name`` for each sample, after any expected value."""
-        prediction = self.load_student(student).predict(inputs)
+    def format_predictions(
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs]
+    ) -> list[str]:
+        """Return ``label  probability  text or name`` for each sample, and then any warnings.
+
+        For a continuous target, each line starts with the expected value.
+        """
+        model = self.load_student(student)
+        prediction = replace(model, reference=None).predict(inputs)
         width = max(map(cell_len, prediction.labels))
         rows = zip(prediction.labels, prediction.probabilities, inputs.display_names(), strict=True)
         lines = [f"{pad(label, width)}  {p.max():.3f}  {sanitize(text)}" for label, p, text in rows]
-        if (expected := prediction.expected_values) is None:
-            return lines
-        return [f"{value:<11.6g}  {line}" for value, line in zip(expected, lines, strict=True)]
+        if (expected := prediction.expected_values) is not None:
+            lines = [f"{value:<11.6g}  {line}" for value, line in zip(expected, lines, strict=True)]
+        return [*lines, *model.check_coverage(parts)]
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a classifier as an ONNX graph that outputs class probabilities."""

@@ -283,7 +283,7 @@ def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
     teachers = (t for t in resolve_teachers(topics, federation) if t.inputs != "bow")
     names = dict.fromkeys(m.encoder for m in (student, *teachers))
     texts = federation.transfer.text
-    return federation.with_text_loss([n for name in names for n in check_encoder(name, texts)])
+    return federation.with_coverage([n for name in names for n in check_encoder(name, texts)])
 
 
 def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:

@@ -11,8 +11,8 @@ from tokenizers import Tokenizer
 
 from fedkd._utils.text import tokenize
 from fedkd.errors import Notice
-from fedkd.models.base import ClassifierWrapper, ModelConfig
-from fedkd.models.classifier import load_classifier
+from fedkd.models.base import Classifier, ModelConfig
+from fedkd.models.classifier import find_tokenizer, load_classifier
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
 from fedkd.models.hf.sentence_encoder import open_sentence_encoder
 from fedkd.models.serialization import METADATA_FILE
@@ -25,13 +25,13 @@ MULTILINGUAL = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
 
 def measure_text_loss(
-    role: str, model: ModelConfig, train: Sequence[str], other: Sequence[str]
+    role: str, model: ModelConfig | Classifier, train: Sequence[str], other: Sequence[str]
 ) -> Iterator[Notice]:
     """Measure how much text a model loses, on a sample of up to 500 texts.
 
     Args:
         role: The model's name in the notice, such as "teacher" or "student".
-        model: The model's settings.
+        model: The model's settings, or a trained classifier, which needs a tokenizer.
         train: Texts that it trains on, which define the vocabulary of a bag of words.
         other: Texts that it predicts on.
 
@@ -39,7 +39,8 @@ def measure_text_loss(
         At most one notice, with the code ``text_loss`` if it is a warning. Its details are the
         fractions of texts ``truncated``, tokens ``dropped`` and tokens per text ``unknown``.
     """
-    is_bow = model.model == "bow"
+    kind = model.model if isinstance(model, ModelConfig) else "trained"
+    is_bow = kind == "bow"
     texts = other if is_bow else [*train, *other]
     texts = list(texts[:: len(texts) // MAX_TEXTS + 1])
     if not texts:
@@ -63,7 +64,7 @@ def measure_text_loss(
     if unknown > (MAX_BOW_LOSS if is_bow else MAX_LOSS):
         hint += f" Try an encoder that knows this language, such as {MULTILINGUAL!r}."
     text = (
-        f"{role} ({getattr(model, 'name', None) or model.model}): {truncated:.0%} of texts "
+        f"{role} ({getattr(model, 'name', None) or kind}): {truncated:.0%} of texts "
         f"truncated, {dropped:.0%} of tokens dropped, {unknown:.0%} unknown.{hint}"
     )
     details = {"role": role, "truncated": truncated, "dropped": dropped, "unknown": unknown}
@@ -72,7 +73,8 @@ def measure_text_loss(
 
 def _find_unknown_tokens(model: Any, texts: list[str]) -> tuple[list[list[bool]], int] | None:
     """Tell for each token of each text whether it is unknown, and how many tokens of a text fit."""
-    if model.model == "encoder":
+    is_config = isinstance(model, ModelConfig)
+    if is_config and model.model == "encoder":
         encoder = open_sentence_encoder(model.name, model.max_length)
         if info := encoder.info.tokenizer:  # which avoids loading the encoder
             backend = Tokenizer.from_str(info.definition)
@@ -81,7 +83,7 @@ def _find_unknown_tokens(model: Any, texts: list[str]) -> tuple[list[list[bool]]
             encodings = backend.encode_batch(texts, add_special_tokens=False)
             rows = [[token == info.unk_token_id for token in row.ids] for row in encodings]
             return rows, encoder.max_tokens - info.num_special_tokens
-    loaded = _load_tokenizer(model, texts)
+    loaded = _load_tokenizer(model, texts) if is_config else find_tokenizer(model)
     if loaded is None:
         return None
     tokenizer, max_tokens = loaded
@@ -103,7 +105,7 @@ def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
         built = model.build(2, seed=0, public_inputs=texts, fit_inputs=texts)
         return (built.tokenizer, built.max_tokens) if hasattr(built, "tokenizer") else None
     if (path / METADATA_FILE).is_file() and model.model == "frozen":
-        return _saved_tokenizer(path)
+        return find_tokenizer(load_classifier(path))
     if path.suffix == ".onnx":
         return _onnx_tokenizer(path, model.max_length)
     if path.suffix == ".skops":
@@ -111,15 +113,6 @@ def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
     tokenizer = load_tokenizer(path, model.name)
     config = load_config(path, model.name)
     return tokenizer, token_limit(tokenizer, config.get_text_config(), model.max_length)
-
-
-def _saved_tokenizer(folder: Path) -> tuple[Any, int] | None:
-    """Return the tokenizer and length limit of a classifier saved by fedkd, if it has them."""
-    classifier = load_classifier(folder)
-    if isinstance(classifier, ClassifierWrapper):
-        classifier = classifier.inner
-    owner: Any = getattr(classifier, "encoder", classifier)  # the classifier may be a plugin's
-    return (owner.tokenizer, owner.max_tokens) if hasattr(owner, "tokenizer") else None
 
 
 def _onnx_tokenizer(file: Path, max_length: int | None) -> tuple[Any, int] | None:

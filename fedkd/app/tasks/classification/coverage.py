@@ -1,0 +1,51 @@
+"""Apply the coverage check to a simulated federation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.coverage.findings import REFERENCE
+from fedkd.data.federation import Federation
+from fedkd.errors import Notice
+from fedkd.models import ModelConfig
+from fedkd.models.coverage import TextUse, check_coverage
+
+
+def check_federation(
+    scenario: Scenario, data: Federation, teachers: Sequence[ModelConfig], student: ModelConfig
+) -> list[Notice]:
+    """Check the sites, and any separate transfer set and server data.
+
+    Args:
+        scenario: The scenario, which tells where the datasets come from.
+        data: The datasets of one seed.
+        teachers: The teacher of each client.
+        student: The student's settings.
+    """
+    public = data.transfer.inputs[: len(data.transfer) - data.num_augmented]
+    others = {}
+    if scenario.data.transfer.source or not data.sites:
+        others[REFERENCE] = public
+    if data.server is not None and scenario.server is not None and scenario.server.source:
+        others["the server's data"] = data.server.train.inputs
+    return check_coverage(
+        public.summarize(),
+        {name: samples.inputs for name, samples in data.sites.items()},
+        labels={name: samples.label for name, samples in data.sites.items()},
+        others=others,
+        texts=_text_uses(data, teachers, student, public.as_text()),
+    )
+
+
+def _text_uses(
+    data: Federation, teachers: Sequence[ModelConfig], student: ModelConfig, public: Sequence[str]
+) -> Iterator[TextUse]:
+    """Yield each distinct teacher with the pooled texts of its clients, and the student."""
+    groups: dict[str, tuple[ModelConfig, list[str]]] = {}
+    for client, teacher in zip(data.clients, teachers, strict=True):
+        groups.setdefault(repr(teacher), (teacher, []))[1].extend(client.train.text)
+    for teacher, private in groups.values():
+        yield TextUse("teacher", teacher, private, public)
+    test = [text for client in data.clients for text in client.test.text]
+    yield TextUse("student", student, public, test)

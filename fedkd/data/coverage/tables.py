@@ -1,0 +1,307 @@
+"""Coverage rules for tables: each column on its own, across sites and against the transfer set."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
+from statistics import median
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray
+from fedkd.data.coverage import sites
+from fedkd.data.coverage.columns import MAX_CODES, MIN_ROWS, ColumnSummary
+from fedkd.data.coverage.findings import REFERENCE, Finding, Labels, Problem, Summary
+
+Columns = Mapping[str, AnyArray]
+BySite = Mapping[str, ColumnSummary]
+
+MAX_PEERS = 15  # the largest other sites, which keeps the time linear in their number
+MIN_CONSTANT_ROWS = 20
+MIN_FRACTION = 0.02  # of the rows, for values that the transfer set lacks
+LABEL = "label"
+_LABEL_KEY = "\0label"  # cannot clash with an input column
+
+OTHER_UNIT = Problem(
+    "different_units", "Possibly in another unit", "Convert the column to one unit everywhere."
+)
+OTHER_SPELLING = Problem(
+    "different_categories",
+    "Possibly spelled or coded differently",
+    "If the values mean the same, use one spelling everywhere.",
+)
+SWAPPED = Problem(
+    "swapped_codes", "Possibly with swapped codes", "Check what each value means at each site."
+)
+CONSTANT = Problem(
+    "constant_column",
+    "Constant, although it varies elsewhere",
+    "If it means 'not recorded', empty the cells or list it in the schema's `missingValues`.",
+)
+SENTINEL = Problem(
+    "missing_value_code",
+    "Possibly a code for missing values",
+    "If so, empty the cells or list the code in the schema's `missingValues`.",
+)
+MOSTLY_MISSING = Problem(
+    "mostly_missing",
+    "Mostly missing",
+    "Models may learn where a column is missing; consider removing it from the inputs.",
+)
+IGNORED = Problem(
+    "ignored_column",
+    f"Varying, but constant or empty in {REFERENCE}",
+    "The student cannot learn from such a column. Add transfer samples in which it varies.",
+)
+UNKNOWN = Problem(
+    "unknown_categories",
+    f"Categories that are absent or too rare in {REFERENCE}",
+    "The student has not learned them. Correct them, or add transfer samples that have them.",
+)
+OUT_OF_RANGE = Problem(
+    "out_of_range",
+    f"Far outside the range of {REFERENCE}",
+    "The student extrapolates there. Correct them, or add transfer samples in that range.",
+)
+UNSEEN_MISSING = Problem(
+    "unseen_missing_values",
+    f"Missing, but never in {REFERENCE}",
+    "The student reads them as typical values. Add transfer samples with missing cells.",
+)
+_OF_SITES = (OTHER_UNIT, OTHER_SPELLING, SWAPPED, CONSTANT, SENTINEL, MOSTLY_MISSING)
+_PROBLEMS_IN_ORDER = (*_OF_SITES, IGNORED, UNKNOWN, OUT_OF_RANGE, UNSEEN_MISSING)
+
+
+def summarize_table(columns: Columns) -> Summary:
+    """Summarize each column, of shape (num_rows,), and their correlations, as JSON."""
+    summaries = {name: ColumnSummary.of(cells) for name, cells in columns.items()}
+    result: dict[str, object] = {"columns": {n: asdict(c) for n, c in summaries.items()}}
+    if any(column.distinct == 2 for column in summaries.values()):
+        features = sites.indicator_features(summaries)
+        correlations, num_rows = sites.correlate(columns, features)
+        result["features"] = [list(feature) for feature in features]
+        result["correlations"] = correlations.round(3).tolist()
+        result["num_rows"] = num_rows.diagonal().tolist()
+    return result
+
+
+def check_tables(
+    reference: Summary, tables: Mapping[str, Columns], labels: Labels
+) -> list[Finding]:
+    """Check the tables of some sites, which have the same columns.
+
+    A column is only compared with the transfer set if the sites agree on it, since one cause should
+    give one finding.
+
+    Args:
+        reference: The result of :func:`summarize_table` for the transfer set, or empty.
+        tables: Each site's columns, shape (num_rows,): floats with NaN, or strings with "".
+        labels: The class indices of the sites that have them, shape (num_rows,).
+
+    Returns:
+        The findings, with the likeliest errors first.
+    """
+    findings: list[Finding] = []
+    summaries = {}
+    for name in next(iter(tables.values())):
+        by_site = {site: ColumnSummary.of(table[name]) for site, table in tables.items()}
+        summaries[name] = by_site
+        differences = list(_compare_sites(name, by_site))
+        findings += differences
+        public = reference.get("columns", {}).get(name)
+        for site, column in by_site.items():
+            findings += _check_column(name, site, column)
+            if public and not differences:
+                cells = tables[site][name]
+                findings += _compare_public(name, site, cells, column, ColumnSummary(**public))
+    if len(tables) > 1:
+        findings += _find_swapped_sites(tables, labels, summaries)
+    elif "features" in reference:
+        findings += _find_swapped_public(reference, tables, summaries, is_site=bool(labels))
+    return sorted(findings, key=lambda finding: _PROBLEMS_IN_ORDER.index(finding.problem))
+
+
+def _check_column(name: str, site: str, column: ColumnSummary) -> Iterator[Finding]:
+    if column.total >= MIN_ROWS and 2 * column.present < column.total:
+        yield Finding(MOSTLY_MISSING, site, column.total - column.present, column.total, name)
+    for value, count in column.sentinels.items():
+        yield Finding(SENTINEL, site, count, column.total, name, f"the value {value}")
+
+
+def _compare_sites(name: str, by_site: BySite) -> Iterator[Finding]:
+    """Compare each site with the majority of the others. Of only two, both are reported."""
+    largest = sorted(by_site, key=lambda site: -by_site[site].present)[: MAX_PEERS + 1]
+    for site, own in by_site.items():
+        peers = [by_site[other] for other in largest if other != site and by_site[other].present]
+        found = _compare(name, site, own, peers, "elsewhere") or _find_constant(
+            name, site, own, peers
+        )
+        if found:
+            yield found
+        elif variants := sites.find_variants(own):
+            count = sum(own.counts[value] for value in variants)
+            evidence = f"{sites.quote([*variants])} beside {sites.quote([*variants.values()])}"
+            yield Finding(OTHER_SPELLING, site, count, own.total, name, evidence)
+
+
+def _compare(
+    name: str, site: str, own: ColumnSummary, peers: Sequence[ColumnSummary], where: str
+) -> Finding | None:
+    """Return a finding if a column has another unit or other codes than most of its peers."""
+    measured = [peer for peer in peers if peer.magnitudes and peer.distinct > 3]
+    different = [peer for peer in measured if own.distinct > 3 and sites.has_other_unit(own, peer)]
+    if 2 * len(different) > len(measured):
+        usual = median(peer.magnitudes[3] for peer in different)
+        evidence = f"typically {_round(own.magnitudes[3])}, {where} {_round(usual)}"
+        return Finding(OTHER_UNIT, site, own.present, own.total, name, evidence)
+    used, instead = sites.find_recoding(own, peers)
+    if not used:
+        return None
+    evidence = f"{sites.quote(used)}, {where} {sites.quote(instead)}"
+    count = sum(own.counts[value] for value in used)
+    return Finding(OTHER_SPELLING, site, count, own.total, name, evidence)
+
+
+def _find_constant(
+    name: str, site: str, own: ColumnSummary, peers: Sequence[ColumnSummary]
+) -> Finding | None:
+    """Return a finding for a single value, unless it also dominates elsewhere."""
+    if own.distinct != 1 or own.present < MIN_CONSTANT_ROWS:
+        return None
+    (value,) = own.counts
+    varying = [peer for peer in peers if peer.distinct > 1 and peer.share(value) < 0.8]
+    if not varying or 2 * len(varying) < len(peers):
+        return None
+    if median(peer.share(value) for peer in varying) ** own.present > 1e-4:  # It may be chance.
+        return None
+    return Finding(CONSTANT, site, own.present, own.total, name, f"always {sites.quote([value])}")
+
+
+def _compare_public(
+    name: str, site: str, cells: AnyArray, own: ColumnSummary, public: ColumnSummary
+) -> Iterator[Finding]:
+    """Find the values of a column that the transfer set does not cover."""
+
+    def is_many(count: int) -> bool:
+        # A transfer set of n samples misses what is rarer than a few in n by chance alone.
+        return count > max(MIN_FRACTION, min(0.5, 5 / public.total)) * own.total
+
+    if public.distinct <= 1:
+        unseen = own.present - sum(own.counts.get(value, 0) for value in public.counts)
+        if is_many(unseen):
+            yield Finding(IGNORED, site, unseen, own.total, name)
+        return
+    if public.present == public.total and own.present != own.total:
+        is_reported = own.total >= MIN_ROWS and 2 * own.present < own.total
+        if is_many(own.total - own.present) and not is_reported:
+            yield Finding(UNSEEN_MISSING, site, own.total - own.present, own.total, name)
+    # A transfer set may be much broader than a site, so a typical value inside it is no evidence.
+    is_inside = own.is_numeric and public.distinct > MAX_CODES and _is_inside(own, public)
+    found = None if is_inside else _compare(name, site, own, [public], f"in {REFERENCE}")
+    if not found and public.distinct > MAX_CODES:
+        found = _find_constant(name, site, own, [public])
+    if found:
+        yield found
+    elif cells.dtype == object:
+        unknown = Counter(cell for cell in cells.tolist() if cell and cell not in public.counts)
+        if is_many(unknown.total()):
+            examples = sites.quote([value for value, _ in unknown.most_common(5)])
+            yield Finding(UNKNOWN, site, unknown.total(), own.total, name, examples)
+    elif public.is_numeric:
+        low, high = public.quantiles[0], public.quantiles[-1]
+        margin = (high - low) / 2
+        floor = max(low - margin, low / 2) if low > 0 else low - margin
+        known = list(map(float, own.sentinels | public.sentinels))
+        outside = cells[((cells < floor) | (cells > high + margin)) & ~np.isin(cells, known)]
+        # One absurd value matters, while a long tail is ordinary.
+        is_absurd = (outside < low - 100 * margin) | (outside > high + 100 * margin)
+        if is_many(len(outside)) or (is_absurd.any() and public.quantiles[2] < public.quantiles[4]):
+            extreme = outside[np.abs(outside - low).argmax()]
+            evidence = f"{_round(extreme)}, not {_round(low)} to {_round(high)}"
+            yield Finding(OUT_OF_RANGE, site, len(outside), own.total, name, evidence)
+
+
+def _is_inside(own: ColumnSummary, public: ColumnSummary) -> bool:
+    if not (own.magnitudes and public.magnitudes):
+        return False
+    return public.magnitudes[1] <= own.magnitudes[3] <= public.magnitudes[5]
+
+
+def _find_swapped_sites(
+    tables: Mapping[str, Columns], labels: Labels, summaries: Mapping[str, BySite]
+) -> Iterator[Finding]:
+    """Compare the correlations of each site's binary columns and label with those elsewhere."""
+    if labels.keys() == tables.keys():
+        classes = {site: labels[site].astype(str).astype(object) for site in tables}
+        tables = {site: {_LABEL_KEY: classes[site], **table} for site, table in tables.items()}
+        summaries = {_LABEL_KEY: {s: ColumnSummary.of(c) for s, c in classes.items()}, **summaries}
+    richest = {n: max(by.values(), key=lambda c: c.present) for n, by in summaries.items()}
+    if not any(column.distinct == 2 for column in richest.values()):
+        return
+    features = sites.indicator_features(richest)
+    largest = sorted(tables, key=lambda site: -len(next(iter(tables[site].values()))))
+    fixed = {site: sites.correlate(tables[site], features) for site in largest[: MAX_PEERS + 1]}
+    for site, table in tables.items():
+        peers = [other for other in fixed if other != site]
+        shares: dict[int, tuple[float, float] | None] = {}
+        for index, (name, value) in enumerate(features):
+            own = summaries[name][site]
+            alike = [summaries[name][p] for p in peers if _same_codes(own, summaries[name][p])]
+            if alike:
+                usual = median(peer.share(value) for peer in alike)
+                shares[index] = None if name == _LABEL_KEY else (own.share(value), usual)
+        # Medians, because a mean would let one large site outvote the others.
+        correlations = np.ma.masked_equal([fixed[peer][0] for peer in peers], 0)
+        num_rows = np.sum([fixed[peer][1] for peer in peers], axis=0)
+        medians = np.ma.median(correlations, axis=0)  # type: ignore[no-untyped-call]
+        others = medians.filled(0), num_rows
+        ours = fixed.get(site) or sites.correlate(table, features)
+        for index in sites.find_swaps(ours, others, shares):
+            name, value = features[index]
+            yield _swap_finding(name, value, site, summaries[name][site], shares[index])
+
+
+def _find_swapped_public(
+    reference: Summary,
+    tables: Mapping[str, Columns],
+    summaries: Mapping[str, BySite],
+    *,
+    is_site: bool,
+) -> Iterator[Finding]:
+    """Compare one table with the transfer set. Unlike a site, it may be a selection of rows."""
+    ((site, table),) = tables.items()
+    features = [(name, value) for name, value in reference["features"]]
+    if not all(name in table for name, _ in features):
+        return
+    shares: dict[int, tuple[float, float] | None] = {}
+    for index, (name, value) in enumerate(features):
+        own, public = summaries[name][site], ColumnSummary(**reference["columns"][name])
+        if _same_codes(own, public):
+            shares[index] = (own.share(value), public.share(value)) if is_site else None
+    if not shares:
+        return
+    num_rows = np.minimum.outer(reference["num_rows"], reference["num_rows"])
+    others = np.array(reference["correlations"]), num_rows
+    for index in sites.find_swaps(sites.correlate(table, features), others, shares):
+        name, value = features[index]
+        yield _swap_finding(name, value, site, summaries[name][site], shares[index])
+
+
+def _same_codes(one: ColumnSummary, other: ColumnSummary) -> bool:
+    has_enough = min(one.present, other.present) >= MIN_CONSTANT_ROWS
+    return has_enough and one.distinct == 2 and one.counts.keys() == other.counts.keys()
+
+
+def _swap_finding(
+    name: str, value: str, site: str, own: ColumnSummary, shares: tuple[float, float] | None
+) -> Finding:
+    evidence = "its correlations are reversed"
+    if shares and abs(shares[0] - shares[1]) >= 0.2:
+        evidence = f"{shares[0]:.0%} are {sites.quote([value])}, elsewhere {shares[1]:.0%}"
+    column = LABEL if name == _LABEL_KEY else name
+    return Finding(SWAPPED, site, own.present, own.total, column, evidence)
+
+
+def _round(number: float) -> str:
+    return f"{float(f'{number:.3g}'):g}"

@@ -1,0 +1,98 @@
+"""The coverage check: what a model cannot see or has never seen, and sites that differ.
+
+``check``, ``run``, ``predict``, ``distill`` and ``deploy review`` all call :func:`check_coverage`.
+Its rules belong to the input types (:meth:`fedkd.data.types.base.Inputs.check_coverage`), except
+for those on tokenizers, which depend on the model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.data.coverage.findings import Finding, Labels, Summary, group_findings
+from fedkd.data.types.base import Inputs
+from fedkd.errors import Notice
+from fedkd.models.base import Classifier, ModelConfig
+
+COVERAGE_FILE = "coverage.json"
+
+
+@dataclass(frozen=True)
+class TextUse:
+    """A model and the texts that it reads.
+
+    Attributes:
+        role: The model's name in messages, such as "teacher" or "student".
+        model: Its settings, or the trained classifier.
+        train: Texts that it trains on.
+        other: Texts that it predicts on.
+    """
+
+    role: str
+    model: ModelConfig | Classifier
+    train: Sequence[str] = ()
+    other: Sequence[str] = ()
+
+
+def check_coverage(
+    reference: Summary,
+    sites: Mapping[str, Inputs],
+    *,
+    labels: Labels | None = None,
+    others: Mapping[str, Inputs] | None = None,
+    texts: Iterable[TextUse] = (),
+) -> list[Notice]:
+    """Check datasets on their own, against each other and against a student's training inputs.
+
+    The result describes the data, so for private data it must never leave the client.
+
+    Args:
+        reference: ``summarize()`` of the transfer set, or empty to skip that comparison.
+        sites: The inputs of each site or file by name, which must have the same schema.
+        labels: Their class indices, shape (num_samples,), which help to detect swapped codes.
+        others: Datasets that are not compared with the sites, such as the transfer set itself.
+        texts: The models whose loss of text to measure.
+
+    Returns:
+        One warning per kind of problem. Notices without a ``code`` only report that a model loses
+        little text.
+
+    Example:
+        >>> from fedkd.data.types import to_inputs
+        >>> kilograms = [[60.0 + index] for index in range(40)]
+        >>> pounds = [[2.2 * weight] for (weight,) in kilograms]
+        >>> sites = {"a": kilograms, "b": kilograms, "c": pounds}
+        >>> (warning,) = check_coverage({}, {name: to_inputs(x) for name, x in sites.items()})
+        >>> warning.code, warning.details["findings"][0]["site"]
+        ('different_units', 'c')
+    """
+    findings: list[Finding] = []
+    for group in (sites, *({name: inputs} for name, inputs in (others or {}).items())):
+        if datasets := {name: inputs for name, inputs in group.items() if len(inputs)}:
+            known = {name: y for name, y in (labels or {}).items() if name in datasets}
+            findings += type(next(iter(datasets.values()))).check_coverage(
+                reference, datasets, known
+            )
+    notices = group_findings(findings)
+    for use in texts:
+        if use.train or use.other:
+            from fedkd.models.coverage.text import measure_text_loss  # noqa: PLC0415  # slow import
+
+            notices += measure_text_loss(use.role, use.model, use.train, use.other)
+    return notices
+
+
+def save_reference(folder: Path, reference: Summary) -> None:
+    """Save the summary of a student's transfer set in its directory, unless it is empty."""
+    if reference:
+        write_json(folder / COVERAGE_FILE, reference)
+    else:
+        (folder / COVERAGE_FILE).unlink(missing_ok=True)
+
+
+def load_reference(folder: Path) -> Summary:
+    """Return the summary that was saved with a student, or an empty one."""
+    return read_json_or_none(folder / COVERAGE_FILE) or {}
