@@ -218,10 +218,10 @@ def warned(function, *arguments, **options):
 
 def test_distill_and_its_saved_student_warn(tmp_path):
     public = patients().drop(columns="label").assign(smoker=0)
-    public.loc[:29, "age"] = -999
+    public.loc[100:, "age"] = np.nan
     probs = np.eye(2)[public.male]
     result, notices = warned(fedkd.distill, [probs], public, method="kd", epochs=3)
-    assert found(notices) == {("missing_value_code", "transfer", "age")}
+    assert found(notices) == {("mostly_missing", "transfer", "age")}
     result.save(tmp_path)
     student = fedkd.load_student(tmp_path)
     assert warned(student.predict, public[30:31])[1] == []

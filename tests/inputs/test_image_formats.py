@@ -12,7 +12,7 @@ import fedkd
 from fedkd.app.experiment.results import find_student_dir, predict_arguments
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.data.schema import ImageSchema
+from fedkd.data.schema import DataSchema, ImageSchema
 from fedkd.data.types.image import Images
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import decode_inputs, encode_inputs
@@ -223,3 +223,6 @@ def test_init_proposes_sites_and_the_pixel_range(tmp_path):
     run_cli("init", "scans", cwd=tmp_path)
     plan = fedkd.plan(tmp_path / "scans.toml")
     assert (plan.class_names, [c.name for c in plan.clients]) == (CLASSES, ["north", "south"])
+    drafted = DataSchema.read(tmp_path / "scans.schema.json")
+    assert drafted.image == ImageSchema(size=(8, 8), channels=1, pixel_range=(0, 4095))
+    assert not {"inferred_pixel_range", "low_contrast"} & set(codes(plan.warnings))

@@ -145,18 +145,24 @@ def _drafted_schema(
     Yields:
         The file, or None for inputs without a schema, and whether some cell violates it.
     """
-    from fedkd.data.schema import apply_schema, draft_schema
+    from fedkd.data.schema import DataSchema, apply_schema, draft_schema
+    from fedkd.data.types.image import Images
 
-    if profile.inputs.name != "table" or not profile.features:
+    is_table = profile.inputs.name == "table" and profile.features
+    if not (is_table or isinstance(profile.inputs, Images)):
         yield None, False
         return
     file = target.with_suffix(".schema.json")
     if file.exists():
         hint = f"Delete it, or choose another name than {target.name} for the scenario."
         raise ScenarioError("$value already exists.", key="schema", value=str(file), hint=hint)
-    schema = draft_schema(tables, profile.features)
-    findings = (finding for table in tables for finding in apply_schema(schema, table)[1])
-    has_violations = any(finding.is_violation for finding in findings)
+    if isinstance(profile.inputs, Images):
+        schema = DataSchema(origin="drafted", image=profile.inputs.draft_schema())
+        has_violations = False
+    else:
+        schema = draft_schema(tables, profile.features)
+        findings = (finding for table in tables for finding in apply_schema(schema, table)[1])
+        has_violations = any(finding.is_violation for finding in findings)
     file.parent.mkdir(parents=True, exist_ok=True)
     schema.write(file)
     try:

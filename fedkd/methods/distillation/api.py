@@ -194,8 +194,9 @@ def distill(
         >>> distill([probs], texts, class_names=["good", "bad"]).predict(["awful"]).labels
         ('bad',)
     """
-    names = getfullargspec(distill).kwonlyargs
-    method, aggregation = parse_method(method, options, plugins=plugins, other_names=names)
+    method, aggregation = parse_method(
+        method, options, plugins=plugins, other_names=getfullargspec(distill).kwonlyargs
+    )
     follow_ups = {"embeddings": embeddings, "head_weights": head_weights, "follow_up": follow_up}
     _check_arguments(method, aggregation, {"cost": cost, "bias": bias, **follow_ups})
     teachers = by_teacher(teachers, "teachers")
@@ -215,6 +216,7 @@ def distill(
     config, samples, spec = parse_student(student, data, columns, **training)
     _check_device(device, config)
     reference = _check_transfer(samples[: len(samples) - num_generated], config)
+    _warn(find_unread_columns(teachers, transfer, columns))
     method = _adapt_method(method, config)
     if embeddings is not None:
         follow_up = local_follow_up(
@@ -258,8 +260,7 @@ def distill(
         with rescope_error_key("model", "student"):
             trained = train_student(method, ensemble, space, setup)
     model = TrainedClassifier(trained.classifier, classes, spec, reference=reference)
-    unread = find_unread_columns(teachers, transfer, columns)
-    _warn([*unread, *trained.warnings, *_check_trained(trained, model, samples)])
+    _warn([*trained.warnings, *_check_trained(trained, model, samples)])
     result = trained.classifier.module if isinstance(config, ModuleConfig) else model
     labels = trained.targets.probs.numpy()[: len(inputs) - added.num_augmented]
     return DistillResult(result, labels, classes, trained.history, trained.method, model)
