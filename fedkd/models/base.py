@@ -275,7 +275,7 @@ class TrainableModel(ModelConfig):
         """Return the length of a fixed schedule that fits ``num_samples`` samples."""
         return self.epochs * math.ceil(num_samples / self.batch_size)
 
-    def open_set_steps(self, num_samples: int) -> int:
+    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
         """Return the length of an open-set model's schedule, too short to memorize its samples."""
         epochs = max(MIN_OPEN_SET_EPOCHS, self.epochs // 4)
         return epochs * math.ceil(num_samples / self.batch_size)
@@ -367,9 +367,11 @@ class ShallowModel(TrainableModel):
         """Return the length of a fixed schedule. L-BFGS stops earlier once it has converged."""
         return MAX_LBFGS_ITERATIONS if self.uses_lbfgs else super().fixed_steps(num_samples)
 
-    def open_set_steps(self, num_samples: int) -> int:
+    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
         """Return the length of an open-set model's schedule."""
-        return OPEN_SET_ITERATIONS if self.uses_lbfgs else super().open_set_steps(num_samples)
+        if self.uses_lbfgs:
+            return OPEN_SET_ITERATIONS
+        return super().open_set_steps(num_samples, num_classes)
 
 
 class EstimatorModel(ModelConfig):

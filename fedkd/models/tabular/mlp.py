@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -14,31 +15,49 @@ from pydantic import Field
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
-from fedkd.models.base import SPEC_KEY, Epochs, ExportSpec, LearningRate, Patience, TrainableModel
+from fedkd.models.base import (
+    MIN_OPEN_SET_EPOCHS,
+    SPEC_KEY,
+    BatchSize,
+    Epochs,
+    ExportSpec,
+    LearningRate,
+    Patience,
+    TrainableModel,
+)
 from fedkd.models.determinism import fork_rng
 from fedkd.models.features import FeatureClassifier, Head
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
+
+MIN_OPEN_SET_STEPS = 50
 
 
 class MLP(TrainableModel):
     """A multilayer perceptron with ReLU activations, for tables and feature vectors."""
 
     input_types = ("table",)
-    cpu_only = cheap_queries = is_portable = True
+    cpu_only = cheap_queries = is_portable = cosine_decay = True
+    max_small_samples = 200
 
     model: Literal["mlp"] = "mlp"
-    epochs: Epochs = 100
-    learning_rate: LearningRate = 0.005
-    patience: Patience = 10
+    epochs: Epochs = 60
+    learning_rate: LearningRate = 0.01
+    batch_size: BatchSize = 256
+    patience: Patience = 6
     hidden_sizes: tuple[PositiveInt, ...] = Field(
-        (64,), description="Sizes of the hidden layers, from input to output."
+        (128, 128), description="Sizes of the hidden layers, from input to output."
     )
 
     @property
     def feature_dim(self) -> int | None:
         """Size of the last hidden layer, or None for a linear model."""
         return self.hidden_sizes[-1] if self.hidden_sizes else None
+
+    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
+        """Return the length of an open-set model's schedule: about one epoch per class."""
+        epochs = min(max(MIN_OPEN_SET_EPOCHS, num_classes), self.epochs // 2 + 1)
+        return max(MIN_OPEN_SET_STEPS, epochs * math.ceil(num_samples / self.batch_size))
 
     def build(self, num_classes: int, *, seed: int, public_inputs: Any, **_: Any) -> MLPClassifier:
         """Build an untrained MLP.

@@ -61,7 +61,8 @@ def fit_open_set(
         len(classes) + 1, seed=seed, public_inputs=public, fit_inputs=inputs, cache_dir=cache_dir
     )
     # The background overlaps the classes, so a validation loss is too noisy for early stopping.
-    settings = model.model_copy(update={"max_steps": model.open_set_steps(len(inputs))})
+    steps = model.open_set_steps(len(inputs), len(classes))
+    settings = model.model_copy(update={"max_steps": steps})
     trainer.fit(classifier, inputs, loss, settings, seed=seed, progress="open-set model")
     return classifier
 
