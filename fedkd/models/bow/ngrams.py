@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import pairwise, repeat
+from itertools import compress, pairwise, repeat
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,9 @@ FEATURES_VERSION = 2  # saved models are only valid with the n-grams they were t
 PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "declining"
 CACHE_SIZE = 4
 MAX_CACHED_TEXTS = 100_000
+MAX_SHARED_TEXTS = 10_000
+# By number of buckets, the row of each public text and the counts of all rows.
+_SHARED: dict[int, tuple[dict[str, int], scipy.sparse.csr_matrix]] = {}
 
 
 def compare_pair(first: list[str], second: list[str]) -> str:
@@ -48,6 +51,18 @@ def count_ngrams(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_mat
     return count(tuple(texts), num_buckets)
 
 
+def share_ngrams(public: Sequence[str], num_buckets: int) -> None:
+    """Let :func:`count_ngrams` reuse the counts of public texts wherever these occur.
+
+    The training set of every client's open-set model contains much of the transfer set.
+    """
+    if len(public) <= MAX_SHARED_TEXTS and not isinstance(public, TextPairs):
+        texts = tuple(public)
+        rows = {text: row for row, text in enumerate(texts)}
+        _SHARED.clear()
+        _SHARED[num_buckets] = rows, _count_few(texts, num_buckets)
+
+
 def word_buckets(texts: Sequence[str], num_buckets: int) -> Int32Array:
     """Return the sorted hash buckets of the tokens and prefixes in ``texts``, ignoring bigrams."""
     distinct = {token for text in texts for token in text.split()}
@@ -71,7 +86,19 @@ def _count(texts: Sequence[str], num_buckets: int, bigrams: bool = True) -> scip
     return counts
 
 
-_count_few = lru_cache(maxsize=CACHE_SIZE)(_count)
+@lru_cache(maxsize=CACHE_SIZE)
+def _count_few(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_matrix:
+    known, shared = _SHARED.get(num_buckets, ({}, None))
+    rows = np.array([known.get(text, -1) for text in texts], np.int64)
+    is_new = rows < 0
+    if shared is None or is_new.all():
+        return _count(texts, num_buckets)
+    new = _count(list(compress(texts, is_new)), num_buckets).astype(shared.dtype)
+    rows[is_new] = shared.shape[0] + np.arange(new.shape[0])
+    counts: scipy.sparse.csr_matrix = scipy.sparse.vstack([shared, new], format="csr")[rows]
+    return counts
+
+
 _count_many = lru_cache(maxsize=1)(_count)
 
 
