@@ -284,7 +284,7 @@ class TrainableModel(ModelConfig):
         """Return settings that train on all ``num_samples`` samples with a fixed schedule."""
         return self.model_copy(update={"max_steps": self.fixed_steps(num_samples)})
 
-    def for_client(self, num_samples: int) -> Self:
+    def for_client(self, num_samples: int, num_classes: int) -> Self:
         """Return a teacher's settings: a small client's default is :meth:`without_validation`."""
         if num_samples > self.max_small_samples or self.changed_keys(SCHEDULE_KEYS):
             return self

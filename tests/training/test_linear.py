@@ -84,9 +84,9 @@ def test_minibatch_settings_are_never_ignored(key):
 
 @pytest.mark.parametrize("model", [BagOfWords(), CNN()])
 def test_only_small_clients_with_the_default_schedule_train_on_all_their_data(model):
-    assert not len(trainer.validation_indices(250, model.for_client(250), 0))
-    assert len(trainer.validation_indices(5000, model.for_client(5000), 0))
-    assert type(model)(validation_fraction=0.2).for_client(250).max_steps is None
+    assert not len(trainer.validation_indices(250, model.for_client(250, 3), 0))
+    assert len(trainer.validation_indices(5000, model.for_client(5000, 3), 0))
+    assert type(model)(validation_fraction=0.2).for_client(250, 3).max_steps is None
 
 
 @pytest.mark.parametrize("hidden_size", [0, 4])

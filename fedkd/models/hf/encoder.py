@@ -89,7 +89,7 @@ class EncoderModel(ShallowModel):
     def open_set_model(self) -> EncoderModel:
         """Return a linear head on the same encoder."""
         encoder = self.model_dump(include={"name", "max_length", "dtype", "eval_batch_tokens"})
-        return EncoderModel(**encoder)
+        return EncoderModel(**encoder, l2_strength=1.0)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""

@@ -7,7 +7,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import torch
 from pydantic import Field
@@ -31,6 +31,8 @@ from fedkd.models.serialization import read_metadata, read_weights, save_classif
 from fedkd.models.tabular.preprocessing import TableEncoder
 
 MIN_OPEN_SET_STEPS = 50
+SMALL_CLIENT_STEPS_PER_CLASS = 15
+MAX_SMALL_CLIENT_STEPS = 150
 
 
 class MLP(TrainableModel):
@@ -38,7 +40,7 @@ class MLP(TrainableModel):
 
     input_types = ("table",)
     cpu_only = cheap_queries = is_portable = cosine_decay = True
-    max_small_samples = 200
+    max_small_samples = 500
 
     model: Literal["mlp"] = "mlp"
     epochs: Epochs = 60
@@ -53,6 +55,14 @@ class MLP(TrainableModel):
     def feature_dim(self) -> int | None:
         """Size of the last hidden layer, or None for a linear model."""
         return self.hidden_sizes[-1] if self.hidden_sizes else None
+
+    def for_client(self, num_samples: int, num_classes: int) -> Self:
+        """Return a teacher's settings. A small client with few classes would soon overfit."""
+        settings = super().for_client(num_samples, num_classes)
+        if settings is self or self.changed_keys(["learning_rate", "batch_size"]):
+            return settings
+        steps = min(SMALL_CLIENT_STEPS_PER_CLASS * num_classes, MAX_SMALL_CLIENT_STEPS)
+        return self.model_copy(update={"max_steps": steps})
 
     def open_set_steps(self, num_samples: int, num_classes: int) -> int:
         """Return the length of an open-set model's schedule: about one epoch per class."""

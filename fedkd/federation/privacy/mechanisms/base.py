@@ -93,7 +93,9 @@ class TeacherSetup:
     def settings(self, num_samples: int) -> TrainableModel:
         """Return the hyperparameters of a teacher without DP training on this many samples."""
         model = parse_model(self.model, "teacher")
-        return model if self.needs_validation else model.for_client(num_samples)
+        if self.needs_validation:
+            return model
+        return model.for_client(num_samples, len(self.class_names))
 
     def build(
         self, public: Sequence[str], *, fit_inputs: Sequence[Any], num_outputs: int | None = None
