@@ -67,7 +67,7 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
             {"hidden_size": 0, "learning_rate": 0.002, "epochs": 20, "patience": 5},
         ),
         (EncoderModel(name="a", hidden_size=8), {"learning_rate": 0.005}),
-        (MLP(), {"hidden_sizes": (64,), "learning_rate": 0.005, "epochs": 100, "patience": 10}),
+        (MLP(), {"hidden_sizes": (128, 128), "learning_rate": 0.01, "epochs": 60, "patience": 6}),
         (Transformer(), {"epochs": 30, "learning_rate": 5e-4, "batch_size": 32, "patience": 5}),
         (Transformer(name="a"), {"epochs": 4, "learning_rate": 5e-5, "patience": 2}),
     ],
