@@ -127,9 +127,10 @@ def fit(
     dropout_seed = derive_seed(seed, "", 0, "dropout")
     with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
         if isinstance(settings, ShallowModel) and settings.uses_lbfgs:
-            solution = fit_linear(
-                classifier, inputs, loss, indices, settings, val_loss_fn=val_loss_fn
-            )
+            with torch.autocast("cpu", enabled=False):  # a line search needs precise losses
+                solution = fit_linear(
+                    classifier, inputs, loss, indices, settings, val_loss_fn=val_loss_fn
+                )
             if solution is not None:
                 classifier.module.eval()
                 losses, best_epoch, notices = solution
