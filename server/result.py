@@ -25,12 +25,14 @@ def write_result(result: SeedResult, context: RunContext) -> None:
     pretrained = {name: {"pretrained": True} for event in events for name in event["clients"]}
     excluded = (read_json_or_none(folder.origin) or {}).get("excluded", ())
     used = sorted({(s["stage"], d) for s in read_stamps(folder.root) for d in s.get("devices", ())})
+    num_original = manifest.num_transfer - manifest.num_augmented
     replace(
         result,
         scenario=context.scenario.name,
         mechanism_selection=context.scenario.privacy.selection if context.scenario.privacy else "",
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
+        num_disclosed=num_original if context.scenario.data.discloses_samples else 0,
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}
             for name, info in manifest.clients.items()

@@ -137,10 +137,14 @@ class DataConfig(ReaderConfig):
         """Whether students are evaluated on true labels rather than against the teachers."""
         return self.labeled and self.test_size > 0
 
+    @property
+    def discloses_samples(self) -> bool:
+        """Whether the transfer set consists of training samples, which thereby become public."""
+        return self.labeled and self.transfer.source is None and self.transfer.from_ == "train"
+
     @model_validator(mode="after")
     def _check_context(self) -> Self:
-        from_train = self.transfer.source is None and self.transfer.from_ == "train"
-        if self.context_turns and self.labeled and from_train:
+        if self.context_turns and self.discloses_samples:
             message = (
                 "$key would leak private dialogue turns into a transfer set drawn from 'train'."
             )

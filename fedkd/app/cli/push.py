@@ -70,7 +70,7 @@ def _read_card(student: Path) -> ModelCard:
 
 def _privacy_warning(card: ModelCard) -> str | None:
     """Return a warning unless the card's metadata states a guarantee that covers every client."""
-    from fedkd.app.report.export.model_cards import PRIVACY_KEY
+    from fedkd.app.report.export.model_cards import DISCLOSED_KEY, PRIVACY_KEY
 
     privacy = card.data.get(PRIVACY_KEY)
     if not isinstance(privacy, dict):
@@ -87,6 +87,11 @@ def _privacy_warning(card: ModelCard) -> str | None:
         return (
             f"The model card has no `{PRIVACY_KEY}` metadata, so assume that the student may leak "
             "private data. Run `fedkd report` on the run to add it from the privacy ledger."
+        )
+    if count := card.data.get(DISCLOSED_KEY):
+        return (
+            f"Differential privacy does not cover the {count} training samples that were treated "
+            "as public, so the student may leak them."
         )
     return None
 

@@ -42,6 +42,7 @@ class SeedResult:
         devices: The devices that computed the teachers, their predictions and the students.
         mechanism_selection: Why fedkd selected the privacy mechanism, if it did.
         num_held_out: Number of transfer samples used for evaluation, if there is no test set.
+        num_disclosed: Number of training samples that were made public as the transfer set.
     """
 
     folder: RunDirectory
@@ -64,6 +65,7 @@ class SeedResult:
     vocab_size: int | None = None
     mechanism_selection: str = ""
     num_held_out: int | None = None
+    num_disclosed: int = 0
 
     def write(self) -> None:
         """Write ``result.json``."""

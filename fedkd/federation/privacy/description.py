@@ -106,6 +106,15 @@ def describe_group_privacy(max_records: int) -> Notice:
     return Notice(text, code="person_not_covered", max_records=max_records)
 
 
+def describe_disclosure(count: int) -> Notice:
+    """Say that ``count`` training samples are used as the public transfer set."""
+    text = (
+        f"{count:,} samples of the training data are treated as public: the server and every "
+        "client see their inputs as the transfer set. No privacy guarantee covers them."
+    )
+    return Notice(text, code="disclosed_samples", count=count)
+
+
 def describe_trust(policy: PrivacyPolicy) -> str:
     """Describe the assumption behind secure aggregation and distributed DP."""
     shared = get_mechanism(policy).protection == "noisy-sums"

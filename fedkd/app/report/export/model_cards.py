@@ -18,7 +18,7 @@ from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import LedgerError
-from fedkd.federation.privacy.description import DRAFTED_SCHEMA
+from fedkd.federation.privacy.description import DRAFTED_SCHEMA, describe_disclosure
 from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_guarantee
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.models.serialization import README_FILE, update_readme
@@ -26,6 +26,7 @@ from fedkd.models.serialization import README_FILE, update_readme
 HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
 PRIVACY_KEY = "differential_privacy"  # In the card's front matter, where `fedkd push` reads it.
+DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
 _MAX_NAMED_CLIENTS = 30
 
 
@@ -55,6 +56,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             is_drafted = InputSpec.load(result.folder.student(key)).schema_origin == "drafted"
             is_private = any(total.guarantee.unit for total in totals or ())
             caveats = [DRAFTED_SCHEMA] if is_drafted and is_private else []
+            if result.num_disclosed:
+                caveats.append(describe_disclosure(result.num_disclosed))
             values: dict[str, dict[str, Any]] = {
                 "Data": {"sources": sources},
                 "Training": {"method": key, "settings": tomli_w.dumps(_strip_directories(tables))},
@@ -65,6 +68,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metadata = card_metadata(result, sources, metrics, index)
             # None removes a guarantee that the ledger no longer supports.
             metadata[PRIVACY_KEY] = privacy_metadata(totals) if totals else None
+            metadata[DISCLOSED_KEY] = result.num_disclosed or None
             update_readme(result.folder.student(key), sections, metadata)
 
 

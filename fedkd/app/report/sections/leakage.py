@@ -7,15 +7,16 @@ from statistics import fmean
 
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
+from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 
 
 def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Summarize the bytes sent by clients, the weakest DP guarantee and the audit results."""
+    """Summarize the bytes sent by clients, the weakest DP guarantee, its gaps and the audit."""
     sent = mean_bytes_sent(results)
     if not sent:
-        return describe_audit(results)
+        return (*describe_disclosed(results), *describe_audit(results))
     guarantee = weakest_guarantee(seed_guarantee(result.folder) for result in results)
     if not all((result.folder.root / LEDGER_FILE).is_file() for result in results):
         privacy = "an unknown privacy guarantee (the ledger is missing)"
@@ -28,9 +29,20 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
             privacy += ", which does not cover a person with several records"
     return (
         f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
+        *describe_disclosed(results),
         *filter(None, [results[0].mechanism_selection]),
         *describe_audit(results),
     )
+
+
+def describe_disclosed(results: Sequence[SeedResult]) -> tuple[str, ...]:
+    """Say how many training samples became public. Empty if none did."""
+    count = max(result.num_disclosed for result in results)
+    if not count:
+        return ()
+    if len(results) == 1:
+        return (describe_disclosure(count),)
+    return describe_disclosure(count), "Each seed selects its own."
 
 
 def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:

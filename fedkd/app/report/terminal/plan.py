@@ -13,6 +13,7 @@ from fedkd.app.report.formatting import format_bytes, shorten
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federation import ClientDataset
+from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.federation.rounds import RoundsConfig
 
 MAX_CLASSES = 20
@@ -89,6 +90,11 @@ class Plan:
     warnings: tuple[str, ...]
     cached: dict[str, int] = field(default_factory=dict)
 
+    @property
+    def num_disclosed(self) -> int:
+        """Number of training samples that the run would make public as the transfer set."""
+        return self.num_transfer if self.scenario.data.discloses_samples else 0
+
     def __repr__(self) -> str:
         return format_plan(self)
 
@@ -108,8 +114,10 @@ def format_plan(plan: Plan, width: int | None = None) -> str:
         ("results", str(scenario.folder())),
         *plan.data,
     ]
+    disclosed = [("disclosed", describe_disclosure(plan.num_disclosed))]
     after = [
         *plan.releases,
+        *(disclosed if plan.num_disclosed else ()),
         *(("student", f"{name}: {source}") for name, source in plan.students),
         *(("warning", text) for text in plan.warnings),
     ]

@@ -10,6 +10,7 @@ from pathlib import Path
 from fedkd.app.report.formatting import format_interval, join_words
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.results import SeedResult, load_results
+from fedkd.app.report.sections.leakage import describe_disclosed
 from fedkd.app.report.summary import TEACHER_PREFIX, Summary, SummaryRow, summarize_metrics
 from fedkd.app.report.summary_text import print_metrics
 from fedkd.app.report.terminal.table import print_notes
@@ -82,7 +83,8 @@ def _describe(row: SummaryRow) -> str:
 
 def print_topic_table(folder: Path) -> None:
     """Print the main metrics of each topic model and the comparison with the no-teacher control."""
-    summary = summarize_topics(load_results(folder))
+    results = load_results(folder)
+    summary = summarize_topics(results)
     titles = {name: summary.titles[name] for name in ("npmi", "diversity", "perplexity")}
     print_metrics(replace(summary, titles=titles))
-    print_notes("", *headline(summary))
+    print_notes("", *headline(summary), *describe_disclosed(results))

@@ -1,0 +1,56 @@
+"""Every output says how many training samples were treated as public."""
+
+from __future__ import annotations
+
+import pytest
+from huggingface_hub import ModelCard
+
+from fedkd.app.cli.push import _privacy_warning
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.results import load_results
+from fedkd.app.report.summary_text import print_results
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.federation.privacy.description import describe_disclosure
+from tests.patients import patients
+from tests.system.small import small
+
+NUM_PUBLIC = 37
+
+
+def scenario(folder, **transfer):
+    patients(200).to_csv(folder / "patients.csv", index=False)
+    data = {
+        "source": str(folder / "patients.csv"),
+        "input_type": "table",
+        "label_column": "outcome",
+        "transfer": {"max_samples": NUM_PUBLIC, "num_augmented": 20, **transfer},
+    }
+    model = {"model": "mlp", "epochs": 1}
+    tables = {"labels": {}, "clients": {"count": 2}, "method": [{"name": "cross-entropy"}]}
+    return small(folder / "runs", data=data, teacher=model, student=model, **tables)
+
+
+@pytest.mark.slow
+def test_all_outputs_count_the_training_samples_in_the_transfer_set(tmp_path, capsys):
+    carved = scenario(tmp_path, **{"from": "train"})
+    results = run_scenario(carved)
+    print_results(results.folder)
+    card = ModelCard.load(results.seeds[0].root / "student" / "README.md")
+    outputs = [make_plan(carved), capsys.readouterr().out, results.report.read_text(), card.text]
+    for output in outputs:
+        assert describe_disclosure(NUM_PUBLIC) in " ".join(str(output).split())
+    assert card.data["disclosed_samples"] == load_results(results.folder)[0].num_disclosed == 37
+
+
+def test_a_separate_transfer_set_discloses_nothing(tmp_path):
+    patients(100, seed=1).to_csv(tmp_path / "public.csv", index=False)
+    plan = make_plan(scenario(tmp_path, source=str(tmp_path / "public.csv")))
+    assert (plan.num_transfer, plan.num_disclosed) == (NUM_PUBLIC, 0)
+    assert describe_disclosure(NUM_PUBLIC) not in str(plan)
+
+
+def test_push_warns_that_epsilon_does_not_cover_disclosed_samples():
+    card = ModelCard("---\ndifferential_privacy: {epsilon: 1.0}\n---\n")
+    assert _privacy_warning(card) is None
+    card.data["disclosed_samples"] = NUM_PUBLIC
+    assert str(NUM_PUBLIC) in _privacy_warning(card)
