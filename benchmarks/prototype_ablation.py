@@ -18,7 +18,7 @@ from benchmarks.evidence import write_results
 from benchmarks.privacy import DATASETS, MODEL, RESULTS
 from fedkd.app.tasks.classification.prototypes import frozen_features
 from fedkd.data.catalog.download import fetch_dataset
-from fedkd.federation.privacy import prototypes
+from fedkd.generators import prototypes
 from fedkd.metrics.scores import compute_scores
 from fedkd.models.spec import ModelSpec
 

@@ -12,12 +12,12 @@ import torch
 from fedkd._utils.files import write_array, write_arrays
 from fedkd.app.tasks.classification.prototypes import expected_snr
 from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyConfig
-from fedkd.federation.privacy.prototypes import fit_head, fit_projection, projection_dim
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.releases.class_sums import NUM_REFERENCES, ClassSums, projection_parameters
 from fedkd.federation.releases.statistic import Query
+from fedkd.generators.prototypes import fit_head, fit_projection, projection_dim
 from fedkd.models.head import output_layer
 from fedkd.models.training.trainer import predict_proba
 

@@ -16,10 +16,10 @@ from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
-from fedkd.federation.privacy.prototypes import SENSITIVITY
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.requests import REQUESTS
+from fedkd.generators.prototypes import SENSITIVITY
 from fedkd.models.spec import ModelSpec
 from tests.cache.tiny import complete, outcome, tiny
 from tests.deploy.jobs import approve, run_job, submit

@@ -12,7 +12,7 @@ from fedkd.errors import DataError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.federation.privacy.prototypes import SENSITIVITY, Projection, class_sums
+from fedkd.generators.prototypes import SENSITIVITY, Projection, class_sums
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_distributed_dp import charges, deploy

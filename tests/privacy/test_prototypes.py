@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from fedkd.federation.privacy import prototypes
-from fedkd.federation.privacy.discrete_gaussian import scale_to_norm
-from fedkd.federation.privacy.prototypes import (
+from fedkd._utils.fixed_point import scale_to_norm
+from fedkd.generators import prototypes
+from fedkd.generators.prototypes import (
     SENSITIVITY,
     Projection,
     class_sums,

@@ -12,26 +12,12 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-import numpy as np
-
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Int64Array
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import TAIL_STDDEVS, NoiseStream
 
-FIXED_POINT_NORM = 2**12  # A sensitivity at which r and rounding errors are negligible.
 _ROUNDING_STDDEV = 4.0  # r
-
-
-def scale_to_norm(values: Float64Array | Int64Array, norm: float) -> Int64Array:
-    """Scale the last axis to an L2 norm just below ``norm``, and round toward zero to integers.
-
-    Args:
-        values: Vectors, shape (..., dim). The result has the same shape.
-        norm: Bound on the L2 norm of each result.
-    """
-    lengths = np.linalg.norm(values, axis=-1, keepdims=True).clip(1e-100)
-    return np.asarray(values / lengths * (norm - 0.01)).astype(np.int64)
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,8 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.progress import Progress
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey
-from fedkd.federation.privacy.prototypes import fit_projection, signal_to_noise
 from fedkd.federation.privacy.public_features import latent_basis, sample_features
+from fedkd.generators.prototypes import fit_projection, signal_to_noise
 from fedkd.models.base import DenseNetwork
 from fedkd.models.inputs import ModelInputs
 from fedkd.models.training.checkpoints import Checkpoint

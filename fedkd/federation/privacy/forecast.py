@@ -15,8 +15,8 @@ from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.ledger import Ledger
 from fedkd.federation.privacy.mechanisms.base import Mechanism, require_epsilon
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.federation.privacy.prototypes import signal_to_noise
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
+from fedkd.generators.prototypes import signal_to_noise
 
 MIN_SNR = 5.0  # Below this, many-class students lose about half of their accuracy.
 _EXHAUSTED_FRACTION = 0.95  # The rest of a budget would only buy a teacher that is all noise.

@@ -10,11 +10,11 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray
 from fedkd.errors import PolicyError
-from fedkd.federation.privacy.prototypes import SENSITIVITY, Projection, class_sums
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import FRAMING_BYTES, Arrays, Protections
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
+from fedkd.generators.prototypes import SENSITIVITY, Projection, class_sums
 
 NUM_REFERENCES = 4  # Leading transfer samples, on which two encoders must agree.
 _ENCODER_TOLERANCE = 0.05  # relative; allows for other hardware and half precision

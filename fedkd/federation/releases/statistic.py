@@ -18,9 +18,9 @@ from typing import Any, ClassVar
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.fixed_point import FIXED_POINT_NORM, scale_to_norm
 from fedkd.config import BaseConfig
 from fedkd.data.types.storage import fingerprint
-from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM, scale_to_norm
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
 from fedkd.models.spec import ModelSpec

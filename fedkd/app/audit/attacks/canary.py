@@ -8,12 +8,13 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.fixed_point import scale_to_norm
 from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
-from fedkd.federation.privacy.discrete_gaussian import NoiseShare, scale_to_norm
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.gaussian import Gaussian
-from fedkd.federation.privacy.prototypes import SENSITIVITY, Projection, class_sums
+from fedkd.generators.prototypes import SENSITIVITY, Projection, class_sums
 
 NUM_TRIALS = 20_000
 CANARY_NOTE = (

@@ -17,10 +17,10 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.policy import calibrate_policy
-from fedkd.federation.privacy.prototypes import SENSITIVITY, projection_dim, signal_to_noise
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.releases.statistic import Query
+from fedkd.generators.prototypes import SENSITIVITY, projection_dim, signal_to_noise
 
 
 def expected_snr(

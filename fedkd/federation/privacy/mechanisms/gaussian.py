@@ -12,10 +12,10 @@ from typing import ClassVar, Literal
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array
+from fedkd._utils.fixed_point import FIXED_POINT_NORM
 from fedkd.config import PositiveFloat
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
-from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM
 from fedkd.federation.privacy.keystream import NoiseStream, check_stddev
 from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
 

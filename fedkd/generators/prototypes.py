@@ -1,4 +1,4 @@
-"""Class prototypes: a linear classifier from exact or differentially private sums of features.
+"""Class prototypes: a linear classifier from (noisy) sums of features and public samples.
 
 Only :func:`class_sums` sees private data. The constants of the other steps were chosen on
 validation sets; ``docs/evidence/privacy.md`` has the ablation.
@@ -13,7 +13,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
-from fedkd.federation.privacy.discrete_gaussian import FIXED_POINT_NORM, scale_to_norm
+from fedkd._utils.fixed_point import FIXED_POINT_NORM, scale_to_norm
 
 SENSITIVITY = FIXED_POINT_NORM  # L2 norm of one contribution, in fixed point
 COUNT_FEATURE = 0.2  # A constant first feature, whose sum estimates the class sizes.
@@ -98,8 +98,26 @@ def class_sums(
         gain = np.linalg.norm(projection.matrix, axis=0).max()
         floor = MIN_RELATIVE_NORM * gain * np.linalg.norm(features, axis=1, keepdims=True)
         norms = np.maximum(np.linalg.norm(projected, axis=1, keepdims=True), floor).clip(1e-100)
-        directions = np.nan_to_num(projected / norms) * math.sqrt(1 - COUNT_FEATURE**2)
-    rows = scale_to_norm(np.insert(directions, 0, COUNT_FEATURE, axis=1), SENSITIVITY)
+        directions = np.nan_to_num(projected / norms)
+    return sum_directions(directions, labels, num_classes, SENSITIVITY)
+
+
+def sum_directions(
+    directions: Float64Array, labels: Int64Array, num_classes: int, sensitivity: float
+) -> Int64Array:
+    """Sum unit vectors by class, after a constant first feature that counts them.
+
+    Args:
+        directions: Shape (num_samples, dim).
+        labels: Their class indices, shape (num_samples,).
+        num_classes: Number of classes.
+        sensitivity: Bound on the L2 norm of each sample's integer contribution.
+
+    Returns:
+        Integers of shape (num_classes, 1 + dim).
+    """
+    scaled = directions * math.sqrt(1 - COUNT_FEATURE**2)
+    rows = scale_to_norm(np.insert(scaled, 0, COUNT_FEATURE, axis=1), sensitivity)
     sums = np.zeros((num_classes, rows.shape[1]), np.int64)
     np.add.at(sums, labels, rows)
     return sums
@@ -131,18 +149,22 @@ def fit_head(
     stddev = max(stddev, MIN_STDDEV)
     # After this scaling, the noise has variance 1.
     sums = total[:, 1:] / stddev
-    counts = total[:, 0] / stddev
-    counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))
-    counts = counts.clip(0.05 * max(counts.mean(), 1)) / COUNT_FEATURE
+    counts = shrink_counts(total[:, 0] / stddev) / COUNT_FEATURE
     prior = counts / counts.sum()
     projected = (public - projection.mean) @ projection.matrix
-    directions = _normalize(projected)
-    prototypes = _normalize(_denoise(sums, directions, prior))
+    directions = normalize(projected)
+    prototypes = normalize(_denoise(sums, directions, prior))
     scale, bias = _calibrate(sums, counts, prototypes, directions)
     # Dividing by the mean norm instead of each sample's own keeps the classifier linear.
     scale /= np.linalg.norm(projected, axis=1).mean() or 1
     weight = scale * prototypes @ projection.matrix.T
     return weight, bias - weight @ projection.mean
+
+
+def shrink_counts(counts: Float64Array) -> Float64Array:
+    """Shrink class sizes with noise of variance 1 toward their mean, shape (num_classes,)."""
+    counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))
+    return counts.clip(0.05 * max(counts.mean(), 1))
 
 
 def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> Float64Array:
@@ -153,11 +175,11 @@ def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> F
     """
 
     def centroids(noisy: Float64Array) -> Float64Array:
-        probs = scipy.special.softmax(30 * public @ _normalize(noisy).T, axis=1)
+        probs = scipy.special.softmax(30 * public @ normalize(noisy).T, axis=1)
         for _ in range(SINKHORN_STEPS):
             probs *= prior / probs.sum(axis=0)
             probs /= probs.sum(axis=1, keepdims=True)
-        means = _normalize(probs.T @ public)
+        means = normalize(probs.T @ public)
         return np.asarray(means * (means * noisy).sum(axis=1, keepdims=True).clip(0))
 
     target = centroids(sums)
@@ -189,5 +211,6 @@ def _calibrate(
     return scale, np.log(prior) - scale * offsets
 
 
-def _normalize(values: Float64Array | Int64Array) -> Float64Array:
+def normalize(values: Float64Array | Int64Array) -> Float64Array:
+    """Scale vectors of shape (..., dim) to unit length. Zero stays zero."""
     return np.asarray(values / np.linalg.norm(values, axis=-1, keepdims=True).clip(1e-100))

@@ -1,0 +1,224 @@
+"""The statistics from which the server fits a generator of synthetic transfer samples.
+
+A request carries only a generator's plan, such as its number of bins. The sensitivity holds for
+any plan, and what a client suppresses depends on its own policy alone.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import lru_cache
+from typing import Any, ClassVar, Literal
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray
+from fedkd._utils.text import tokenize
+from fedkd.errors import ArgumentError, PolicyError, ReleaseError
+from fedkd.federation.privacy.public_features import frozen_features
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.releases.base import WITHOUT_MECHANISM, Arrays, Protections
+from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
+from fedkd.federation.topics.vocabulary import release_word_counts
+from fedkd.generators import (
+    SENSITIVITY,
+    EmbeddingKind,
+    GeneratorKind,
+    TableKind,
+    TextKind,
+    WordSketch,
+)
+from fedkd.generators.suppression import UNMASKED
+
+MAX_WORDS_PER_SAMPLE = 5  # keeps a vocabulary sketch within the norm that a client's size allows
+_SMALL_CLASSES = f"classes of fewer than {UNMASKED.min_count} people"
+_MOMENTS = (
+    f"second moments need {UNMASKED.people_per_dim} people per feature; exact values can still "
+    "show whether a known person took part"
+)
+
+
+class GeneratorStatistic(Statistic):
+    """The statistics of one :class:`~fedkd.generators.GeneratorKind`.
+
+    The server plans a kind, requests ``Query(..., parameters=statistic.parameters(kind))``, and
+    passes the total to ``kind.fit``.
+    """
+
+    protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
+
+    def parameters(self, kind: GeneratorKind) -> Fields:
+        """Return the request fields from which clients rebuild ``kind``."""
+        return {name: getattr(kind, name) for name in self.parameter_names}
+
+    def generator_kind(self, query: Query) -> GeneratorKind:
+        """Rebuild the server's kind, or raise ``PolicyError`` if its plan is invalid."""
+        with _refusing_invalid_plans():
+            return self._kind(query, *(query.parameters.get(n) for n in self.parameter_names))
+
+    @abstractmethod
+    def _kind(self, query: Query, *plan: Any) -> GeneratorKind: ...
+
+    def shapes(self, query: Query) -> Shapes:
+        """Return the shapes that the kind declares."""
+        return self.generator_kind(query).shapes
+
+    def sensitivity(self, query: Query) -> float:
+        """Return the bound that every kind proves, whatever its plan."""
+        return SENSITIVITY
+
+    def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
+        """Compute the kind's statistics, with suppression unless noise will be added."""
+        kind = self.generator_kind(query)
+        return kind.compute(self._inputs(data, query), data.labels, data.suppression, data.groups)
+
+    def _inputs(self, data: PrivateData, query: Query) -> Any:
+        return data.inputs
+
+
+class TableStatistics(GeneratorStatistic):
+    """Histograms and second moments of the columns in the job's schema."""
+
+    name: Literal["table_statistics"] = "table_statistics"
+
+    reveals: ClassVar[str] = (
+        "class sizes, per-class histograms and missing rates of each column, and correlations "
+        f"between columns (without DP, {_SMALL_CLASSES} are left out, cells of so few are merged, "
+        f"and {_MOMENTS})"
+    )
+    parameter_names = ("num_bins", "moments")
+
+    def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
+        if query.schema is None:
+            raise PolicyError("Table statistics need a $key.", key="data.schema")
+        return _table_kind(query.num_classes, query.schema, *plan)
+
+    def replay_key(self, query: Query) -> str:
+        """Include the schema, since other ranges give the same shapes another meaning."""
+        return _with_digest(super().replay_key(query), self.generator_kind(query))
+
+
+class EmbeddingStatistics(GeneratorStatistic):
+    """Class sums and one pooled Gram matrix of the teacher's frozen features."""
+
+    name: Literal["embedding_statistics"] = "embedding_statistics"
+
+    reveals: ClassVar[str] = (
+        "class sizes, per-class sums and one covariance matrix of private samples' embeddings "
+        f"(without DP, {_SMALL_CLASSES} are left out and {_MOMENTS})"
+    )
+    parameter_names = ("dim", "moment_dim")
+
+    def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
+        return EmbeddingKind(query.num_classes, *plan)
+
+    def _inputs(self, data: PrivateData, query: Query) -> Any:
+        features = frozen_features(data.teacher, query.public, data.inputs, data.cache_dir)
+        if features.shape[1] != query.parameters["dim"]:
+            message = "This client's $key computes other features than the server's."
+            hint = "Use the scenario's [teacher] settings in client.toml."
+            raise PolicyError(message, key="teacher", code="encoder_mismatch", hint=hint)
+        return features
+
+
+class TextStatistics(GeneratorStatistic):
+    """Per-class document frequencies of a vocabulary, which is public or from :class:`Words`."""
+
+    name: Literal["text_statistics"] = "text_statistics"
+
+    reveals: ClassVar[str] = (
+        "class sizes, and how many private texts of each class contain each word of a vocabulary "
+        f"(without DP, {_SMALL_CLASSES} and words of fewer than {UNMASKED.min_word_count} are left "
+        "out; exact values can still show whether a known person took part)"
+    )
+    parameter_names = ("vocabulary", "max_words")
+
+    def parameters(self, kind: GeneratorKind) -> Fields:
+        """Return the request fields, with the vocabulary separated by spaces."""
+        fields = kind.to_dict()
+        return {"vocabulary": " ".join(fields["vocabulary"]), "max_words": fields["max_words"]}
+
+    def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
+        vocabulary, max_words = plan
+        words = vocabulary.split(" ") if isinstance(vocabulary, str) else ()
+        return TextKind(query.num_classes, tuple(words), max_words)
+
+
+class Words(Statistic):
+    """A client's frequent words in a :class:`~fedkd.generators.WordSketch`, which can be masked.
+
+    It finds the vocabulary of :class:`TextStatistics` without public data, but also without DP.
+    """
+
+    name: Literal["words"] = "words"
+
+    reveals: ClassVar[str] = (
+        f"the most frequent words of private texts, each used by at least "
+        f"{UNMASKED.min_word_count} people, without their counts"
+    )
+    protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
+    parameter_names = ("max_words", "capacity")
+
+    def parameters(self, sketch: WordSketch) -> Fields:
+        """Return the request fields from which clients rebuild ``sketch``."""
+        return {name: getattr(sketch, name) for name in self.parameter_names}
+
+    def sketch(self, query: Query) -> WordSketch:
+        """Rebuild the server's sketch, or raise ``PolicyError`` if its size is invalid."""
+        plan: list[Any] = [query.parameters.get(name) for name in self.parameter_names]
+        with _refusing_invalid_plans():
+            return WordSketch(*plan)
+
+    def shapes(self, query: Query) -> Shapes:
+        """Declare the sketch's table."""
+        return {"sketch": self.sketch(query).shape}
+
+    def sensitivity(self, query: Query) -> float:
+        """Return the norm per sample that the server accepts. No DP guarantee rests on it."""
+        return SENSITIVITY
+
+    def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
+        """Insert the words of enough people, selected as for a topic model's vocabulary."""
+        min_count = (data.suppression or UNMASKED).min_word_count
+        counts = release_word_counts(_by_person(data.inputs, data.groups), min_df=min_count)
+        words = sorted(counts, key=lambda word: (-counts[word], word))
+        limit = MAX_WORDS_PER_SAMPLE * len(data.inputs)
+        return {"sketch": self.sketch(query).encode(words[:limit])}
+
+    def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
+        """Reject a table that is not a short list of words, since it would garble the sum."""
+        sketch = self.sketch(query)
+        table = np.asarray(arrays["sketch"], np.float64)
+        if np.linalg.norm(table) <= SENSITIVITY * num_samples:
+            words, _ = sketch.decode(table)
+            if np.array_equal(sketch.encode(words), table):
+                return
+        raise ReleaseError("$key does not encode a valid list of words.", key="sketch")
+
+
+_table_kind = lru_cache(maxsize=4, typed=True)(TableKind)  # It is rebuilt for every shape check.
+
+
+def _with_digest(key: str, kind: GeneratorKind) -> str:
+    return fingerprint([key, json.dumps(kind.to_dict(), sort_keys=True)])
+
+
+def _by_person(texts: Sequence[str], groups: Sequence[str]) -> list[str]:
+    """Join the tokens of each person's texts into one document."""
+    tokens: dict[object, list[str]] = defaultdict(list)
+    for index, text in enumerate(texts):
+        tokens[groups[index] if len(groups) else index] += tokenize(text)
+    return [" ".join(words) for words in tokens.values()]
+
+
+@contextmanager
+def _refusing_invalid_plans() -> Iterator[None]:
+    try:
+        yield
+    except ArgumentError as error:
+        raise PolicyError(
+            error.message, key=error.key, value=error.value, hint=error.hint, code="invalid_plan"
+        ) from error

@@ -1,0 +1,26 @@
+"""Generators of synthetic transfer sets, fitted to additive statistics of private data.
+
+A :class:`GeneratorKind` is planned from public facts. Each client calls its ``compute``, the server
+calls ``fit`` on the (noisy) sum, and everyone calls ``sample`` on the resulting :class:`Generator`.
+"""
+
+from fedkd.generators.base import SENSITIVITY, Generator, GeneratorKind
+from fedkd.generators.embeddings import EmbeddingGenerator, EmbeddingKind
+from fedkd.generators.serialization import MAX_GENERATOR_BYTES, load_generator
+from fedkd.generators.suppression import Suppression
+from fedkd.generators.tables import ColumnSummary, TableGenerator, TableKind, schema_generator
+
+__all__ = [
+    "MAX_GENERATOR_BYTES",
+    "SENSITIVITY",
+    "ColumnSummary",
+    "EmbeddingGenerator",
+    "EmbeddingKind",
+    "Generator",
+    "GeneratorKind",
+    "Suppression",
+    "TableGenerator",
+    "TableKind",
+    "load_generator",
+    "schema_generator",
+]

@@ -1,0 +1,294 @@
+"""The two interfaces: a kind declares, computes and fits statistics, and a generator samples."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from typing import Any, ClassVar, Self
+
+import numpy as np
+import scipy
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array, check_indices, check_shape
+from fedkd._utils.fixed_point import FIXED_POINT_NORM
+from fedkd.errors import ArgumentError, Notice
+from fedkd.generators.suppression import UNMASKED, Suppression
+
+Shapes = Mapping[str, tuple[int, ...]]
+Totals = Mapping[str, Float64Array]
+
+SENSITIVITY = FIXED_POINT_NORM  # of every kind's statistics, in L2 norm
+MAX_CLASSES = 10_000
+MAX_VALUES = 2**23  # in the statistics of one client, or the parameters of a generator
+MAX_SAMPLED_VALUES = 2**27
+MAX_MAGNITUDE = 1e12  # of a parameter, so that no product overflows
+MIN_SIGNAL = 0.15
+
+
+@dataclass(frozen=True)
+class GeneratorKind(ABC):
+    """A family of generators, with the additive integer statistics from which one is fitted.
+
+    A kind holds only public facts. For any values of its fields, adding or removing a sample
+    changes its unsuppressed statistics by at most :data:`SENSITIVITY` in L2 norm.
+
+    Attributes:
+        name: Identifies the kind in a serialized generator.
+        num_classes: Number of classes.
+    """
+
+    name: ClassVar[str]
+
+    num_classes: int
+
+    def __post_init__(self) -> None:
+        check_integer("num_classes", self.num_classes, 1, MAX_CLASSES)
+        for shapes in (self.shapes, self.parameter_shapes):
+            size = sum(int(np.prod(shape)) for shape in shapes.values())
+            if size > MAX_VALUES:
+                message = f"The generator needs $value values, but the limit is {MAX_VALUES:,}."
+                hint = "Use fewer features or classes, or provide public data."
+                raise ArgumentError(message, code="generator_too_large", value=size, hint=hint)
+
+    @property
+    @abstractmethod
+    def shapes(self) -> Shapes:
+        """The shape of each statistic, by name."""
+
+    @property
+    @abstractmethod
+    def parameter_shapes(self) -> Shapes:
+        """The shape of each parameter of a fitted generator, by name."""
+
+    @abstractmethod
+    def explain_budget(self) -> str:
+        """Say in a sentence how the statistics share a privacy budget, and why."""
+
+    def compute(
+        self,
+        inputs: Any,
+        labels: Int64Array,
+        suppression: Suppression | None = UNMASKED,
+        groups: Sequence[str] = (),
+    ) -> dict[str, Int64Array]:
+        """Return one client's statistics, with the declared :attr:`shapes`.
+
+        Args:
+            inputs: Table rows, texts, or embeddings of shape (num_samples, dim).
+            labels: Class indices, shape (num_samples,).
+            suppression: What to withhold. Pass None if, and only if, DP noise will be added:
+                suppression depends on the data, so the sensitivity does not cover it.
+            groups: The ID of each sample's person. By default, each sample is another person.
+        """
+        labels = np.asarray(labels, np.int64)
+        check_shape("labels", labels.shape, (len(inputs),))
+        check_indices("labels", labels, self.num_classes)
+        people = np.arange(len(labels))
+        if len(groups):
+            check_shape("groups", (len(groups),), labels.shape)
+            people = np.unique(np.asarray(groups), return_inverse=True)[1]
+        return self._compute(inputs, labels, suppression, people)
+
+    def fit(self, total: Mapping[str, AnyArray], stddev: float = 0.0) -> Generator:
+        """Fit a generator. Any finite values, even negative counts, give a valid one.
+
+        Args:
+            total: The sum of the clients' statistics, with the declared :attr:`shapes`.
+            stddev: Standard deviation of the noise in each value, or 0.
+
+        Raises:
+            ArgumentError: If an array is missing, has another shape or is not finite.
+        """
+        if not 0 <= stddev < np.inf:
+            message = "$key must be finite and not negative, got $value."
+            raise ArgumentError(message, key="stddev", value=stddev)
+        arrays = _checked(total, self.shapes, limit=np.inf)
+        bounded = {name: array.clip(-(2.0**53), 2.0**53) for name, array in arrays.items()}
+        parameters = self._fit(bounded, min(stddev, 2.0**53))
+        limit = MAX_MAGNITUDE / 2
+        return self.build({name: array.clip(-limit, limit) for name, array in parameters.items()})
+
+    @abstractmethod
+    def build(self, parameters: Totals) -> Generator:
+        """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as JSON values."""
+        return {field.name: getattr(self, field.name) for field in fields(self)}
+
+    @classmethod
+    def from_dict(cls, values: Mapping[str, Any]) -> Self:
+        """Invert :meth:`to_dict`."""
+        return cls(**values)
+
+    @abstractmethod
+    def _compute(
+        self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
+    ) -> dict[str, Int64Array]: ...
+
+    @abstractmethod
+    def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]: ...
+
+
+class Generator(ABC):
+    """A class-conditional distribution of inputs, and a classifier from the same statistics.
+
+    Sampling draws a fixed number of uniform variates and decomposes no matrix. Rounding that
+    differs between CPUs can therefore change a cell of a sample, but never the other samples.
+
+    Attributes:
+        kind: The kind that fitted it.
+        parameters: Arrays by name, rounded to float32 as in :meth:`to_bytes`. All kinds have
+            "class_counts", shape (num_classes,), and "signal", shape ().
+    """
+
+    non_negative: ClassVar[tuple[str, ...]] = ()
+
+    def __init__(self, kind: GeneratorKind, parameters: Totals) -> None:
+        arrays = _checked(parameters, kind.parameter_shapes, MAX_MAGNITUDE)
+        self.kind = kind
+        self.parameters = {n: a.astype(np.float32).astype(np.float64) for n, a in arrays.items()}
+        for name in ("class_counts", *self.non_negative):
+            if (arrays[name] < 0).any():
+                raise ArgumentError("$key must not be negative.", key=name)
+
+    @property
+    def class_counts(self) -> Float64Array:
+        """Estimated samples per class, without suppressed ones, shape (num_classes,)."""
+        return self.parameters["class_counts"]
+
+    @property
+    def signal(self) -> float:
+        """The fraction of the squared differences between classes that is not DP noise."""
+        return float(self.parameters["signal"])
+
+    @property
+    def has_classifier(self) -> bool:
+        """Whether any statistics went into it. If not, :meth:`predict_proba` is uniform."""
+        return bool(self.class_counts.any())
+
+    def sample(self, num_samples: int, seed: int) -> Any:
+        """Return unlabeled table rows, texts, or float32 embeddings of shape (num_samples, dim).
+
+        Raises:
+            ArgumentError: If the samples would not fit in memory, or the seed is negative.
+        """
+        check_integer("num_samples", num_samples, 0, MAX_SAMPLED_VALUES // self._sample_width)
+        check_integer("seed", seed, 0, 2**128)
+        rng = np.random.Generator(np.random.PCG64(seed))
+        return self._sample(inverse_cdf(self.class_counts, rng.random(num_samples)), rng)
+
+    def predict_proba(self, inputs: Any) -> Float64Array:
+        """Classify inputs of the type that :meth:`sample` returns, shape (num_samples, classes)."""
+        return np.asarray(scipy.special.softmax(self._logits(inputs), axis=1))
+
+    def warnings(self) -> list[Notice]:
+        """Report, with remedies, if the fitted statistics had too little signal or lack classes."""
+        if self.signal < MIN_SIGNAL and self.has_classifier:
+            text = (
+                f"Only {self.signal:.0%} of the differences between the classes' statistics are "
+                "not noise, so the student may be close to guessing. Raise `privacy.epsilon`, "
+                "enable `privacy.secure_aggregation`, or use more samples or fewer features."
+            )
+            return [Notice(text, code="weak_signal", signal=self.signal)]
+        absent = np.flatnonzero(self.class_counts == 0).tolist()
+        if not absent:
+            return []
+        text = (
+            f"{len(absent)} of {self.kind.num_classes} classes are absent from the statistics, "
+            "because their few samples were suppressed or drowned by noise. The synthetic "
+            "transfer set does not represent them. Merge rare classes or provide public data."
+        )
+        return [Notice(text, code="absent_classes", classes=absent)]
+
+    def to_bytes(self) -> bytes:
+        """Serialize as a line of JSON with the kind, followed by the parameters in float32."""
+        header = json.dumps([self.kind.name, self.kind.to_dict()], separators=(",", ":"))
+        arrays = (self.parameters[name].astype("<f4") for name in self.kind.parameter_shapes)
+        return b"".join([header.encode(), b"\n", *(array.tobytes() for array in arrays)])
+
+    def transfer_id(self, num_samples: int, seed: int) -> str:
+        """Identify the result of :meth:`sample` without relying on its floating-point bits."""
+        return hashlib.sha256(f"{num_samples} {seed}\n".encode() + self.to_bytes()).hexdigest()
+
+    @property
+    @abstractmethod
+    def _sample_width(self) -> int:
+        """The number of values that drawing one sample keeps in memory."""
+
+    @abstractmethod
+    def _sample(self, labels: Int64Array, rng: np.random.Generator) -> Any: ...
+
+    @abstractmethod
+    def _logits(self, inputs: Any) -> Float64Array: ...
+
+
+def check_integer(name: str, value: object, low: int, high: int) -> None:
+    """Raise ``ArgumentError`` unless a value is an integer in a range.
+
+    Args:
+        name: The argument's name.
+        value: Its untrusted value.
+        low: The smallest valid value.
+        high: The largest valid value.
+    """
+    if not (isinstance(value, int) and low <= value <= high):
+        message = f"$key must be an integer from {low:,} to {high:,}, got $value."
+        raise ArgumentError(message, key=name, value=value)
+
+
+def inverse_cdf(weights: Float64Array, uniforms: Float64Array) -> Int64Array:
+    """Map uniform variates of any shape to indices into ``weights``, shape (num_outcomes,).
+
+    If all weights are zero, the outcomes are equally likely.
+    """
+    cumulative = np.cumsum(weights if weights.any() else np.ones(len(weights)))
+    below_one = np.minimum(uniforms, 1 - 1e-12)
+    return np.searchsorted(cumulative / cumulative[-1], below_one, side="right")
+
+
+def standard_normal(rng: np.random.Generator, shape: tuple[int, ...]) -> Float64Array:
+    """Draw by inversion, since NumPy's own sampler consumes a varying number of random bits."""
+    return np.asarray(scipy.special.ndtri(rng.random(shape).clip(1e-12)))
+
+
+def log_prior(class_counts: Float64Array) -> Float64Array:
+    """Return smoothed log probabilities for counts of shape (num_classes,)."""
+    smoothed = class_counts + 0.5
+    return np.asarray(np.log(smoothed / smoothed.sum()))
+
+
+def signal_fraction(sums: Float64Array, counts: Float64Array, stddev: float) -> float:
+    """Estimate how much of the squared differences between class sums is not noise, from 0 to 1.
+
+    Args:
+        sums: Noisy sums by class, shape (num_classes, num_values).
+        counts: Class sizes, shape (num_classes,).
+        stddev: Standard deviation of the noise in each value of ``sums``.
+    """
+    if not stddev or len(sums) < 2:
+        return 1.0
+    direction = counts / (np.linalg.norm(counts) or 1)
+    residual = sums - np.outer(direction, direction @ sums)
+    noise = stddev**2 * (len(sums) - 1) * sums.shape[1]
+    # Two standard errors keep pure noise from passing as signal.
+    margin = 1 + 2 * (2 / ((len(sums) - 1) * sums.shape[1])) ** 0.5
+    return float(max(0, 1 - margin * noise / max(np.square(residual).sum(), 1e-100)))
+
+
+def _checked(
+    arrays: Mapping[str, AnyArray], shapes: Shapes, limit: float
+) -> dict[str, Float64Array]:
+    """Return the declared arrays as floats, if their magnitudes are below ``limit``."""
+    checked = {}
+    for name, shape in shapes.items():
+        if name not in arrays:
+            raise ArgumentError("The array $key is missing.", key=name)
+        checked[name] = np.asarray(arrays[name], np.float64)
+        check_shape(name, checked[name].shape, shape)
+        if not (np.abs(checked[name]) < limit).all():
+            raise ArgumentError("$key has values that are too large or not finite.", key=name)
+    return checked

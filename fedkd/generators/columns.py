@@ -1,0 +1,212 @@
+"""The cells into which a schema divides each column. Nothing here depends on private data."""
+
+from __future__ import annotations
+
+import math
+import re
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd.data.schema.cells import WORD_PATTERN, to_datetime
+from fedkd.data.schema.model import Column
+from fedkd.errors import DataError
+
+FEATURE_SCALE = 64  # Features are integers of at most this magnitude.
+OTHER = "(other)"  # stands for all values outside a column's frequent ones
+MAX_BOUND = 1e15
+MAX_LEVELS = 1000  # Further categories count as other values.
+MAX_NAME_LENGTH = 1000
+_DATE_RANGE = (-719_162, 2_932_896)  # years 1 to 9999, in days since 1970
+
+
+@dataclass(frozen=True, eq=False)
+class Cells(ABC):
+    """A partition of one column's values. The last cell holds missing values.
+
+    Attributes:
+        column: The column's declaration.
+    """
+
+    column: Column
+
+    @property
+    @abstractmethod
+    def names(self) -> list[str]:
+        """A readable name for each cell but the last."""
+
+    @property
+    @abstractmethod
+    def size(self) -> int:
+        """The number of cells."""
+
+    @abstractmethod
+    def encode(self, values: AnyArray) -> Int64Array:
+        """Return the cell of each parsed value. Both arrays have shape (num_samples,)."""
+
+    @abstractmethod
+    def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
+        """Pick a value within each cell. All arrays have shape (num_samples,)."""
+
+    def features(self, *, missing: bool) -> Int64Array:
+        """Return each cell's features, shape (size, num_features): by default, one-hot.
+
+        At most one feature of a cell is not zero. ``missing`` adds one for the last cell.
+        """
+        return FEATURE_SCALE * np.eye(self.size, self.size - (not missing), dtype=np.int64)
+
+
+@dataclass(frozen=True, eq=False)
+class Bins(Cells):
+    """Intervals of a numeric or date column. Values outside its range count as the nearest bin.
+
+    Attributes:
+        edges: Ascending bounds, shape (num_bins + 1,). A bin excludes its upper bound.
+    """
+
+    edges: Float64Array
+
+    @property
+    def size(self) -> int:
+        return len(self.edges)
+
+    @property
+    def names(self) -> list[str]:
+        highs = self.edges[1:] - _is_whole(self.column)
+        pairs = zip(map(self._format, self.edges[:-1]), map(self._format, highs), strict=True)
+        return [low if low == high else f"{low} to {high}" for low, high in pairs]
+
+    def _format(self, value: float) -> str:
+        if self.column.kind == "date":
+            return to_datetime(float(np.clip(value, *_DATE_RANGE))).date().isoformat()
+        return f"{value:.0f}" if _is_whole(self.column) else f"{value:.4g}"
+
+    def encode(self, values: AnyArray) -> Int64Array:
+        cells = np.searchsorted(self.edges[1:-1], values, side="right")
+        return np.where(np.isfinite(values), cells, self.size - 1)
+
+    def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
+        bins = cells.clip(max=self.size - 2)
+        offsets = uniforms * np.diff(self.edges)[bins]
+        values = self.edges[bins] + (np.floor(offsets) if _is_whole(self.column) else offsets)
+        return np.where(cells == bins, values, np.nan)
+
+    def features(self, *, missing: bool) -> Int64Array:
+        """Return the centered bin index and maybe a missing indicator, shape (size, 1 or 2)."""
+        features = np.zeros((self.size, 2), np.int64)
+        features[:-1, 0] = np.rint(np.linspace(-FEATURE_SCALE, FEATURE_SCALE, self.size - 1))
+        features[-1, 1] = FEATURE_SCALE
+        return features[:, : 1 + missing]
+
+
+@dataclass(frozen=True, eq=False)
+class Categories(Cells):
+    """The unordered values of a categorical column.
+
+    Attributes:
+        levels: The declared categories, followed by :data:`OTHER` if others are valid too.
+    """
+
+    levels: tuple[str, ...]
+
+    @property
+    def size(self) -> int:
+        return len(self.levels) + 1
+
+    @property
+    def names(self) -> list[str]:
+        return list(self.levels)
+
+    def encode(self, values: AnyArray) -> Int64Array:
+        cells = {level: cell for cell, level in enumerate((*self.levels, ""))}
+        unknown = cells.get(OTHER, cells[""])
+        return np.array([cells.get(value, unknown) for value in values.tolist()], np.int64)
+
+    def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
+        return np.array([*self.levels, ""], object)[cells]
+
+
+@dataclass(frozen=True, eq=False)
+class Word(Cells):
+    """Whether a free-text column contains one word of its declared vocabulary."""
+
+    word: str
+
+    @property
+    def size(self) -> int:
+        return 2
+
+    @property
+    def names(self) -> list[str]:
+        return [self.word]
+
+    def encode(self, values: AnyArray) -> Int64Array:
+        texts = (str(value).lower() for value in values.tolist())
+        lacks = [self.word not in t or self.word not in re.findall(WORD_PATTERN, t) for t in texts]
+        return np.array(lacks, np.int64)
+
+    def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
+        return np.array([self.word, ""], object)[cells]
+
+
+def divide_column(column: Column, num_bins: int) -> list[Cells]:
+    """Return a column's partition, or one per word of a free-text column.
+
+    Raises:
+        DataError: If the schema lacks the column's range or categories.
+    """
+    if column.is_numeric:
+        return [Bins(column, _edges(column, num_bins))]
+    names = column.vocabulary if column.kind == "text" else column.levels
+    if names is None or any(len(name) > MAX_NAME_LENGTH for name in names):
+        raise _undeclared(column, "`vocabulary`" if column.kind == "text" else "`enum`")
+    if column.kind == "text":
+        return [Word(column, word) for word in names[:MAX_LEVELS]]
+    is_open = not column.is_closed or len(names) > MAX_LEVELS
+    levels = dict.fromkeys([*filter(None, names[:MAX_LEVELS]), *([OTHER] if is_open else [])])
+    return [Categories(column, tuple(levels) or (OTHER,))]
+
+
+def _edges(column: Column, num_bins: int) -> Float64Array:
+    """Space the edges evenly, or more densely where the schema expects most values."""
+    typical = column.typical_bounds
+    low, high = column.bounds
+    if typical:  # A missing bound lies one typical range further out.
+        width = typical[1] - typical[0]
+        low = low if math.isfinite(low) else min(typical[0], high) - width
+        high = high if math.isfinite(high) else max(typical[1], low) + width
+    if not max(map(abs, (low, high, *(typical or ())))) <= MAX_BOUND:
+        raise _undeclared(column, "`minimum` and `maximum`")
+    if is_whole := _is_whole(column):
+        low = math.ceil(low)
+        high = max(low, math.floor(high)) + 1
+        if high - low <= num_bins:
+            return np.arange(low, high + 1, dtype=np.float64)
+    steps = np.linspace(0, 1, num_bins + 1)
+    if typical and typical[1] - typical[0] > 1 / MAX_BOUND:
+        center = typical[0] if column.skewed else sum(typical) / 2
+        scale = (typical[1] - typical[0]) / 4
+        start, stop = np.arcsinh((np.array([low, high]) - center) / scale)
+        edges = center + scale * np.sinh(start + (stop - start) * steps)
+    else:
+        edges = low + (high - low) * steps ** (3 if column.skewed else 1)
+    edges = np.concatenate([[low], edges[1:-1].clip(low, high), [high]])
+    if is_whole:  # Rounding first gives the same number of bins on any CPU.
+        return np.unique(np.ceil(edges.round(4)))
+    return edges if low < high else edges[:2]
+
+
+def _is_whole(column: Column) -> bool:
+    return column.type in ("integer", "year", "boolean", "date")
+
+
+def _undeclared(column: Column, properties: str) -> DataError:
+    return DataError(
+        f"Synthetic rows need the {properties} of the column $value in $key.",
+        key="data.schema",
+        value=column.name,
+        code="undeclared_domain",
+        hint="Declare them, remove the column from `data.input_columns`, or provide public data.",
+    )

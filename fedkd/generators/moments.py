@@ -1,0 +1,80 @@
+"""Second moments as integers of bounded sensitivity, and the linear algebra that uses them."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd.generators.suppression import Suppression
+
+
+@dataclass(frozen=True)
+class GramCode:
+    """The upper triangle of a Gram matrix of integer features, in fixed point.
+
+    Proof of the sensitivity. The matrix of integers is exact, so a sample x adds exactly x xᵀ,
+    whose upper triangle has a norm of at most ``max_norm``. Dividing by :attr:`divisor` and
+    rounding changes each of the m differences by at most 1, which adds at most √m to the norm.
+
+    Attributes:
+        dim: Number of features.
+        max_norm: Bound on the L2 norm of the upper triangle of x xᵀ.
+        sensitivity: The L2 sensitivity that the encoded values may have. It must exceed √m.
+    """
+
+    dim: int
+    max_norm: float
+    sensitivity: float
+
+    @property
+    def size(self) -> int:
+        """The number of encoded values."""
+        return self.dim * (self.dim + 1) // 2
+
+    @property
+    def divisor(self) -> int:
+        """The value of one encoded unit."""
+        if not self.dim:
+            return 1
+        return math.ceil(self.max_norm / (self.sensitivity - math.sqrt(self.size)))
+
+    def encode(
+        self,
+        features: Int64Array,
+        labels: Int64Array,
+        suppression: Suppression | None,
+        people: Int64Array,
+    ) -> Int64Array:
+        """Return a client's second moments, shape (size,).
+
+        Args:
+            features: Shape (num_samples, dim). Sums of their products must stay below 2⁵³.
+            labels: Class indices, shape (num_samples,).
+            suppression: What to withhold, or None.
+            people: Index of each sample's person, shape (num_samples,).
+        """
+        values = features.astype(np.float64)  # exact, and much faster than an integer product
+        gram = suppression.gram(values, labels, people) if suppression else values.T @ values
+        upper = np.rint(gram[np.triu_indices(self.dim)]).astype(np.int64)
+        return (upper + self.divisor // 2) // self.divisor
+
+    def decode(self, values: Float64Array) -> Float64Array:
+        """Convert a sum of shape (size,) to the Gram matrix, shape (dim, dim)."""
+        gram = np.zeros((self.dim, self.dim))
+        gram[np.triu_indices(self.dim)] = values * self.divisor
+        return gram + np.triu(gram, 1).T
+
+
+def clipped_eigh(matrix: Float64Array) -> tuple[Float64Array, Float64Array]:
+    """Decompose the nearest positive semidefinite matrix to a symmetric one, shape (dim, dim).
+
+    Returns:
+        Eigenvalues in descending order, shape (dim,), and eigenvectors as columns, shape
+        (dim, dim), with signs that do not depend on the linear algebra library.
+    """
+    values, vectors = np.linalg.eigh(matrix)
+    vectors *= np.where(np.sqrt(np.arange(1, len(values) + 1)) @ vectors < 0, -1, 1)
+    return values[::-1].clip(0), vectors[:, ::-1]

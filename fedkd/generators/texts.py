@@ -1,0 +1,195 @@
+"""Pseudo-texts: bags of words from per-class document frequencies, which any teacher can read."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
+
+import numpy as np
+import scipy
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.text import tokenize
+from fedkd.data.types.text import Texts
+from fedkd.errors import ArgumentError
+from fedkd.generators.base import (
+    MAX_VALUES,
+    SENSITIVITY,
+    Generator,
+    GeneratorKind,
+    Shapes,
+    Totals,
+    check_integer,
+    inverse_cdf,
+    log_prior,
+    signal_fraction,
+)
+from fedkd.generators.suppression import Suppression
+
+MAX_VOCABULARY = 2**15
+MAX_WORD_BYTES = 20  # in UTF-8
+MAX_WORDS = 128  # distinct words that count per text
+MAX_NOISY_WORDS = 16
+SMOOTHING = 0.1  # pseudo-count of naive Bayes
+NOISE_THRESHOLD = 2.0  # Noisy counts below this many standard deviations become zero.
+
+
+@dataclass(frozen=True)
+class TextKind(GeneratorKind):
+    """Class sizes, and the number of each class's texts that contain each word.
+
+    Proof of the sensitivity. A text adds :attr:`unit` to its class size and to at most
+    ``max_words`` frequencies, a norm of at most ``unit`` √(1 + ``max_words``).
+
+    Attributes:
+        vocabulary: Distinct tokens. Under DP they must be public, or selected with DP.
+        max_words: Only a text's first distinct vocabulary words count, up to this many.
+
+    Example:
+        >>> texts, labels = ["good film"] * 5 + ["bad film"] * 5, np.arange(10) // 5
+        >>> kind = TextKind.plan(["bad", "film", "good"], num_classes=2)
+        >>> generator = kind.fit(kind.compute(texts, labels))
+        >>> len(generator.sample(50, seed=0)), generator.predict_proba(["Bad!"]).argmax(1)
+        (50, array([1]))
+    """
+
+    name: ClassVar[str] = "text"
+
+    vocabulary: tuple[str, ...]
+    max_words: int = MAX_WORDS
+
+    def __post_init__(self) -> None:
+        check_integer("max_words", self.max_words, 1, MAX_WORDS)
+        check_integer("vocabulary_size", len(self.vocabulary), 1, MAX_VOCABULARY)
+        is_distinct = len(set(self.vocabulary)) == len(self.vocabulary)
+        if not (is_distinct and all(map(is_word, self.vocabulary))):
+            message = f"$key must have distinct printable words of at most {MAX_WORD_BYTES} bytes."
+            raise ArgumentError(message, key="vocabulary")
+        super().__post_init__()
+
+    @classmethod
+    def plan(
+        cls, vocabulary: Sequence[str], num_classes: int, noise_multiplier: float = 0.0
+    ) -> Self:
+        """Keep as many leading words as fit in a message. With noise, limit the words per text."""
+        size = min(MAX_VOCABULARY, MAX_VALUES // 4 // num_classes)
+        max_words = MAX_NOISY_WORDS if noise_multiplier else MAX_WORDS
+        return cls(num_classes, tuple(vocabulary[:size]), max_words)
+
+    def explain_budget(self) -> str:
+        """Say in a sentence how the statistics share a privacy budget, and why."""
+        return (
+            f"The budget goes to class sizes and the first {self.max_words} distinct words of each "
+            "text, since counting more words would need more noise."
+        )
+
+    @property
+    def unit(self) -> int:
+        """The integer that a text adds to a count."""
+        return math.floor(SENSITIVITY / math.sqrt(1 + self.max_words))
+
+    @property
+    def shapes(self) -> Shapes:
+        """One row per class, with its size in the first column."""
+        return {"counts": (self.num_classes, 1 + len(self.vocabulary))}
+
+    @property
+    def parameter_shapes(self) -> Shapes:
+        """The estimated document frequencies, and the pseudo-count of naive Bayes."""
+        return {
+            "class_counts": (self.num_classes,),
+            "signal": (),
+            "frequencies": (self.num_classes, len(self.vocabulary)),
+            "smoothing": (),
+        }
+
+    def encode(self, texts: Sequence[str]) -> scipy.sparse.csr_array:
+        """Mark the words that count in each text, shape (num_samples, vocabulary_size)."""
+        index = {word: column for column, word in enumerate(self.vocabulary)}
+        rows = [
+            [index[word] for word in dict.fromkeys(tokenize(text)) if word in index][: self.max_words]
+            for text in texts
+        ]
+        columns = np.array([column for row in rows for column in row], np.int64)
+        starts = np.cumsum([0, *map(len, rows)])
+        ones = np.ones(len(columns), np.int64)
+        return scipy.sparse.csr_array((ones, columns, starts), (len(rows), len(index)))
+
+    def _compute(
+        self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
+    ) -> dict[str, Int64Array]:
+        keep = suppression.common_classes(labels, people) if suppression else labels >= 0
+        labels = labels[keep]
+        rows, words = self.encode(inputs)[np.flatnonzero(keep)].nonzero()
+        counts = np.zeros(self.shapes["counts"], np.int64)
+        np.add.at(counts, (labels, 0), self.unit)
+        np.add.at(counts, (labels[rows], 1 + words), self.unit)
+        if suppression:
+            size = len(self.vocabulary)
+            uses = np.unique(people[keep][rows] * size + words)
+            num_people = np.bincount(uses % size, minlength=size)
+            counts[:, 1:] *= num_people >= suppression.min_word_count
+        return {"counts": counts}
+
+    def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
+        counts = total["counts"] / self.unit
+        noise = stddev / self.unit
+        sizes = counts[:, 0].clip(0)
+        words = counts[:, 1:]
+        frequencies = np.where(words > NOISE_THRESHOLD * noise, words, 0)
+        return {
+            "class_counts": sizes,
+            "signal": np.array(signal_fraction(words, sizes, noise)),
+            "frequencies": np.minimum(frequencies, sizes[:, None]),
+            "smoothing": np.array(SMOOTHING + noise / 2),
+        }
+
+    def build(self, parameters: Totals) -> TextGenerator:
+        """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
+        return TextGenerator(self, parameters)
+
+    @classmethod
+    def from_dict(cls, values: Mapping[str, Any]) -> Self:
+        """Invert :meth:`to_dict`."""
+        return super().from_dict({**values, "vocabulary": tuple(values["vocabulary"])})
+
+
+class TextGenerator(Generator):
+    """Texts of a Poisson number of independent words, and multinomial naive Bayes."""
+
+    kind: TextKind
+    non_negative = ("frequencies", "smoothing")
+
+    @property
+    def _sample_width(self) -> int:
+        return 4 * self.kind.max_words  # Words take more memory than numbers.
+
+    def _sample(self, labels: Int64Array, rng: np.random.Generator) -> Texts:
+        limit = self.kind.max_words
+        uniforms = rng.random((len(labels), 1 + limit))
+        vocabulary = np.array(self.kind.vocabulary, object)
+        texts = np.empty(len(labels), object)
+        for label in np.unique(labels):
+            rows = np.flatnonzero(labels == label)
+            frequencies = self.parameters["frequencies"][label]
+            mean = np.clip(frequencies.sum() / max(self.class_counts[label], 1), 1, limit)
+            poisson = np.diff(scipy.special.pdtr(np.arange(limit + 1), mean))
+            lengths = 1 + inverse_cdf(poisson, uniforms[rows, 0])
+            words = vocabulary[inverse_cdf(frequencies, uniforms[rows, 1 : 1 + lengths.max()])]
+            texts[rows] = [" ".join(row[:n]) for row, n in zip(words, lengths, strict=True)]
+        return Texts(texts.tolist())
+
+    def _logits(self, inputs: Any) -> Float64Array:
+        frequencies = self.parameters["frequencies"]
+        smoothed = frequencies + max(float(self.parameters["smoothing"]), 1e-6)
+        # A word that every client suppressed says nothing about the class.
+        log_probs = np.log(smoothed / smoothed.sum(axis=1, keepdims=True)) * frequencies.any(axis=0)
+        return np.asarray(self.kind.encode(inputs) @ log_probs.T + log_prior(self.class_counts))
+
+
+def is_word(token: object) -> bool:
+    """Return whether a token may be in a vocabulary: short, printable and without spaces."""
+    is_printable = isinstance(token, str) and token.isprintable() and " " not in token
+    return is_printable and 0 < len(str(token).encode()) <= MAX_WORD_BYTES
