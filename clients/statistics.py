@@ -16,6 +16,7 @@ from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query, Statistic
+from fedkd.generators import Suppression
 
 from .client import Client
 from .declarations import check_layout
@@ -62,8 +63,11 @@ class StatisticRequest:
         mechanism = get_mechanism(self.client.policy)
         return mechanism.scale if mechanism.unit else 0.0
 
-    def compute(self) -> Int64Array:
-        """Return the exact values in fixed point, shape (num_values,)."""
+    def compute(self, num_masked: int = 1) -> Int64Array:
+        """Return the exact values in fixed point, shape (num_values,).
+
+        ``num_masked`` is the number of honest clients whose values hide these in a masked sum.
+        """
         client = self.client
         mechanism = get_mechanism(self.client.policy)
         client.check_public_set("transfer", self.public_id)
@@ -77,6 +81,8 @@ class StatisticRequest:
             teacher=client.config.teacher,
             cache_dir=client.cache_dir,
             public_cache_dir=client.public_cache_dir,
+            groups=columns.get("group", ()),
+            suppression=None if mechanism.unit else Suppression(num_masked=num_masked),
         )
         arrays = {
             name: array.astype(np.int64) if array.dtype.kind in "biu" else array
@@ -144,7 +150,7 @@ def contribute_statistic(
     for name, digest in request.statistic.parameter_digests(request.query).items():
         if digest != terms.settings.get(name):
             raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
-    exact = request.compute()
+    exact = request.compute(terms.tolerance.num_honest)
 
     def draw(stream: NoiseStream) -> dict[str, GenericArray]:
         return {"values": share.add_to(exact, stream) if share.noise_multiplier else exact}

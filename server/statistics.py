@@ -87,6 +87,7 @@ def collect(
         release = replace(release, arrays=statistic.conform(release.arrays, query))
         declared = statistic.declare(query)
         declared.check(release, context.transfer.id, context.label_id, STATISTIC_ROWS)
+        statistic.check(release.arrays, query, sizes[request.client])
         stddev = _stddev(NoiseShare(_reported_noise(release), sensitivity))
         sent = statistic.flatten(release.arrays, query).astype(np.float64)
         # Limit a dishonest client to about the influence that its size allows.

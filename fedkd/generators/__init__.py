@@ -9,6 +9,8 @@ from fedkd.generators.embeddings import EmbeddingGenerator, EmbeddingKind
 from fedkd.generators.serialization import MAX_GENERATOR_BYTES, load_generator
 from fedkd.generators.suppression import Suppression
 from fedkd.generators.tables import ColumnSummary, TableGenerator, TableKind, schema_generator
+from fedkd.generators.texts import TextGenerator, TextKind
+from fedkd.generators.word_sketch import WordSketch
 
 __all__ = [
     "MAX_GENERATOR_BYTES",
@@ -21,6 +23,9 @@ __all__ = [
     "Suppression",
     "TableGenerator",
     "TableKind",
+    "TextGenerator",
+    "TextKind",
+    "WordSketch",
     "load_generator",
     "schema_generator",
 ]

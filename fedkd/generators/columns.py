@@ -70,10 +70,12 @@ class Bins(Cells):
 
     @property
     def size(self) -> int:
+        """The number of cells."""
         return len(self.edges)
 
     @property
     def names(self) -> list[str]:
+        """A readable name for each cell but the last."""
         highs = self.edges[1:] - _is_whole(self.column)
         pairs = zip(map(self._format, self.edges[:-1]), map(self._format, highs), strict=True)
         return [low if low == high else f"{low} to {high}" for low, high in pairs]
@@ -84,10 +86,12 @@ class Bins(Cells):
         return f"{value:.0f}" if _is_whole(self.column) else f"{value:.4g}"
 
     def encode(self, values: AnyArray) -> Int64Array:
+        """Return the cell of each parsed value, shape (num_samples,)."""
         cells = np.searchsorted(self.edges[1:-1], values, side="right")
         return np.where(np.isfinite(values), cells, self.size - 1)
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
+        """Pick a value within each cell, shape (num_samples,)."""
         bins = cells.clip(max=self.size - 2)
         offsets = uniforms * np.diff(self.edges)[bins]
         values = self.edges[bins] + (np.floor(offsets) if _is_whole(self.column) else offsets)
@@ -113,18 +117,22 @@ class Categories(Cells):
 
     @property
     def size(self) -> int:
+        """The number of cells."""
         return len(self.levels) + 1
 
     @property
     def names(self) -> list[str]:
+        """A readable name for each cell but the last."""
         return list(self.levels)
 
     def encode(self, values: AnyArray) -> Int64Array:
+        """Return the cell of each parsed value, shape (num_samples,)."""
         cells = {level: cell for cell, level in enumerate((*self.levels, ""))}
         unknown = cells.get(OTHER, cells[""])
         return np.array([cells.get(value, unknown) for value in values.tolist()], np.int64)
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
+        """Pick a value within each cell, shape (num_samples,)."""
         return np.array([*self.levels, ""], object)[cells]
 
 
@@ -136,18 +144,22 @@ class Word(Cells):
 
     @property
     def size(self) -> int:
+        """The number of cells."""
         return 2
 
     @property
     def names(self) -> list[str]:
+        """A readable name for each cell but the last."""
         return [self.word]
 
     def encode(self, values: AnyArray) -> Int64Array:
+        """Return the cell of each parsed value, shape (num_samples,)."""
         texts = (str(value).lower() for value in values.tolist())
         lacks = [self.word not in t or self.word not in re.findall(WORD_PATTERN, t) for t in texts]
         return np.array(lacks, np.int64)
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
+        """Pick a value within each cell, shape (num_samples,)."""
         return np.array([self.word, ""], object)[cells]
 
 

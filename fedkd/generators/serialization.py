@@ -11,12 +11,14 @@ from fedkd.errors import DataError, ReleaseError
 from fedkd.generators.base import MAX_VALUES, Generator, GeneratorKind
 from fedkd.generators.embeddings import EmbeddingKind
 from fedkd.generators.tables import TableKind
+from fedkd.generators.texts import TextKind
 
 MAX_HEADER_BYTES = 2**21
 MAX_GENERATOR_BYTES = MAX_HEADER_BYTES + 4 * MAX_VALUES
 KINDS: dict[str, type[GeneratorKind]] = {
     TableKind.name: TableKind,
     EmbeddingKind.name: EmbeddingKind,
+    TextKind.name: TextKind,
 }
 
 

@@ -109,7 +109,9 @@ class TextKind(GeneratorKind):
         """Mark the words that count in each text, shape (num_samples, vocabulary_size)."""
         index = {word: column for column, word in enumerate(self.vocabulary)}
         rows = [
-            [index[word] for word in dict.fromkeys(tokenize(text)) if word in index][: self.max_words]
+            [index[word] for word in dict.fromkeys(tokenize(text)) if word in index][
+                : self.max_words
+            ]
             for text in texts
         ]
         columns = np.array([column for row in rows for column in row], np.int64)

@@ -7,6 +7,7 @@ derive from these classes. Whatever they do not declare is refused.
 :mod:`~fedkd.federation.releases.predictions`   a classifier's outputs on public samples
 :mod:`~fedkd.federation.releases.topics`        word counts and a topic model's outputs
 :mod:`~fedkd.federation.releases.statistic`     additive statistics, which plugins can add
+:mod:`~fedkd.federation.releases.generators`    the statistics behind a synthetic transfer set
 :mod:`~fedkd.federation.releases.replies`       scalar replies, such as metrics
 ==============================================  ================================================
 """
@@ -38,5 +39,11 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
 STATISTICS = Registry(
     "fedkd.statistics",
     Statistic,
-    {"class_sums": "fedkd.federation.releases.class_sums:ClassSums"},
+    {
+        "class_sums": "fedkd.federation.releases.class_sums:ClassSums",
+        "table_statistics": "fedkd.federation.releases.generators:TableStatistics",
+        "embedding_statistics": "fedkd.federation.releases.generators:EmbeddingStatistics",
+        "text_statistics": "fedkd.federation.releases.generators:TextStatistics",
+        "words": "fedkd.federation.releases.generators:Words",
+    },
 )

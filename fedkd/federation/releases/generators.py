@@ -6,6 +6,7 @@ any plan, and what a client suppresses depends on its own policy alone.
 
 from __future__ import annotations
 
+import json
 from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,6 +18,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.text import tokenize
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields
@@ -98,7 +100,7 @@ class TableStatistics(GeneratorStatistic):
 
     def replay_key(self, query: Query) -> str:
         """Include the schema, since other ranges give the same shapes another meaning."""
-        return _with_digest(super().replay_key(query), self.generator_kind(query))
+        return fingerprint([json.dumps(self.generator_kind(query).to_dict(), sort_keys=True)])
 
 
 class EmbeddingStatistics(GeneratorStatistic):
@@ -200,10 +202,6 @@ class Words(Statistic):
 
 
 _table_kind = lru_cache(maxsize=4, typed=True)(TableKind)  # It is rebuilt for every shape check.
-
-
-def _with_digest(key: str, kind: GeneratorKind) -> str:
-    return fingerprint([key, json.dumps(kind.to_dict(), sort_keys=True)])
 
 
 def _by_person(texts: Sequence[str], groups: Sequence[str]) -> list[str]:

@@ -20,9 +20,11 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.fixed_point import FIXED_POINT_NORM, scale_to_norm
 from fedkd.config import BaseConfig
+from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
+from fedkd.generators.suppression import UNMASKED, Suppression
 from fedkd.models.spec import ModelSpec
 
 STATISTIC_ROWS = (0, 1)  # A statistic is accounted as one query.
@@ -37,11 +39,13 @@ class Query:
         num_classes: Number of classes.
         public: Samples of the transfer set.
         parameters: Values that the server chose, such as a projection. They are untrusted.
+        schema: The input columns of a table, from the approved job and never from a request.
     """
 
     num_classes: int
     public: Sequence[Any]
     parameters: Fields = field(default_factory=dict)
+    schema: DataSchema | None = None
 
 
 @dataclass(frozen=True)
@@ -54,6 +58,8 @@ class PrivateData:
         teacher: The client's model settings.
         cache_dir: Directory for the features of private samples.
         public_cache_dir: Directory for the features of public samples.
+        groups: The ID of each sample's person, or () if each sample is another person.
+        suppression: What to withhold from exact values, or None if noise will protect them.
     """
 
     inputs: Sequence[Any]
@@ -61,6 +67,8 @@ class PrivateData:
     teacher: ModelSpec
     cache_dir: Path | None = None
     public_cache_dir: Path | None = None
+    groups: Sequence[str] = ()
+    suppression: Suppression | None = UNMASKED
 
 
 class Statistic(BaseConfig, Declaration):
@@ -113,6 +121,15 @@ class Statistic(BaseConfig, Declaration):
     def conform(self, arrays: Arrays, query: Query) -> Arrays:
         """Adapt untrusted arrays that answer an earlier query with the same :meth:`replay_key`."""
         return arrays
+
+    def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
+        """Raise ``ReleaseError`` for a client's unmasked values if limiting their norm is no cure.
+
+        Args:
+            arrays: The values, which have the declared shapes.
+            query: The query that they answer.
+            num_samples: The size that the client declared.
+        """
 
     def max_reply_bytes(self, query: Query) -> int:
         """Return the size above which the server drops a reply without parsing it."""
