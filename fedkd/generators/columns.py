@@ -51,10 +51,12 @@ class Cells(ABC):
         """Pick a value within each cell. All arrays have shape (num_samples,)."""
 
     def features(self, *, missing: bool) -> Int64Array:
-        """Return each cell's features, shape (size, num_features): by default, one-hot.
+        """Return each cell's features, shape (size, num_features): one-hot, or ±1 for two values.
 
         At most one feature of a cell is not zero. ``missing`` adds one for the last cell.
         """
+        if self.size == 3:  # One feature of twice the range has less relative noise than two.
+            return FEATURE_SCALE * np.array([[-1, 0], [1, 0], [0, 1]])[:, : 1 + missing]
         return FEATURE_SCALE * np.eye(self.size, self.size - (not missing), dtype=np.int64)
 
 

@@ -14,8 +14,10 @@ from fedkd.generators.base import log_prior
 from fedkd.generators.columns import Bins, Cells
 from fedkd.generators.moments import clipped_eigh
 
-TYPICAL_CORRELATION = 0.2  # prior standard deviation, for shrinking noisy correlations
+TYPICAL_CORRELATION = 0.1  # prior standard deviation, for shrinking noisy correlations
 MAX_CORRELATION = 0.98
+BALANCED_SIZE = 50  # Smaller classes have less say in the variances of the classifier.
+NOISE_RIDGE = 6  # per unit of noise in the covariance matrix
 MIN_RIDGE = 0.01
 PSEUDO_COUNT = 5.0  # samples of the pooled distribution that smooth each class's histogram
 NONLINEAR_WEIGHT = 0.5
@@ -97,14 +99,15 @@ class TableMoments:
         Returns:
             Each cell's logits, shape (num_classes, total_cells), and biases, shape (num_classes,).
         """
-        stddevs, correlation = self._within
+        _, correlation = self._within
+        stddevs = self._balanced_stddevs()
         center = self._prior @ self._means
         pseudo_count = PSEUDO_COUNT + self.count_noise
         trust = (self.counts / (self.counts + pseudo_count))[:, None]
         means = trust * (self._means - center) / stddevs
         values, vectors = clipped_eigh(correlation)
         noise = self.gram_noise / self._total * len(values) ** 0.5
-        ridge = MIN_RIDGE + 2 * len(values) / self._total + 4 * noise
+        ridge = MIN_RIDGE + 2 * len(values) / self._total + NOISE_RIDGE * noise
         weights = means @ (vectors / (values + ridge)) @ vectors.T
         bias = log_prior(self.counts) - (weights * means).sum(axis=1) / 2
         logits = []
@@ -112,6 +115,17 @@ class TableMoments:
             linear = weights[:, span] @ ((marginal.features - center[span]) / stddevs[span]).T
             logits.append(linear + self._naive_bayes(marginal))
         return np.hstack(logits), bias
+
+    def _balanced_stddevs(self) -> Float64Array:
+        """Average each feature's variance with nearly equal weights for all classes.
+
+        Like logistic regression, this looks at the boundary between the classes. The pooled variance
+        would exaggerate a feature that is rare in a large class but common in a small one.
+        """
+        weights = self.counts / (self.counts + BALANCED_SIZE + 10 * self.count_noise)
+        squares = np.hstack([marginal.probs @ marginal.features**2 for marginal in self.marginals])
+        variances = weights @ (squares - self._means**2) / max(weights.sum(), 1e-9)
+        return np.asarray(np.sqrt(variances.clip(0) + 1e-4 + 1 / self._total))
 
     def _naive_bayes(self, marginal: Marginal) -> Float64Array:
         """Return the log-likelihood ratios that the features cannot express, one per cell."""

@@ -95,7 +95,7 @@ class TableKind(GeneratorKind):
         if stddev * kind._gram.divisor / FEATURE_SCALE**2 > MAX_MOMENT_NOISE * num_samples:
             kind = replace(kind, moments=0)
         snr = num_samples / num_classes / (stddev / kind.unit)
-        return replace(kind, num_bins=round(min(max(2.5 * snr**0.25, MIN_NOISY_BINS), MAX_BINS)))
+        return replace(kind, num_bins=round(min(max(2.4 * snr ** (1 / 3), MIN_NOISY_BINS), MAX_BINS)))
 
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
@@ -220,8 +220,13 @@ class TableKind(GeneratorKind):
         sizes = np.column_stack([histograms[:, span].sum(axis=1) for span in self.spans])
         precisions = [1 / cells.size for cells in self.columns]
         counts = np.average(sizes, axis=1, weights=precisions).clip(0)
+        # Most columns are never missing, and noise in that cell would distort the other cells.
+        last = np.array([span.stop - 1 for span in self.spans if span.stop - span.start > 2], int)
+        is_noise = histograms[:, last].sum(axis=0) < 2 * noise * math.sqrt(self.num_classes)
+        denoised = histograms.copy()
+        denoised[:, last[is_noise]] = -counts[:, None] + histograms.min(initial=0)
         marginals = [
-            Marginal(cells, to_probabilities(histograms[:, span], counts), table / FEATURE_SCALE)
+            Marginal(cells, to_probabilities(denoised[:, span], counts), table / FEATURE_SCALE)
             for cells, span, table in zip(self.columns, self.spans, self.features, strict=True)
         ]
         gram = self._gram.decode(total.get("moments", np.zeros(0))) / FEATURE_SCALE**2
