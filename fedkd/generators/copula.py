@@ -12,7 +12,7 @@ import scipy
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.generators.base import log_prior
 from fedkd.generators.columns import Bins, Cells
-from fedkd.generators.moments import clipped_eigh
+from fedkd.generators.moments import clipped_eigh, discriminant_temperature
 
 TYPICAL_CORRELATION = 0.1  # prior standard deviation, for shrinking noisy correlations
 MAX_CORRELATION = 0.98
@@ -109,12 +109,14 @@ class TableMoments:
         noise = self.gram_noise / self._total * len(values) ** 0.5
         ridge = MIN_RIDGE + 2 * len(values) / self._total + NOISE_RIDGE * noise
         weights = means @ (vectors / (values + ridge)) @ vectors.T
-        bias = log_prior(self.counts) - (weights * means).sum(axis=1) / 2
+        separations = (weights * means).sum(axis=1)
+        temperature = discriminant_temperature(separations, self.counts)
+        bias = log_prior(self.counts) - separations / 2 / temperature
         logits = []
         for marginal, span in zip(self.marginals, self._spans, strict=True):
             linear = weights[:, span] @ ((marginal.features - center[span]) / stddevs[span]).T
             logits.append(linear + self._naive_bayes(marginal))
-        return np.hstack(logits), bias
+        return np.hstack(logits) / temperature, bias
 
     def _balanced_stddevs(self) -> Float64Array:
         """Average each feature's variance with nearly equal weights for all classes.

@@ -22,7 +22,7 @@ from fedkd.generators.base import (
     signal_fraction,
     standard_normal,
 )
-from fedkd.generators.moments import GramCode, clipped_eigh
+from fedkd.generators.moments import GramCode, clipped_eigh, discriminant_temperature
 from fedkd.generators.prototypes import COUNT_FEATURE, normalize, shrink_counts, sum_directions
 from fedkd.generators.suppression import Suppression
 
@@ -31,11 +31,12 @@ MAX_MOMENT_DIM = 1024  # Further dimensions count as independent within a class.
 MAX_RANK = 256  # The remaining variance is sampled independently per dimension.
 MOMENT_SHARE = 0.3  # of the squared sensitivity, and thus of the privacy budget
 NORM_SHARE = 0.01
-MAX_MOMENT_NOISE = 1.0  # spectral norm of the noise, relative to the mean eigenvalue
+MAX_MOMENT_NOISE = 3.0  # spectral norm of the noise, relative to the mean eigenvalue
 FEATURE_NORM = 2**12  # of the integer vectors in the Gram matrix
 LOG_NORM_CENTER = 3.0  # Norms are clipped to 2 ** (center ± radius).
 LOG_NORM_RADIUS = 7.0
-RIDGE = 0.3  # relative to the mean eigenvalue
+RIDGE = 0.1  # relative to the mean eigenvalue
+EFFECTIVE_DIM = 100
 MIXUP_FRACTION = 0.6
 
 
@@ -174,7 +175,7 @@ class EmbeddingKind(GeneratorKind):
         counts = counts.clip(0)
         sums = total["sums"][:, 1:] / sum_unit
         size = max(float(counts.sum()), 1.0)
-        means, errors = _estimate_means(sums, counts, stddev / sum_unit)
+        means, reliability = _estimate_means(sums, counts, stddev / sum_unit)
         # Unit vectors have a total variance of 1 minus their mean's squared norm.
         variance = max(1 - counts @ np.square(means).sum(axis=1) / size, 0.01) / self.dim
         values = np.zeros(0)
@@ -183,13 +184,16 @@ class EmbeddingKind(GeneratorKind):
             leading = means[:, : self.moment_dim]
             gram = self._gram.decode(total["moments"]) / FEATURE_NORM**2
             values, vectors = clipped_eigh((gram - (leading.T * counts) @ leading) / size)
-            values = values.clip(max=1)
+            # Clipping the negative eigenvalues of noise adds variance that the data cannot have.
+            values /= max(values.sum() / (variance * self.dim), 1)
         ridge = RIDGE * variance + self._spectral_noise(stddev) / size / 2
         center = counts @ means / size
         weight = (means - center) / (variance + ridge)
         leading = (means - center)[:, : self.moment_dim]
         weight[:, : self.moment_dim] = leading @ (vectors / (values + ridge)) @ vectors.T
-        weight /= _temperature(means, counts, errors, variance, self.moment_dim > 0)
+        if not self.moment_dim:  # Classes differ along directions of far more than mean variance.
+            weight /= 1 + reliability * max(self.dim / EFFECTIVE_DIM - 1, 0)
+        weight /= discriminant_temperature((weight * (means - center)).sum(axis=1), counts)
         bias = log_prior(counts) - (weight * (means + center)).sum(axis=1) / 2
         variances = np.full(self.dim, variance)
         variances[: self.moment_dim] = np.square(vectors[:, MAX_RANK:]) @ values[MAX_RANK:]
@@ -241,15 +245,22 @@ class EmbeddingGenerator(Generator):
 
 def _estimate_means(
     sums: Float64Array, counts: Float64Array, stddev: float
-) -> tuple[Float64Array, Float64Array]:
-    """Return class means of shape (num_classes, dim), and their squared errors due to noise."""
-    sizes = counts.clip(1)[:, None]
-    center = sums.sum(axis=0) / max(counts.sum(), 1)
-    deviations = np.where(counts[:, None] > 0, sums / sizes - center, 0)
-    errors = sums.shape[1] * np.square(stddev / sizes[:, 0])
-    means = center + deviations
-    return means / np.linalg.norm(means, axis=1, keepdims=True).clip(1), errors
+) -> tuple[Float64Array, float]:
+    """Return class means of shape (num_classes, dim), and the part of their spread that is signal.
 
-
-def _temperature(*args: Any) -> float:
-    return 1.0
+    Each mean is shrunk toward the overall one by empirical Bayes. The noisier it is, the more its
+    distance from there is a typical one, because dividing by a noisy count distorts its own.
+    """
+    size = max(counts.sum(), 1)
+    center = sums.sum(axis=0) / size
+    residuals = np.where(counts[:, None] > 0, sums - np.outer(counts, center), 0)
+    noise = stddev**2 * sums.shape[1] * (1 - 1 / len(sums))
+    energies = np.square(residuals).sum(axis=1)
+    sizes = counts.clip(1) ** 2
+    typical = max((energies - noise).sum(), 0.01 * energies.sum(), 1e-12) / sizes.sum()
+    reliability = typical / (typical + noise / sizes)
+    own = reliability**2 * energies / sizes
+    lengths = np.sqrt(reliability * (own + (1 - reliability) * typical))
+    means = center + lengths[:, None] * normalize(residuals)
+    means /= np.linalg.norm(means, axis=1, keepdims=True).clip(1)
+    return means, float(counts @ reliability / size)

@@ -10,6 +10,8 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.generators.suppression import Suppression
 
+MAX_SEPARATION = 4.0  # per nat of the labels' maximum entropy; chosen on validation sets
+
 
 @dataclass(frozen=True)
 class GramCode:
@@ -66,6 +68,20 @@ class GramCode:
         gram = np.zeros((self.dim, self.dim))
         gram[np.triu_indices(self.dim)] = values * self.divisor
         return gram + np.triu(gram, 1).T
+
+
+def discriminant_temperature(separations: Float64Array, counts: Float64Array) -> float:
+    """Return the temperature that keeps linear discriminant analysis from being overconfident.
+
+    Real classes have heavier tails than Gaussians, so they overlap however distant their means are.
+
+    Args:
+        separations: Squared Mahalanobis distance of each class from the overall mean, shape
+            (num_classes,).
+        counts: Class sizes, shape (num_classes,).
+    """
+    mean = counts @ separations / max(counts.sum(), 1)
+    return math.hypot(1, mean / (MAX_SEPARATION * math.log(max(len(counts), 2))))
 
 
 def clipped_eigh(matrix: Float64Array) -> tuple[Float64Array, Float64Array]:

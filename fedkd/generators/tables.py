@@ -95,7 +95,9 @@ class TableKind(GeneratorKind):
         if stddev * kind._gram.divisor / FEATURE_SCALE**2 > MAX_MOMENT_NOISE * num_samples:
             kind = replace(kind, moments=0)
         snr = num_samples / num_classes / (stddev / kind.unit)
-        return replace(kind, num_bins=round(min(max(2.4 * snr ** (1 / 3), MIN_NOISY_BINS), MAX_BINS)))
+        return replace(
+            kind, num_bins=round(min(max(2.4 * snr ** (1 / 3), MIN_NOISY_BINS), MAX_BINS))
+        )
 
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""

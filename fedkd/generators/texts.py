@@ -32,7 +32,8 @@ MAX_VOCABULARY = 2**15
 MAX_WORD_BYTES = 20  # in UTF-8
 MAX_WORDS = 128  # distinct words that count per text
 MAX_NOISY_WORDS = 16
-SMOOTHING = 0.1  # pseudo-count of naive Bayes
+INDEPENDENT_WORDS = 4  # Words are correlated, so evidence beyond these grows as a square root.
+SMOOTHING = 0.2  # pseudo-count of naive Bayes
 NOISE_THRESHOLD = 2.0  # Noisy counts below this many standard deviations become zero.
 
 
@@ -188,7 +189,10 @@ class TextGenerator(Generator):
         smoothed = frequencies + max(float(self.parameters["smoothing"]), 1e-6)
         # A word that every client suppressed says nothing about the class.
         log_probs = np.log(smoothed / smoothed.sum(axis=1, keepdims=True)) * frequencies.any(axis=0)
-        return np.asarray(self.kind.encode(inputs) @ log_probs.T + log_prior(self.class_counts))
+        words = self.kind.encode(inputs)
+        lengths = np.diff(words.indptr).clip(INDEPENDENT_WORDS)[:, None]
+        evidence = (words @ log_probs.T) * np.sqrt(INDEPENDENT_WORDS / lengths)
+        return np.asarray(evidence + log_prior(self.class_counts))
 
 
 def is_word(token: object) -> bool:

@@ -1,0 +1,70 @@
+"""The generators' statistics as releases: plans from an untrusted server, and people as units."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.policy import check_statistics
+from fedkd.federation.releases import STATISTICS, generators
+from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.generators import SENSITIVITY, WordSketch
+from tests.errors import raises
+from tests.generators.conftest import SCHEMA
+
+NAMES = {
+    "table": "table_statistics",
+    "embeddings": "embedding_statistics",
+    "text": "text_statistics",
+}
+SKETCH = WordSketch(50, 100)
+WORDS = generators.Words()
+WORDS_QUERY = Query(2, (), WORDS.parameters(SKETCH))
+
+
+def declare(kind, **changes):
+    statistic = STATISTICS.find(NAMES[kind.name])()
+    return statistic, Query(3, (), {**statistic.parameters(kind), **changes}, SCHEMA)
+
+
+def test_client_rebuilds_the_kind_and_suppresses_by_default(case, monkeypatch):
+    monkeypatch.setattr(generators, "frozen_features", lambda *arguments: arguments[2])
+    statistic, query = declare(case.kind, min_count=0, suppression=0)
+    assert statistic.generator_kind(query) == case.kind
+    assert statistic.sent_sensitivity(query) == SENSITIVITY  # Half a million samples fit in int32.
+    few = (case.inputs[np.arange(12)], case.labels[:12], None)
+    assert not statistic.encode(statistic.compute(PrivateData(*few), query), query).any()
+    noised = statistic.compute(PrivateData(*few, suppression=None), query)
+    assert statistic.encode(noised, query).any()
+
+
+@pytest.mark.parametrize("value", [-1, 10**9, 2.0, "a  a", float("nan")])
+def test_invalid_plan_is_refused(case, value):
+    for name in declare(case.kind)[0].parameter_names:
+        statistic, query = declare(case.kind, **{name: value})
+        with raises(PolicyError, code="invalid_plan"):
+            statistic.shapes(query)
+
+
+def test_vocabulary_has_only_words_of_three_people():
+    texts = ["Rare common", "rare, common", "rare", "common"]
+    data = PrivateData(texts, np.zeros(4, int), None, groups=["ann", "bob", "bob", "cy"])
+    arrays = WORDS.compute(data, WORDS_QUERY)
+    WORDS.check(arrays, WORDS_QUERY, 4)
+    assert SKETCH.decode(arrays["sketch"]) == ({"common": 1}, True)
+
+
+def test_sketch_that_would_garble_the_sum_is_rejected():
+    valid = SKETCH.encode(["a", "b"])
+    too_many = valid + SKETCH.encode(map(str, range(50)))
+    for table in (valid + 1, -valid, 2 * valid, valid * 2**50, too_many):
+        with raises(ReleaseError, key="sketch"):
+            WORDS.check({"sketch": table}, WORDS_QUERY, 100)
+
+
+def test_vocabulary_is_refused_under_dp():
+    policy = PrivacyPolicy(statistics=[{"name": "words"}], mechanism={"name": "gaussian"})
+    with raises(PolicyError, key="privacy.mechanism", value="gaussian"):
+        check_statistics(policy, deployed=False)
