@@ -187,7 +187,7 @@ class Generator(ABC):
 
     def warnings(self) -> list[Notice]:
         """Report, with remedies, if the fitted statistics had too little signal or lack classes."""
-        if self.signal < MIN_SIGNAL and self.has_classifier:
+        if self.signal < MIN_SIGNAL:
             text = (
                 f"Only {self.signal:.0%} of the differences between the classes' statistics are "
                 "not noise, so the student may be close to guessing. Raise `privacy.epsilon`, "

@@ -16,6 +16,7 @@ from fedkd.generators.moments import clipped_eigh, discriminant_temperature
 
 TYPICAL_CORRELATION = 0.1  # prior standard deviation, for shrinking noisy correlations
 MAX_CORRELATION = 0.98
+MAX_COMMUNALITY = 0.99
 BALANCED_SIZE = 50  # Smaller classes have less say in the variances of the classifier.
 NOISE_RIDGE = 6  # per unit of noise in the covariance matrix
 MIN_RIDGE = 0.01
@@ -121,7 +122,7 @@ class TableMoments:
     def _balanced_stddevs(self) -> Float64Array:
         """Average each feature's variance with nearly equal weights for all classes.
 
-        Like logistic regression, this looks at the boundary between the classes. The pooled variance
+        Like logistic regression, this looks at the boundary between classes. The pooled variance
         would exaggerate a feature that is rare in a large class but common in a small one.
         """
         weights = self.counts / (self.counts + BALANCED_SIZE + 10 * self.count_noise)
@@ -193,7 +194,8 @@ class TableMoments:
         np.fill_diagonal(latent, 1)
         values, vectors = clipped_eigh(latent)
         factors = vectors * np.sqrt(values)
-        factors /= np.linalg.norm(factors, axis=1, keepdims=True).clip(1)
+        # Some unique variance remains, whose square root would amplify rounding errors near zero.
+        factors /= (np.linalg.norm(factors, axis=1, keepdims=True) / MAX_COMMUNALITY**0.5).clip(1)
         loadings = np.zeros((mixing.shape[1], rank))
         loadings[active, : min(rank, len(active))] = factors[:, :rank]
         return loadings, np.concatenate(orders)

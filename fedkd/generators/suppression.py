@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 
 _TOLERANCE = 1e-6  # for sums of fractions of people
 
@@ -39,7 +39,7 @@ class Suppression:
         num_people = np.bincount(labels, person_weights(people, labels))
         return np.asarray(num_people[labels] >= self.min_count - _TOLERANCE)
 
-    def merge_bins(self, num_people: Float64Array) -> Int64Array:
+    def merge_bins(self, num_people: AnyArray) -> Int64Array:
         """Merge neighboring bins until each is large enough, as in microaggregation.
 
         Args:
@@ -60,9 +60,9 @@ class Suppression:
         runs = runs.clip(max=max(run - 1, 0))  # The remainder joins the last complete run.
         sums = np.bincount(runs, num_people * np.arange(len(runs)))
         means = sums / np.bincount(runs, num_people).clip(_TOLERANCE)
-        return np.rint(means).astype(np.int64)[runs]
+        return np.asarray(np.rint(means)[runs], np.int64)
 
-    def merge_categories(self, num_people: Float64Array) -> Int64Array:
+    def merge_categories(self, num_people: AnyArray) -> Int64Array:
         """Move small categories to the most frequent one. Both arrays have shape (num_cells,).
 
         Merely dropping them would not do: subtracting from the class size would restore them.

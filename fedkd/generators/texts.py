@@ -127,7 +127,7 @@ class TextKind(GeneratorKind):
         labels = labels[keep]
         rows, words = self.encode(inputs)[np.flatnonzero(keep)].nonzero()
         counts = np.zeros(self.shapes["counts"], np.int64)
-        np.add.at(counts, (labels, 0), self.unit)
+        np.add.at(counts[:, 0], labels, self.unit)
         np.add.at(counts, (labels[rows], 1 + words), self.unit)
         if suppression:
             size = len(self.vocabulary)

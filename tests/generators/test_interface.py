@@ -76,7 +76,7 @@ def test_embedding_sensitivity_holds_for_any_plan_and_values(dim, fraction, seed
 
 
 @settings(max_examples=25, deadline=None)
-@given(st.integers(1, 128), st.lists(st.text(), max_size=3))
+@given(st.integers(1, 128), st.lists(st.text("w012 .é\n\0"), max_size=3))
 def test_text_sensitivity_holds_for_any_plan_and_texts(max_words, texts):
     inputs = np.array([*texts, " ".join(WORDS * 3), ""], object)
     assert_sensitivity(TextKind(2, tuple(WORDS), max_words), inputs, np.arange(len(inputs)) % 2)

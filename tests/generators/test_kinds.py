@@ -114,8 +114,8 @@ def test_embeddings_keep_their_norm_and_covariance_and_classify_like_lda():
     norms = np.linalg.norm(case.inputs, axis=1, keepdims=True)
     samples = generator.sample(5000, seed=0)
     np.testing.assert_allclose(np.linalg.norm(samples, axis=1), np.median(norms), rtol=0.03)
-    np.testing.assert_allclose(np.corrcoef(samples.T), np.corrcoef(case.inputs.T), atol=0.15)
     directions = case.inputs / norms
+    np.testing.assert_allclose(np.corrcoef(samples.T), np.corrcoef(directions.T), atol=0.1)
     expected = LinearDiscriminantAnalysis().fit(directions, case.labels).predict(directions)
     assert (generator.predict_proba(case.inputs).argmax(axis=1) == expected).mean() > 0.99
 
