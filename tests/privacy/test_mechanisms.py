@@ -235,7 +235,8 @@ def test_adding_a_sample_changes_only_one_pate_shard():
 def test_validation_indices_match_each_mechanisms_training_split(tmp_path):
     texts = [f"text {i}" for i in range(300)]
     setup = TeacherSetup(tmp_path, ModelSpec(model="bow"), ("a", "b"), 7, KEY, 3.0, 1e-5)
-    unseen = Unprotected().validation_indices(setup, texts)
+    assert not len(Unprotected().validation_indices(setup, texts))  # a small client uses all data
+    unseen = Unprotected().validation_indices(replace(setup, needs_validation=True), texts)
     assert np.array_equal(
         unseen, trainer.train_val_split(300, BagOfWords().validation_fraction, 7)[1]
     )

@@ -59,7 +59,6 @@ def fit_single_class(classifier: Classifier, label: Int64Array) -> bool:
     return True
 
 
-@torch.autocast("cpu", enabled=False)  # a line search needs precise losses
 def fit_linear(
     classifier: Classifier,
     inputs: ModelInputs,
@@ -89,7 +88,10 @@ def fit_linear(
     if network is None:
         return None
     solver = _Solver(network, inputs, loss, indices, settings.l2_strength)
-    evaluate = (lambda: solver.objective) if settings.max_steps else val_loss_fn
+
+    def evaluate() -> float:
+        return solver.objective if settings.max_steps else val_loss_fn()
+
     objectives = [solver.objective]
     losses = [evaluate()]
     if not math.isfinite(objectives[0] + losses[0]):
@@ -242,7 +244,8 @@ def _as_matrix(features: Tensor) -> Any:
     if not features.is_sparse:
         return features
     rows, columns = features._indices().numpy()
-    return sparse.csr_array((features._values().numpy(), (rows, columns)), shape=features.shape)
+    shape = features.shape[0], features.shape[1]
+    return sparse.csr_array((features._values().numpy(), (rows, columns)), shape=shape)
 
 
 def _multiply(matrix: Any, other: Tensor) -> Tensor:
