@@ -2,6 +2,14 @@
 
 from fedkd.flower.follow_ups import reply_to_follow_up
 from fedkd.flower.replies import reply_with_predictions
+from fedkd.flower.statistics import reply_with_statistics
 from fedkd.flower.strategy import DistillationStrategy
+from fedkd.flower.synthetic import sample_transfer_set
 
-__all__ = ["DistillationStrategy", "reply_to_follow_up", "reply_with_predictions"]
+__all__ = [
+    "DistillationStrategy",
+    "reply_to_follow_up",
+    "reply_with_predictions",
+    "reply_with_statistics",
+    "sample_transfer_set",
+]

@@ -11,10 +11,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 from fedkd._utils.array_checks import as_array, as_non_negative, check_distributions, check_literal
 from fedkd._utils.arrays import Float32Array
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
-from fedkd.flower.replies import check_task, describe_task, error_reply, read_array
+from fedkd.flower.replies import check_task, error_reply, read_array, read_request
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.distillation.augmentation import unwrap
-from fedkd.methods.distillation.inputs import default_columns, read_inputs
 from fedkd.methods.distillation.options import check_embeddings
 from fedkd.methods.distillation.teachers import as_names
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery, answer_query
@@ -39,7 +37,7 @@ def reply_to_follow_up(
         message: The message that the ClientApp's ``query`` handler received.
         embeddings: The inputs of the last layer of the model that made this round's predictions,
             shape (num_samples, dim).
-        transfer: The client's copy of the public transfer set, as in ``reply_with_predictions``.
+        transfer: The transfer set or its kind of generator, as in ``reply_with_predictions``.
         class_names: The server's classes, in the same order.
         head_weights: For LELP's null-space projection, the weight of that layer, shape
             (num_classes, dim). It is not sent.
@@ -62,11 +60,8 @@ def reply_to_follow_up(
         ...     return reply_to_follow_up(message, embeddings, texts, class_names=["good", "bad"])
     """
     try:
-        transfer, _ = unwrap(transfer)
-        inputs = read_inputs(transfer, default_columns(transfer, input_column), "transfer")
         classes = as_names(class_names, "class_names")
-        task = describe_task(inputs, classes)
-        check_task(message, task)
+        _, inputs, task = read_request(message, transfer, classes, input_column)
         query = _read_query(message, (len(inputs), len(classes)))
         if query.kind == "embeddings" and not allow_embeddings:
             raise PolicyError("The server asked for embeddings. Set $key.", key="allow_embeddings")

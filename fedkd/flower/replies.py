@@ -18,6 +18,8 @@ from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.types import to_inputs
 from fedkd.errors import ArgumentError, ReleaseError, StructuredError
+from fedkd.flower.synthetic import SyntheticSet
+from fedkd.generators import Generator, GeneratorKind
 from fedkd.methods.distillation.augmentation import unwrap
 from fedkd.methods.distillation.inputs import default_columns, read_inputs
 from fedkd.methods.distillation.teachers import (
@@ -79,7 +81,8 @@ def reply_with_predictions(
         model: A scikit-learn classifier, a module that returns logits, a function that returns
             probabilities, or any other teacher that ``fedkd.distill`` accepts.
         transfer: The client's copy of the public transfer set, in the server's order. If the
-            server uses ``fedkd.augment``, pass the result of the same call.
+            server uses ``fedkd.augment``, pass the result of the same call. For a synthetic
+            transfer set, pass the same kind of generator as the server.
         class_names: The server's classes, in the same order, which the model's outputs must follow.
             Named outputs, such as an estimator's ``classes_``, are matched by name instead.
         num_examples: Training set size, sent for weighting. Pass 1 on all clients to hide it.
@@ -103,11 +106,8 @@ def reply_with_predictions(
         ...     )
     """
     try:
-        transfer, _ = unwrap(transfer)
-        inputs = read_inputs(transfer, default_columns(transfer, input_column), "transfer")
         classes = as_names(class_names, "class_names")
-        task = describe_task(inputs, classes)
-        check_task(message, task)
+        transfer, inputs, task = read_request(message, transfer, classes, input_column)
         size = check_count("num_examples", num_examples)
         output = predict_teacher(model, inputs, transfer, "model")
         arrays = ArrayRecord()
@@ -125,6 +125,33 @@ def reply_with_predictions(
     metrics = MetricRecord({"num-examples": size})
     content = RecordDict({"arrays": arrays, "metrics": metrics, "task": task})
     return Message(content, reply_to=message)
+
+
+def read_request(
+    message: Message, transfer: Any, classes: tuple[str, ...], input_column: str | Sequence[str]
+) -> tuple[Any, Any, ConfigRecord]:
+    """Check that a request is about the client's transfer set, regenerating a synthetic one.
+
+    Args:
+        message: The server's request.
+        transfer: The client's transfer set, or the kind of generator that it expects.
+        classes: The client's class names, in order.
+        input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
+
+    Returns:
+        The samples in the user's format, the same as a list or array, and the reply's task record.
+    """
+    if isinstance(transfer, GeneratorKind | Generator):
+        synthetic = SyntheticSet.read(message, transfer)
+        transfer = synthetic.to_python()
+        inputs = read_inputs(transfer, synthetic.columns, "transfer")
+        task = synthetic.describe_task(classes)
+    else:
+        transfer, _ = unwrap(transfer)
+        inputs = read_inputs(transfer, default_columns(transfer, input_column), "transfer")
+        task = describe_task(inputs, classes)
+    check_task(message, task)
+    return transfer, inputs, task
 
 
 def error_reply(message: Message, error: Exception) -> Message:

@@ -28,6 +28,14 @@ from fedkd.flower.follow_ups import (
     read_follow_up,
 )
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
+from fedkd.flower.statistics import (
+    MESSAGE_TYPE,
+    describe_statistics,
+    fit_generator,
+    read_statistics,
+)
+from fedkd.flower.synthetic import DEFAULT_NUM_SAMPLES, RECORD, SyntheticSet
+from fedkd.generators import Generator, GeneratorKind
 from fedkd.methods import Method, needs_bias
 from fedkd.methods.distillation.api import DistillResult, distill
 from fedkd.methods.distillation.augmentation import AugmentedSet, unwrap
@@ -53,26 +61,33 @@ T = TypeVar("T")
 
 
 class DistillationStrategy(Strategy):
-    """Train a student on the clients' predictions for public data (Guha et al., 2019).
+    """Train a student on the clients' predictions for a transfer set (Guha et al., 2019).
 
     Each round queries all connected nodes and passes the valid replies to ``fedkd.distill``. For
     LELP and feature distillation, it then sends those nodes a ``query`` message, which they answer
     with :func:`reply_to_follow_up`.
 
+    Without public data, pass a kind of generator as ``transfer``. The first round then begins with
+    a ``query.statistics`` message for :func:`reply_with_statistics`. Later requests carry the
+    fitted generator and a seed, from which the clients regenerate the samples.
+
     Args:
         transfer: Public texts, an array of shape (num_samples, ...), a DataFrame, a Dataset or
-            the result of ``fedkd.augment``.
+            the result of ``fedkd.augment``. For a synthetic transfer set, a ``GeneratorKind`` or an
+            already fitted ``Generator`` from ``fedkd.generators``.
         student: A built-in model type or a module that is trained in place, as in ``distill``.
         class_names: Classes in the order of the student's outputs.
         min_replies: Minimum number of valid replies per round.
         min_available_nodes: Number of nodes to wait for, if more than ``min_replies``.
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
+        num_samples: Size of a synthetic transfer set, 8,000 by default.
         options: Further arguments of ``distill``, such as ``method``, ``cost`` and ``epochs``.
 
     Attributes:
         distilled: The ``DistillResult`` of the last completed round, or None before the first.
+        generator: The generator of a synthetic transfer set once it is fitted, and otherwise None.
         failures: The error of each node with a missing or invalid reply in the last round, by node
-            ID. If only its follow-up failed, its predictions were still used.
+            ID. If only its statistics or follow-up failed, its predictions were still used.
 
     Raises:
         ValueError: If ``distill`` rejects an argument, or needs something that clients do not send.
@@ -94,6 +109,7 @@ class DistillationStrategy(Strategy):
         min_replies: int = 2,
         min_available_nodes: int = 1,
         input_column: str | Sequence[str] = "text",
+        num_samples: int | None = None,
         **options: Any,
     ) -> None:
         method = _check_options(options)
@@ -102,24 +118,37 @@ class DistillationStrategy(Strategy):
         self.min_available_nodes = check_count("min_available_nodes", min_available_nodes)
         self.distilled: DistillResult | None = None
         self.failures: dict[int, StructuredError] = {}
-        transfer, num_augmented = unwrap(transfer)
-        input_column = default_columns(transfer, input_column)
-        inputs = read_inputs(transfer, input_column, "transfer")
-        classes = as_names(class_names, "class_names")
-        self._task = describe_task(inputs, classes)
-        self._shape = (len(inputs), len(classes))
+        self.generator = transfer if isinstance(transfer, Generator) else None
+        self._classes = classes = as_names(class_names, "class_names")
+        self._kind = transfer if isinstance(transfer, GeneratorKind) else None
+        self._seed = options.get("seed", 0)
+        self._recipe: dict[str, ConfigRecord] = {}  # of a synthetic transfer set, for each request
         self._node_ids: list[int] = []
         self._grid: Grid | None = None
         self._timeout = 3600.0
-        inputs = transfer if isinstance(transfer, Inputs) else inputs
+        model = student.get("model") if isinstance(student, Mapping) else student
+        self._has_raw_inputs = isinstance(model, nn.Module)
+        if isinstance(transfer, GeneratorKind | Generator):
+            input_column = self._plan_synthetic(transfer, num_samples)
+        elif num_samples is not None:
+            message = "$key only applies to a synthetic transfer set."
+            raise ArgumentError(message, key="num_samples", value=num_samples)
+        else:
+            transfer, num_augmented = unwrap(transfer)
+            input_column = default_columns(transfer, input_column)
+            inputs = read_inputs(transfer, input_column, "transfer")
+            self._task = describe_task(inputs, classes)
+            self._shape = (len(inputs), len(classes))
+            inputs = transfer if isinstance(transfer, Inputs) else inputs
+            self._transfer = AugmentedSet(inputs, num_augmented)
+        inputs = self._transfer.samples
         config, *_ = parse_student(student, inputs, input_column, epochs=options.get("epochs"))
         self._model = config.model
         if isinstance(self._model, nn.Module) and not self._needs.one_output_per_class:
             message = f"$key must be built in for {method.name}, which has outputs for each reply."
             raise ArgumentError(message, key="student", hint="Use a model type such as 'mlp'.")
         options |= {"class_names": classes, "input_column": input_column}
-        transfer = AugmentedSet(inputs, num_augmented)
-        self._distill = partial(distill, transfer=transfer, student=student, **options)
+        self._distill = partial(distill, student=student, **options)
         # A short trial rejects invalid options before any client trains its teacher.
         sample = inputs[:TRIAL_SAMPLES]
         uniform = np.full((len(sample), len(classes)), 1 / len(classes))
@@ -194,7 +223,10 @@ class DistillationStrategy(Strategy):
         self.failures = {}
         self._check_quorum(len(nodes))
         config = ConfigRecord({**config, "server-round": server_round})
-        content = RecordDict({"config": config, "task": self._task})
+        if self._kind is not None and server_round == 1:
+            self.generator = self._fit_generator(self._kind, grid, config)
+            self._use(SyntheticSet(self.generator, self._shape[0], self._seed))
+        content = RecordDict({"config": config, "task": self._task, **self._recipe})
         if self.distilled is not None:
             content["arrays"] = ArrayRecord({"soft-labels": Array(self.distilled.soft_labels)})
         return [Message(content, node, "train") for node in nodes]
@@ -209,7 +241,7 @@ class DistillationStrategy(Strategy):
         arguments = _teacher_arguments(valid)
         if self._needs.follow_ups:
             arguments["follow_up"] = partial(self._follow_up, [reply.node_id for reply in valid])
-        self.distilled = self._distill(**arguments)
+        self.distilled = self._distill(transfer=self._transfer, **arguments)
         metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})
         return _weights(self.distilled._classifier.model.module), metrics
 
@@ -233,10 +265,44 @@ class DistillationStrategy(Strategy):
         """Log the size of the transfer set."""
         logger.info("\t└──> Transfer set: %d samples, %d classes", *self._shape)
 
+    def _plan_synthetic(self, source: GeneratorKind | Generator, size: int | None) -> list[str]:
+        """Use a fitted generator, or placeholders until there is one. Return the input columns."""
+        size = DEFAULT_NUM_SAMPLES if size is None else check_count("num_samples", size)
+        if isinstance(source, Generator):
+            synthetic = SyntheticSet(source, size, self._seed)
+        else:
+            synthetic = SyntheticSet.placeholder(source, size, self._seed)
+        describe_statistics(synthetic.generator.kind, self._classes)  # checks the class count
+        self._use(synthetic)
+        return synthetic.columns
+
+    def _use(self, synthetic: SyntheticSet) -> None:
+        """Make a synthetic transfer set the subject of all further requests."""
+        samples = synthetic.samples
+        if self._has_raw_inputs:
+            samples = read_inputs(synthetic.to_python(), synthetic.columns, "transfer")
+        self._transfer = AugmentedSet(samples, 0)
+        self._task = synthetic.describe_task(self._classes)
+        self._shape = (synthetic.num_samples, len(self._classes))
+        self._recipe = {RECORD: synthetic.to_record()}
+
+    def _fit_generator(self, kind: GeneratorKind, grid: Grid, config: ConfigRecord) -> Generator:
+        """Ask every node for its statistics, and fit a generator to the sum of the valid ones."""
+        task = describe_statistics(kind, self._classes)
+        content = RecordDict({"config": config, "task": task})
+        messages = [Message(content, node, MESSAGE_TYPE) for node in self._node_ids]
+        replies = grid.send_and_receive(messages, timeout=self._timeout)
+        valid = self._read(replies, self._node_ids, partial(read_statistics, task=task, kind=kind))
+        generator = fit_generator(kind, valid.values())
+        for warning in generator.warnings():
+            logger.warning("%s", warning)
+        return generator
+
     def _follow_up(self, nodes: Sequence[int], query: FollowUpQuery) -> list[AnyArray]:
         """Send a query to the nodes that made predictions, and return their answers in order."""
         assert self._grid is not None, "set by configure_train"
         content = follow_up_request(query, self._task)
+        content.update(self._recipe)
         messages = [Message(content, node, "query") for node in nodes]
         replies = self._grid.send_and_receive(messages, timeout=self._timeout)
         min_dim = self._needs.min_embedding_dim

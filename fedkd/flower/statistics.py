@@ -1,0 +1,141 @@
+"""The exchange of additive statistics, from which the strategy fits a generator."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+
+from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd.errors import ArgumentError, ReleaseError
+from fedkd.flower.replies import check_count, check_task, error_reply, read_array
+from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, Suppression, TableKind
+from fedkd.generators.suppression import UNMASKED
+from fedkd.methods.distillation.inputs import default_columns, read_declared, read_inputs
+from fedkd.methods.distillation.teachers import as_names
+
+MESSAGE_TYPE = "query.statistics"
+NORM_TOLERANCE = 2  # Suppression can move honest statistics slightly beyond their sensitivity.
+
+
+def reply_with_statistics(
+    message: Message,
+    kind: GeneratorKind,
+    inputs: Any,
+    labels: Any,
+    *,
+    class_names: Sequence[Any],
+    groups: Any = None,
+    suppression: Suppression = UNMASKED,
+    input_column: str = "text",
+) -> Message:
+    """Reply to a :class:`DistillationStrategy` with the statistics for a synthetic transfer set.
+
+    The server sees this client's class sizes and its histograms, class sums or word counts. Small
+    cells are suppressed, but there is neither noise nor secure aggregation.
+
+    Args:
+        message: The message that the ClientApp's ``query("statistics")`` handler received.
+        kind: What to release, such as a ``fedkd.generators.TableKind``. It must equal the server's,
+            so the server cannot ask for more detail than the client's own code states.
+        inputs: The private samples: a DataFrame, an array of shape (num_samples, num_columns) in
+            the schema's order, texts, or embeddings of shape (num_samples, dim).
+        labels: Their classes, as in ``class_names``, shape (num_samples,).
+        class_names: The server's classes, in the same order.
+        groups: The ID of each sample's person, shape (num_samples,), so that suppression counts
+            people instead of samples.
+        suppression: The smallest numbers of people that a released value may describe.
+        input_column: The text column of a DataFrame or Dataset.
+
+    Returns:
+        A reply with the integer arrays of ``kind.shapes`` and the number of samples. If an argument
+        is invalid, the exception is logged and an error reply is returned.
+
+    Example:
+        >>> from flwr.clientapp import ClientApp
+        >>> app = ClientApp()
+        >>> @app.query("statistics")
+        ... def statistics(message, context):
+        ...     return reply_with_statistics(message, kind, rows, labels, class_names=["no", "yes"])
+    """
+    try:
+        classes = as_names(class_names, "class_names")
+        task = describe_statistics(kind, classes)
+        check_task(message, task)
+        if not isinstance(suppression, Suppression):
+            raise ArgumentError(
+                "$key must be a `Suppression`, got $value.", key="suppression", value=suppression
+            )
+        samples = _read_private(inputs, kind, input_column)
+        people = [] if groups is None else list(map(str, groups))
+        arrays = kind.compute(samples, _encode_labels(labels, classes), suppression, people)
+    except Exception as error:
+        return error_reply(message, error)
+    record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
+    metrics = MetricRecord({"num-examples": len(samples)})
+    content = RecordDict({"arrays": record, "metrics": metrics, "task": task})
+    return Message(content, reply_to=message)
+
+
+def describe_statistics(kind: GeneratorKind, class_names: Sequence[str]) -> ConfigRecord:
+    """Return the class order and a hash of the kind, which the server and clients must share."""
+    if kind.num_classes != len(class_names):
+        message = f"$key has $value classes, but the generator has {kind.num_classes}."
+        raise ArgumentError(message, key="class_names", value=len(class_names))
+    digest = hashlib.sha256(json.dumps([kind.name, kind.to_dict()], sort_keys=True).encode())
+    return ConfigRecord({"class-names": list(class_names), "generator-kind": digest.hexdigest()})
+
+
+def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> dict[str, AnyArray]:
+    """Validate an untrusted reply, and return its arrays with the shapes of ``kind.shapes``.
+
+    Raises:
+        StructuredError: If the reply is an error, an array has another shape or is not of integers,
+            or the values are larger than the reported number of samples can explain.
+    """
+    check_task(reply, task)
+    metrics = reply.content.metric_records.get("metrics", MetricRecord())
+    size = check_count("num-examples", metrics.get("num-examples"))
+    arrays = {}
+    for name, shape in kind.shapes.items():
+        array = read_array(reply, name)
+        if array.shape != shape or array.dtype.kind != "i":
+            message = f"$key must be integers of shape {shape}, got $value."
+            raise ReleaseError(message, key=name, value=f"{array.dtype} {array.shape}")
+        arrays[name] = array.astype(np.float64)
+    norm = np.linalg.norm([np.linalg.norm(array) for array in arrays.values()])
+    if norm > NORM_TOLERANCE * SENSITIVITY * size:
+        message = "The statistics are too large for $key = $value."
+        raise ReleaseError(message, key="num-examples", value=size, code="extreme_statistics")
+    return arrays
+
+
+def fit_generator(kind: GeneratorKind, replies: Iterable[Mapping[str, AnyArray]]) -> Generator:
+    """Fit a generator to the sum of validated replies, whose order does not affect the result."""
+    ordered = sorted(replies, key=lambda arrays: [array.tobytes() for array in arrays.values()])
+    return kind.fit({name: np.sum([r[name] for r in ordered], axis=0) for name in kind.shapes})
+
+
+def _read_private(inputs: Any, kind: GeneratorKind, input_column: str) -> Any:
+    if not isinstance(kind, TableKind):
+        return read_inputs(inputs, default_columns(inputs, input_column), "inputs")
+    names = list(kind.schema.names)
+    if isinstance(inputs, np.ndarray):
+        inputs = pd.DataFrame(inputs, columns=names)
+    return read_declared(inputs, names, kind.schema, "inputs")
+
+
+def _encode_labels(labels: Any, classes: Sequence[str]) -> Int64Array:
+    """Return the class index of each label, shape (num_samples,)."""
+    distinct, inverse = np.unique(np.asarray(labels), return_inverse=True)
+    names = as_names(distinct, "labels")
+    unknown = [name for name in names if name not in classes]
+    if unknown:
+        message = "$key has classes that are not in `class_names`: $value."
+        raise ArgumentError(message, key="labels", value=unknown)
+    return np.array([classes.index(name) for name in names], np.int64)[inverse]
