@@ -50,7 +50,7 @@ class Size:
 
 
 SERIES = {
-    "clients": [Size(clients, 200, 1000, 5) for clients in (100, 316, 1000, 3162, 10_000)],
+    "clients": [Size(clients, 200, 1000, 5) for clients in (100, 316, 1000)],
     "samples": [
         Size(20, 200, samples, 20) for samples in (10_000, 31_623, 100_000, 316_228, 1_000_000)
     ],

@@ -86,7 +86,7 @@ def _scaling() -> str:
     """Tabulate each scaling series with its fitted power-law exponent."""
     result = _read("scale")
     parts = []
-    for name in ("clients", "samples", "classes"):
+    for name in filter(result.get, ("clients", "samples", "classes")):
         rows = [
             {
                 "clients": f"{run['clients']:,}",
@@ -105,6 +105,16 @@ def _scaling() -> str:
 
 
 _TIMES = ("case", "solver", "milliseconds", "ratio")
+_JOB_COLUMNS = (
+    "case",
+    "seconds",
+    "floor",
+    "floor_seconds",
+    "ratio",
+    "target",
+    "accuracy",
+    "floor_accuracy",
+)
 _ERRORS = ("gradient_error", "gradient_error_p99", "value_error")
 PARTS: dict[str, Callable[[], str]] = {
     "machine": _machine,
@@ -115,7 +125,5 @@ PARTS: dict[str, Callable[[], str]] = {
     "means": lambda: table(_means(), (*_TIMES, "GB_per_s", "resident_MB", "target")),
     "bow": lambda: table(_rows("bow"), tuple(_rows("bow")[0])),
     "scale": _scaling,
-    "startup": lambda: table(
-        _rows("startup"), ("command", "seconds", "normalized_seconds", "target")
-    ),
+    "job": lambda: table(_rows("job"), _JOB_COLUMNS),
 }

@@ -2,8 +2,6 @@
 
 import pytest
 
-from tests.tiny_bert import write_tiny_bert
-
 
 @pytest.fixture(autouse=True)
 def default_cache(
@@ -17,4 +15,6 @@ def default_cache(
 @pytest.fixture(scope="session")
 def tiny_bert(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return the directory of a randomly initialized BERT."""
+    from tests.tiny_bert import write_tiny_bert  # imports Transformers
+
     return write_tiny_bert(tmp_path_factory.mktemp("tiny-bert"), ["a lovely box", "zagq zbhq"])
