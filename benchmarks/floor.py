@@ -71,7 +71,8 @@ class BagOfWords:
 def encode_table(numbers: Array, categories: Array, num_public: int) -> Array:
     """Standardize numbers and one-hot encode categories, with statistics of the public rows."""
     public = numbers[:num_public]
-    scaled = np.arcsinh((numbers - public.mean(axis=0)) / public.std(axis=0))
+    z = (numbers - np.nanmean(public, axis=0)) / np.nanstd(public, axis=0)
+    scaled = np.arcsinh(np.nan_to_num(z))  # imputes the mean
     one_hot = (column[:, None] == np.unique(column[:num_public]) for column in categories.T)
     return np.hstack([scaled, *one_hot], dtype=np.float32)
 
