@@ -48,7 +48,7 @@ nav:
       - Non-IID clients: non-iid.md
       - Comparing with FedAvg: fedavg.md
       - Different label sets: label-sets.md
-      - Improving the transfer set: transfer-set.md
+      - The transfer set: transfer-set.md
       - Hyperparameter sweeps: sweep.md
       - Running on a Ray cluster: cluster.md
       - Caching and distilling again: cache.md

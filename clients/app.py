@@ -30,6 +30,7 @@ from fedkd.federation.protocol.messages import (
     refusal_content,
 )
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.federation.requests import REQUESTS, request_kind
 from fedkd.models.training.checkpoints import checkpointing
 
@@ -40,6 +41,7 @@ from .classification.student import read_student_metrics, store_student_chunk
 from .client import Client, load_client
 from .faults import ClientCrashError, inject_fault, sample_fault
 from .gate import open_gate
+from .public_sets import accept_generator
 from .refusals import check_refusals, refusal_message
 from .secure_aggregation import SecureAggregationClient
 from .statistics import release_statistic
@@ -114,6 +116,8 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     activity = ACTIVITY.busy() if message_type.startswith("train.") else nullcontext()
     with activity, open_gate(client, fields) as gate:
         gate.authorize(kind, fields)
+        if GENERATOR_FIELD in fields:
+            accept_generator(client.folder, client.config, fields)
         content = gate.release_reply(kind, _handle(handler, client, fields), fields)
     return content if fault is None else inject_fault(client, fault, content)
 

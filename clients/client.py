@@ -229,8 +229,12 @@ class Client:
 
     def describe(self) -> dict[str, Scalar]:
         """Return the client's metadata for the server. An unknown sample count is sent as 0."""
-        mechanism = get_mechanism(self.policy)
+        policy = self.policy
+        mechanism = get_mechanism(policy)
+        sampling = self.config.sampling
+        declines = sampling is not None and sampling.statistic != policy.generator_statistic
         return {
+            **({"sends_statistics": 0} if declines else {}),
             **(mechanism.parameters if mechanism.protection == "noisy-sums" else {}),
             "client": self.config.name,
             "num_samples": self.num_teacher_samples or 0,

@@ -1,4 +1,4 @@
-"""Read the public datasets of an approved run, and store per-sample values from the server."""
+"""Read or regenerate the public datasets of an approved run, and store values from the server."""
 
 from __future__ import annotations
 
@@ -8,32 +8,87 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import GenericArray
-from fedkd._utils.files import write_array
+from fedkd._utils.files import atomic_open, write_array
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, load_dataset
-from fedkd.errors import ReleaseError
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.protocol.client_config import ClientConfig
+from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import RowRange
+from fedkd.federation.protocol.sampling import GENERATOR_FIELD, Template, decode_generator
+from fedkd.federation.run_directory import GENERATOR_FILE, TEMPLATE_FILE
+from fedkd.generators import load_generator
 
 PUBLIC_SETS = ("transfer", "test")
 
 
 def public_inputs(folder: Path, config: ClientConfig, name: str) -> Inputs:
     """Return the public "transfer" or "test" inputs."""
-    return _load(*_cache_key(folder, config, name))[0]
+    return _public_set(folder, config, name)[0]
 
 
 def public_fingerprint(folder: Path, config: ClientConfig, name: str) -> str:
     """Return the fingerprint of a public set."""
-    return _load(*_cache_key(folder, config, name))[1]
+    return _public_set(folder, config, name)[1]
 
 
-def _cache_key(folder: Path, config: ClientConfig, name: str) -> tuple[Path, int]:
-    """Return the path and modification time of a public set."""
+def read_template(folder: Path, config: ClientConfig) -> Template:
+    """Return the input type and schema of a sampled transfer set."""
+    return Template.read((folder / config.public_dir).resolve())
+
+
+def accept_generator(folder: Path, config: ClientConfig, fields: Fields) -> None:
+    """Validate and store the generator that a request carries. Each run accepts only one.
+
+    A second one would get answers to more queries than the operator approved.
+
+    Raises:
+        PolicyError: If the run has no synthetic transfer set, or already has another generator.
+        ReleaseError: If the generator is invalid, too large or for other inputs or classes.
+    """
+    sampling = config.sampling
+    if sampling is None or not sampling.statistic:
+        raise PolicyError("The approved job has no synthetic transfer set.", key=GENERATOR_FIELD)
+    data = decode_generator(fields)
+    file = folder / GENERATOR_FILE
+    if not file.is_file():
+        template = read_template(folder, config)
+        template.check(load_generator(data), sampling.statistic, len(config.class_names))
+        with atomic_open(file) as stream:
+            stream.write(data)
+    if file.read_bytes() != data:
+        message = "This client accepts one generator per job and seed."
+        raise PolicyError(message, code="second_generator", hint="Submit a new job.")
+
+
+def _public_set(folder: Path, config: ClientConfig, name: str) -> tuple[Inputs, str]:
+    """Return a public set and its fingerprint."""
     if name not in PUBLIC_SETS:
         raise ReleaseError("$key must be 'transfer' or 'test', not $value.", key="set", value=name)
-    path = (folder / config.public_dir).resolve() / f"{name}.jsonl"
+    sampling = config.sampling
+    if name == "test" or sampling is None:
+        return _load(*_cache_key(folder, config, f"{name}.jsonl"))
+    file = folder / GENERATOR_FILE
+    if sampling.statistic and not file.is_file():
+        raise ReleaseError("This client has not received the generator yet.", key=GENERATOR_FIELD)
+    data = file.read_bytes() if sampling.statistic else None
+    template = _cache_key(folder, config, TEMPLATE_FILE)
+    return _regenerate(template, data, len(config.class_names), sampling.num_samples, config.seed)
+
+
+def _cache_key(folder: Path, config: ClientConfig, file_name: str) -> tuple[Path, int]:
+    """Return the path and modification time of a public file."""
+    path = (folder / config.public_dir).resolve() / file_name
     return path, path.stat().st_mtime_ns
+
+
+@lru_cache(maxsize=4)  # All simulated clients of a seed draw the same samples.
+def _regenerate(
+    template_key: tuple[Path, int], data: bytes | None, num_classes: int, size: int, seed: int
+) -> tuple[Inputs, str]:
+    template = Template.read(template_key[0].parent)
+    generator = template.uniform_generator(num_classes) if data is None else load_generator(data)
+    return template.draw(generator, size, seed)
 
 
 def store_array_chunk(

@@ -14,13 +14,14 @@ from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.release import PrivacyCost, Release
+from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query, Statistic
 from fedkd.generators import Suppression
 
 from .client import Client
 from .declarations import check_layout
 from .gate import get_gate
+from .public_sets import read_template
 from .secure_aggregation import SecureAggregationClient
 
 QUERIES_DIR = "queries"
@@ -46,9 +47,17 @@ class StatisticRequest:
             raise PolicyError(message, key="statistic", value=name[:100])
         check_statistics(policy, deployed=client.config.deployed)
         parameters = {key: fields[key] for key in statistic.parameter_names if key in fields}
-        query = Query(len(client.config.class_names), client.public_inputs("transfer"), parameters)
+        public_id = str(fields["transfer_id"])
+        num_classes = len(client.config.class_names)
+        sampling = client.config.sampling
+        if sampling and sampling.statistic:  # Statistics come before the transfer set.
+            template = read_template(client.folder, client.config)
+            check_field("transfer_id", public_id, template.id)
+            query = template.query(num_classes, parameters)
+        else:
+            query = Query(num_classes, client.check_public_set("transfer", public_id), parameters)
         # A statistic does not depend on the round, so naming another must not draw new noise.
-        return cls(client.at_round(0), statistic, query, str(fields["transfer_id"]))
+        return cls(client.at_round(0), statistic, query, public_id)
 
     @property
     def header(self) -> Release:
@@ -70,15 +79,15 @@ class StatisticRequest:
         """
         client = self.client
         mechanism = get_mechanism(self.client.policy)
-        client.check_public_set("transfer", self.public_id)
         declared = self.statistic.declare(self.query)
         if client.config.deployed:
             self._pin_query()
+        sampling = client.config.sampling
         columns = client.load_private_data("private")
         data = PrivateData(
             inputs=columns["inputs"],
             labels=np.asarray(columns["label"], np.int64),
-            teacher=client.config.teacher,
+            teacher=(sampling and sampling.encoder) or client.config.teacher,
             cache_dir=client.cache_dir,
             public_cache_dir=client.public_cache_dir,
             groups=columns.get("group", ()),

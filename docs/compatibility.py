@@ -39,6 +39,7 @@ FEATURES: Mapping[str, Changes] = {
     "Pretraining": {"server.pretrain_teachers": True},
     "No test set": {"data.test_size": 0},
     "Client evaluation": {"clients.evaluate_student": True},
+    "Synthetic rows": {"data.input_type": "table", "data.transfer.from": "synthetic"},
     "Deployment": {"run.backend": "remote"},
 }
 VARIANTS: Mapping[str, Changes] = {
@@ -86,7 +87,7 @@ def _cell(row: Changes, column: Changes) -> str:
         return ""
     values: dict[str, Any] = {
         "name": "example",
-        "data": {"source": "generated:moods"},
+        "data": {"source": "generated:moods", "transfer": {"max_samples": 1000}},
         "clients": {"count": 10},
         "method": [{"name": "knot"}],
     }

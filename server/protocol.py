@@ -58,6 +58,8 @@ def discover_clients(
         if fields.get("pretrains") == 0:
             text = f"{name} did not pretrain on the server's labeled data."
             dispatcher.folder.warn(Notice(text, code="pretraining_skipped", clients=[name]))
+        if fields.get("sends_statistics") == 0:
+            dispatcher.without_statistics.add(name)
         dispatcher.nodes[name] = nodes[request.client]
         dispatcher.folder.log("wire", {"alias": request.client, "client": name})
 

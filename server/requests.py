@@ -111,6 +111,7 @@ class RequestDispatcher:
         noise_multipliers: The DP noise that each client requires of a masked sum.
         registry: Public keys for verifying replies in a deployment, or None in a simulation.
         out_of_budget: Clients that have exhausted their privacy budget.
+        without_statistics: Clients that decline the statistics of a synthetic transfer set.
     """
 
     grid: Grid
@@ -122,6 +123,7 @@ class RequestDispatcher:
     noise_multipliers: dict[str, float] = field(default_factory=dict, init=False)
     registry: ClientRegistry | None = field(init=False)
     out_of_budget: set[str] = field(default_factory=set)
+    without_statistics: set[str] = field(default_factory=set, init=False)
 
     def __post_init__(self) -> None:
         self.registry = read_client_registry(self.folder)

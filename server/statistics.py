@@ -96,7 +96,8 @@ def collect(
         stddevs[request.client] = stddev
 
     clients = context.dispatcher.send(requests, accept, statistic.name)
-    require_quorum(statistic.name, len(clients), context.quorum)
+    num_excused = len(context.dispatcher.without_statistics - set(sizes))
+    require_quorum(statistic.name, len(clients), max(1, context.quorum - num_excused))
     if not downweight_noisy:
         received = {client: stddevs[client] for client in clients}
         clients = _drop_noisy_clients(context, statistic.name, received, signals)

@@ -30,12 +30,14 @@ class PublicSet:
         inputs: All texts of the dataset.
         chunk_size: Maximum number of samples per chunk.
         query_range: Index range queried in this round, or None for the whole dataset.
+        sampled_id: Identifies a sampled set, whose last bits differ between machines.
     """
 
     name: str
     inputs: Sequence[Any]
     chunk_size: int
     query_range: RowRange | None = None
+    sampled_id: str = ""
 
     def __len__(self) -> int:
         first, last = self.row_range
@@ -53,8 +55,8 @@ class PublicSet:
 
     @cached_property
     def id(self) -> str:
-        """Hash that identifies the public dataset by its texts and their order."""
-        return fingerprint(self.inputs)
+        """Hash that identifies the public dataset by its generator, or its samples in order."""
+        return self.sampled_id or fingerprint(self.inputs)
 
     @cached_property
     def chunks(self) -> tuple[RowRange, ...]:

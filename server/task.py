@@ -11,6 +11,7 @@ from flwr.serverapp import Grid
 from fedkd.app.report.results import SeedResult
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.types.storage import fingerprint
+from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import RunDirectory
 
@@ -42,7 +43,13 @@ class RunContext:
         self.quorum = scenario.clients.quorum or scenario.clients.count
         # A single round always uses every client and the whole transfer set.
         self.rounds = rounds if rounds and rounds.count > 1 else RoundsConfig(count=1)
-        self.transfer = PublicSet("transfer", folder.public_inputs("transfer"), run.chunk_size)
+        if scenario.sampling:  # The task replaces it once there is a generator.
+            template = Template.read(folder.public)
+            self.transfer = PublicSet(
+                "transfer", template.inputs, run.chunk_size, None, template.id
+            )
+        else:
+            self.transfer = PublicSet("transfer", folder.public_inputs("transfer"), run.chunk_size)
         test = (
             folder.public_inputs("test") if scenario.data.has_test_set else self.transfer.inputs[:0]
         )

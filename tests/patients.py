@@ -5,6 +5,16 @@ from __future__ import annotations
 import numpy as np
 import pandas as pd
 
+PATIENT_SCHEMA = {
+    "fields": [
+        {"name": "age", "type": "integer", "constraints": {"minimum": 18, "maximum": 99}},
+        {"name": "glucose", "type": "number", "constraints": {"minimum": 30, "maximum": 170}},
+        {"name": "smoker", "type": "boolean"},
+        {"name": "ward", "constraints": {"enum": ["north", "south", "east", "west"]}},
+        {"name": "outcome", "constraints": {"enum": ["ill", "well"]}},
+    ]
+}
+
 
 def patients(size: int, seed: int = 0) -> pd.DataFrame:
     """Return four predictors of an outcome, of which about 93% can be predicted."""

@@ -18,7 +18,6 @@ from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
 from fedkd.data.label_sets import LabelSet
-from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE, read_allowed_queries
@@ -48,6 +47,7 @@ from fedkd.models.training.subclass_distillation import subclass_training_loss
 
 from ..adversary import poison_follow_up, poison_odds, poison_probabilities
 from ..client import RELEASES_DIR, Client
+from ..public_sets import public_fingerprint
 from .codistillation import (
     PERSONALIZED_LINK,
     check_consensus_request,
@@ -212,7 +212,8 @@ class ClassifierClient:
         The prior is always estimated as the mean prediction on the transfer set.
         """
         inputs = self.client.public_inputs("transfer")
-        probs = self._probabilities(f"transfer-{fingerprint(inputs)[:16]}", inputs)
+        public_id = public_fingerprint(self.client.folder, self.client.config, "transfer")
+        probs = self._probabilities(f"transfer-{public_id[:16]}", inputs)
         smoothed = smooth_probs(probs[prediction_mask(probs)])
         return prior_correction_factors(smoothed.mean(axis=0), strength, len(smoothed))
 

@@ -14,7 +14,7 @@ from fedkd._utils.arrays import AnyArray
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
+from fedkd.federation.privacy.config import get_mechanism, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.fixed_point import (
     MIN_SIZE_WEIGHT,
     quantize,
@@ -49,8 +49,10 @@ def release_masked(client: Client, fields: Fields) -> Release:
         raise ReleaseError(message, key="session")
     if "statistic" in fields:
         return session.mask(*contribute_statistic(session, fields))
-    if uses_prototypes(client.policy):
-        raise PolicyError("This client releases class sums and no predictions.", key="request")
+    policy = client.policy
+    has_no_teacher = policy.generator_statistic and "train" not in policy.effective_requests
+    if has_no_teacher or sends_only_statistics(policy):
+        raise PolicyError("This client releases statistics and no predictions.", key="request")
     chunk, values = _weighted_predictions(session, fields)
     return session.mask(replace(chunk, kind=MaskedPredictions.kind), values)
 
@@ -64,8 +66,14 @@ def _weighted_predictions(
     set_name = str(fields["set"])
     public_id = str(fields["transfer_id"])
     scheme, strength, fraction = _parse_settings(client, session.terms.settings, set_name)
-    if session.stored("overlap", lambda: _public_sets_overlap(client)):
+    # Sampled rows can equal test rows by chance. Refusing one of the two sums is enough.
+    must_differ = set_name == "test" or not client.config.sampling
+    if must_differ and session.stored("overlap", lambda: _public_sets_overlap(client)):
         raise ReleaseError("The transfer and test sets must not overlap.", key="session")
+    if client.config.sampling:  # The session's name is too short to rule out two generators.
+        own = public_fingerprint(client.folder, client.config, "transfer")
+        if session.terms.settings.get("transfer_id") != own:
+            raise ReleaseError("This client has another $key than its peers.", key="generator")
     total = session.terms.settings["total_samples"] if scheme == "size" else None
     session.pin(f"weights-{set_name}", [scheme, strength, total], per_job=True)
     teacher.train()

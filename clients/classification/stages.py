@@ -19,6 +19,7 @@ from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import MODELS, parse_teacher
 
 from ..client import Client
+from ..public_sets import public_fingerprint
 from .pretrained import few_shot_examples, get_pretrained_teacher
 
 # Settings that never change a teacher's raw outputs, and those that only apply after training.
@@ -40,8 +41,11 @@ def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) 
     files = [client.folder / "private.jsonl", client.public_folder / LABELED_FILE]
     if client.config.pretrain_teacher:
         files.append(client.folder / "test.jsonl")
-    files += sorted(client.public_folder.glob("transfer.*"))
     key = [_settings(client, *_AFTER_TRAINING), files]
+    if client.config.sampling:
+        key.append(public_fingerprint(client.folder, client.config, "transfer"))
+    else:
+        files += sorted(client.public_folder.glob("transfer.*"))
     return client.cache.run("teachers", [key, inputs], client.round_dir, ["teacher"], fit)
 
 

@@ -21,17 +21,27 @@ def _check_edges(edges: tuple[float, ...]) -> tuple[float, ...]:
 
 
 BinEdges = Annotated[tuple[FiniteFloat, ...], AfterValidator(_check_edges)]
+SAMPLED_ORIGINS = ("synthetic", "schema")
+DEFAULT_NUM_SAMPLED = 8000
 
 
 class TransferConfig(BaseConfig):
-    """The public, unlabeled transfer set on which teachers are queried."""
+    """The unlabeled transfer set on which teachers are queried: public or synthetic samples."""
 
-    from_: str = Field("train", alias="from", description="Dataset split to distill on.")
+    from_: str = Field(
+        "train",
+        alias="from",
+        description="Dataset split to treat as public, or 'synthetic' to sample from the clients' "
+        "summed statistics, or 'schema' to sample rows from the schema alone. Without `source` "
+        "and `max_samples`, the default is 'synthetic' if the inputs allow it.",
+    )
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."
     )
     max_samples: PositiveInt | None = Field(
-        None, description="Maximum number of public samples to distill on. Unlimited by default."
+        None,
+        description="Maximum number of samples to distill on. By default, all public samples or "
+        "8,000 synthetic ones.",
     )
     num_augmented: Annotated[int, Field(ge=0, strict=True)] | None = Field(
         None,
@@ -39,6 +49,19 @@ class TransferConfig(BaseConfig):
         "sample, up to 8,000, in one-shot runs with at most 100 bow, mlp or sklearn teachers "
         "and no DP or quotas.",
     )
+    use_as_teacher: bool = Field(
+        False, description="Add the classifier of a synthetic set's generator to the teachers."
+    )
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether every party draws the samples from a generator, so that none is real."""
+        return self.from_ in SAMPLED_ORIGINS
+
+    @property
+    def num_sampled(self) -> int:
+        """Number of samples to draw from a generator."""
+        return self.max_samples or DEFAULT_NUM_SAMPLED
 
     @model_validator(mode="before")
     @classmethod
@@ -110,7 +133,8 @@ class DataConfig(ReaderConfig):
     source: str | tuple[str, ...] | dict[str, str] = Field(
         description="Dataset to load: a built-in name such as 'generated:moods', a file or "
         "directory, 'hub:owner/name[:configuration][@revision]', a list of these, or a table of "
-        "files by split. `fedkd datasets` lists the datasets that are downloaded by name."
+        "files by split. `fedkd datasets` lists the datasets that are downloaded by name. "
+        "A deployment with a synthetic transfer set needs none."
     )
     domain_column: str | None = Field(
         None,
@@ -135,7 +159,21 @@ class DataConfig(ReaderConfig):
     @property
     def has_test_set(self) -> bool:
         """Whether students are evaluated on true labels rather than against the teachers."""
-        return self.labeled and self.test_size > 0
+        return self.labeled and self.test_size > 0 and self.has_source
+
+    @property
+    def has_source(self) -> bool:
+        """Whether there is a dataset. Without one, only deployed clients have samples."""
+        return self.source != ()
+
+    @model_validator(mode="before")
+    @classmethod
+    def _allow_missing_source(cls, table: Any) -> Any:
+        if not isinstance(table, Mapping):
+            return table
+        transfer = table.get("transfer")
+        is_sampled = isinstance(transfer, Mapping) and transfer.get("from") in SAMPLED_ORIGINS
+        return {"source": (), **table} if is_sampled or table.get("schema") else table
 
     @property
     def discloses_samples(self) -> bool:

@@ -78,7 +78,8 @@ def load_corpus(
     """
     domain = None if data.domain_column == "source" else data.domain_column
     columns = ColumnNames.of(data, domain=domain, bins=labels_config.bins)
-    transfer_split = "train" if data.transfer.source else data.transfer.from_
+    is_split = not (data.transfer.source or data.transfer.is_sampled)
+    transfer_split = data.transfer.from_ if is_split else "train"
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
     sources = [
         read_source(resolved, lenient_columns(columns), split_names, seed)
@@ -343,5 +344,5 @@ def _check_no_split_is_empty(
             hint="Use a larger dataset, or check `data.text_column` and `data.label_column`.",
         )
     split = data.transfer.from_
-    if data.transfer.source is None and split not in splits:
+    if data.transfer.source is None and not data.transfer.is_sampled and split not in splits:
         raise unknown_name_error("split", "data.transfer.from", split, all_splits)

@@ -39,6 +39,7 @@ class PublicSets:
     test: Samples
     warnings: tuple[str, ...]
     num_augmented: int = 0
+    is_sampled: bool = False
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,9 @@ class Federation:
         num_augmented: Number of augmented samples at the end of ``transfer``.
         text_loss: How much text each model loses, unless it is enough for a warning.
         sites: All labeled samples by domain or source, before any split, for the coverage check.
+        is_sampled: Whether the transfer set will be drawn from a generator during the run.
+            ``transfer`` then has as many placeholders, for checks and forecasts only.
+        drafted_schema: Ranges and categories for that generator, if the data declares too few.
     """
 
     class_names: tuple[str, ...]
@@ -77,6 +81,8 @@ class Federation:
     num_augmented: int = 0
     text_loss: tuple[str, ...] = ()
     sites: Mapping[str, Samples] = field(default_factory=dict, compare=False)
+    is_sampled: bool = False
+    drafted_schema: DataSchema | None = None
 
     def with_coverage(self, notes: Sequence[Notice]) -> Federation:
         """Add the results of :func:`fedkd.models.coverage.check_coverage`."""

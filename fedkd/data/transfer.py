@@ -38,13 +38,16 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
 
     They are taken in hash order, so the order of samples and sources does not matter, and are
     removed from the private data. Test samples are never selected, and neither are private ones if
-    ``data.transfer.source`` is set. With groups, the transfer set takes whole ones.
+    ``data.transfer.source`` is set. With groups, the transfer set takes whole ones. If it is to be
+    sampled from a generator, it takes none.
 
     Raises:
         DataError: If the transfer set or the private data would be empty.
     """
     train = corpus.splits["train"]
     config = data.transfer
+    if config.is_sampled:
+        return TransferSplit(train.select([]), train, ())
     if config.source is not None:
         candidates, load_warnings = load_unlabeled(config.source, data, InputSpec.of(train.inputs))
         origin = repr(config.source)
@@ -84,6 +87,10 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     if not len(private):
         message = f"The transfer set takes all {len(train)} training samples. Limit it with $key."
         hint = f"Try {len(pool) // 4}." if len(pool) >= 4 else "Add more training samples."
+        hint += (
+            " To keep them all private, provide public samples in `data.transfer.source`. Images, "
+            "and texts under DP, need those unless all models share a frozen backbone or encoder."
+        )
         raise DataError(
             message, key="data.transfer.max_samples", value=config.max_samples, hint=hint
         )

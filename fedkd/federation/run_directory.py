@@ -31,6 +31,9 @@ logger = logging.getLogger(__name__)
 
 _DONE = "DONE"
 ROUNDS_DIR = "rounds"
+TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
+RANGES_FILE = "ranges.json"  # a schema for the generator, if a simulation had to draft one
+GENERATOR_FILE = "generator.bin"
 
 
 def run_name(folder: Path) -> str:
@@ -131,6 +134,15 @@ class RunDirectory:
     def public(self) -> Path:
         """Directory of the transfer and test texts, which all clients may read."""
         return self.root / "public"
+
+    @property
+    def generator(self) -> Path:
+        """The generator of a synthetic transfer set, for ``fedkd.generators.load_generator``."""
+        return self.public / GENERATOR_FILE
+
+    def statistic(self, name: str) -> Path:
+        """Return the file with a statistic's sum over clients, and its noise as ``_stddev``."""
+        return self.root / "statistics" / f"{name}.npz"
 
     @property
     def test_labels(self) -> Path:

@@ -25,7 +25,7 @@ class MethodSpec(ExtensibleConfig):
 
 _BASELINE_NAMES = re.compile(
     "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble|server-model"
-    "|local-only|fedavg|fedprox"
+    "|generator-classifier|local-only|fedavg|fedprox"
 )
 
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
+from fedkd.data.types.embedded import Embedded
 from fedkd.models.base import DenseNetwork
 from fedkd.models.inputs import VectorInputs
 
@@ -68,7 +69,9 @@ class FeatureClassifier(ABC):
         """Return the frozen features of the samples, shape (num_samples, dim)."""
 
     def featurize(self, samples: Any, /) -> VectorInputs:
-        """Compute the frozen features once, for all epochs."""
+        """Compute the frozen features once, for all epochs. Synthetic ones are used as they are."""
+        if isinstance(samples, Embedded):
+            return VectorInputs(samples.vectors)
         return VectorInputs(self.embed(samples))
 
     def logits(self, inputs: VectorInputs, indices: Int64Array) -> Tensor:

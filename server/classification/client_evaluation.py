@@ -11,7 +11,7 @@ from pathlib import Path
 from flwr.app import RecordDict
 
 from fedkd.errors import Notice, QuorumError
-from fedkd.federation.protocol.fields import Scalar
+from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import Metrics, parse_metrics
 from fedkd.federation.protocol.release import check_field
 from fedkd.models.safe_load import architecture_hash
@@ -51,6 +51,7 @@ def evaluate_on_clients(
     label_id: str,
     *,
     report_metrics: bool,
+    generator: Fields | None = None,
 ) -> ClientEvaluation:
     """Send a saved student to the clients and, if ``report_metrics``, collect their metrics.
 
@@ -62,6 +63,8 @@ def evaluate_on_clients(
         clients: Names of the clients to ask.
         label_id: Fingerprint of the class names.
         report_metrics: Whether to ask for the metrics, which otherwise stay on the clients.
+        generator: Request fields with a generator that some clients may still lack. They build
+            the student's preprocessing from its samples.
     """
     if not dispatcher.nodes:  # a resumed run may not have contacted any client yet
         try:
@@ -70,7 +73,7 @@ def evaluate_on_clients(
             message = f"No client is available to evaluate the student. {error}"
             dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
     connected = [client for client in clients if client in dispatcher.nodes]
-    received = _send_student(dispatcher, student, connected)
+    received = _send_student(dispatcher, student, connected, generator or {})
     requests = [Request(client, "evaluate.student", f"student/{client}") for client in received]
     reported = collect_replies(
         dispatcher, requests if report_metrics else [], parse_local_metrics, "student metrics"
@@ -96,7 +99,7 @@ def iter_student_chunks(student: Path, size: int) -> Iterator[dict[str, Scalar]]
 
 
 def _send_student(
-    dispatcher: RequestDispatcher, student: Path, clients: Sequence[str]
+    dispatcher: RequestDispatcher, student: Path, clients: Sequence[str], first_fields: Fields
 ) -> list[str]:
     """Send the student's weights in chunks; return the clients that received all of them."""
     active = list(clients)
@@ -108,6 +111,8 @@ def _send_student(
 
     for fields in iter_student_chunks(student, step):
         start = fields["start"]
+        if not start:
+            fields.update(first_fields)
         requests = [
             Request(client, "query.send_student", f"send-student/{client}/{start}", fields)
             for client in active

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import log
 from typing import Self
 
@@ -55,6 +55,8 @@ class ProtocolSettings:
         absent: Clients that were not sampled for this round.
         trained: Clients whose teachers were trained in an earlier round.
         consensus: The previous round's consensus, which teachers train on before they predict.
+        generator: Request fields with the generator of a synthetic transfer set.
+        shares_test_set: Whether the clients have the test set.
     """
 
     clients: tuple[str, ...]
@@ -67,6 +69,8 @@ class ProtocolSettings:
     absent: frozenset[str] = frozenset()
     trained: frozenset[str] = frozenset()
     consensus: Consensus | None = None
+    generator: dict[str, Scalar] = field(default_factory=dict)
+    shares_test_set: bool = True
 
     def stores(self, folder: RunDirectory) -> tuple[PredictionStore, PredictionStore]:
         """Open a round's prediction stores for the transfer set and the test set."""
@@ -126,7 +130,7 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
     if settings.num_bias_inputs is not None:
         clients = _collect_bias(dispatcher, transfer, clients, settings.num_bias_inputs)
         require_quorum("bias", len(clients), settings.quorum)
-    if settings.evaluate:
+    if settings.evaluate and settings.shares_test_set:
         _collect(dispatcher, test, clients, 0)  # last, as it may exhaust a query limit
     sizes = {client: sizes[client] for client in clients}
     for client in sizes:
@@ -151,7 +155,7 @@ def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> 
     )
     present = [client for client in sizes if client not in settings.absent]
     clients = [client for client in present if client not in settings.trained]
-    requests = [Request(client, "train.teacher", f"train/{client}") for client in clients]
+    requests = [Request(c, "train.teacher", f"train/{c}", settings.generator) for c in clients]
     clients = dispatcher.send(requests, accept_metrics, "training teachers")
     if settings.consensus is not None:
         clients = sorted([*clients, *(client for client in present if client in settings.trained)])

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import numpy as np
 import scipy
 import torch
 
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_array, write_arrays
 from fedkd.app.tasks.classification.prototypes import expected_snr
 from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyConfig
@@ -17,6 +20,7 @@ from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.releases.class_sums import NUM_REFERENCES, ClassSums, projection_parameters
 from fedkd.federation.releases.statistic import Query
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators.prototypes import fit_head, fit_projection, projection_dim
 from fedkd.models.head import output_layer
 from fedkd.models.training.trainer import predict_proba
@@ -28,19 +32,18 @@ from .distill import StudentTrainer
 from .protocol import ClientReplies, ProtocolSettings
 from .secure_aggregation import eligible_members, store_aggregate
 
-STATISTICS_DIR = "statistics"
 HEAD_FILE = f"{AGGREGATE_NAME}/head.npy"  # weights, with the biases in the last column
 
 
 def save_statistics(context: RunContext) -> None:
-    """Collect the statistics other than class sums, and save each in ``statistics/NAME.npz``.
+    """Collect the statistics that no model needs, and save each in ``statistics/NAME.npz``.
 
     A file has the statistic's arrays, and the standard deviation of their noise as ``_stddev``.
     """
     privacy = context.scenario.privacy or PrivacyConfig()
     folder = context.folder
     statistics = {
-        folder.root / STATISTICS_DIR / f"{name}.npz": statistic
+        folder.statistic(name): statistic
         for name, statistic in privacy.released_statistics.items()
         if name != CLASS_SUMS
     }
@@ -78,14 +81,36 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     members = eligible_members(dispatcher.folder, sizes) if secure else sizes
     total = collect(context, ClassSums(), query, members, secure=secure, downweight_noisy=True)
     weight, bias = fit_head(total.arrays["sums"], total.stddev, public, projection)
-    transfer, test = settings.stores(dispatcher.folder)
-    stores = [transfer, test] if settings.evaluate else [transfer]
-    for store in stores:
-        features = public if store is transfer else embed(store.public.inputs)
-        probs = scipy.special.softmax(features @ weight.T + bias, axis=1)
-        store_aggregate(store, probs.astype(np.float32))
-    write_array(transfer.folder / HEAD_FILE, np.column_stack([weight, bias]).astype(np.float32))
-    sizes = {AGGREGATE_NAME: sum(sizes[client] for client in total.clients)}
+
+    def predict(samples: Sequence[Any]) -> Float64Array:
+        features = public if samples is inputs else embed(samples)
+        return np.asarray(scipy.special.softmax(features @ weight.T + bias, axis=1))
+
+    num_samples = sum(sizes[client] for client in total.clients)
+    replies = store_classifier(dispatcher.folder, settings, predict, num_samples)
+    head = np.column_stack([weight, bias]).astype(np.float32)
+    write_array(replies.transfer.folder / HEAD_FILE, head)
+    return replies
+
+
+def store_classifier(
+    folder: RunDirectory,
+    settings: ProtocolSettings,
+    predict: Callable[[Sequence[Any]], Float64Array],
+    num_samples: int,
+) -> ClientReplies:
+    """Store the predictions of a classifier from statistics as those of the only teacher.
+
+    Args:
+        folder: The run directory.
+        settings: The public sets to predict.
+        predict: Returns class probabilities, shape (num_samples, num_classes).
+        num_samples: Total training set size of the clients that sent statistics.
+    """
+    transfer, test = settings.stores(folder)
+    for store in [transfer, test] if settings.evaluate else [transfer]:
+        store_aggregate(store, predict(store.public.inputs).astype(np.float32))
+    sizes = {AGGREGATE_NAME: num_samples}
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
 
 

@@ -14,8 +14,10 @@ from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.data.bins import Bins
+from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
-from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.data.types.spec import InputSpec
+from fedkd.federation.privacy.config import sends_only_statistics, uses_prototypes
 from fedkd.federation.privacy.secure_aggregation.plan import (
     adapt_to_secure_aggregation,
 )
@@ -26,6 +28,7 @@ from fedkd.methods.base import Method, follow_up_queries
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 
+from ..store import PublicSet
 from ..task import ClientSample, RunContext
 from .agreement import evaluate_agreement
 from .checkpoint import read_checkpoint, write_checkpoint
@@ -34,7 +37,12 @@ from .consensus import build_consensus
 from .distill import StudentTrainer
 from .follow_up import request_follow_ups
 from .protocol import ClientReplies, ProtocolSettings, run_protocol
-from .prototypes import run_prototype_protocol, save_statistics, start_from_prototypes
+from .prototypes import (
+    run_prototype_protocol,
+    save_statistics,
+    start_from_prototypes,
+    store_classifier,
+)
 from .result import evaluate_classifiers
 from .round import (
     RoundOutcome,
@@ -45,6 +53,7 @@ from .round import (
 )
 from .secure_aggregation import run_secure_protocol, weigh_server_teacher
 from .server_teacher import ServerTeacher
+from .synthetic import check_teacher_gain, sample_transfer_set
 
 
 class ClassificationServer:
@@ -61,7 +70,11 @@ class ClassificationServer:
         self.context = context
         self.methods = methods
         self.uses_prototypes = uses_prototypes(scenario.privacy)
+        self.has_teachers = not sends_only_statistics(scenario.privacy)
+        self.generator = sample_transfer_set(context)
         self.settings = protocol_settings(context, methods)
+        if self.generator is not None:
+            self.settings = replace(self.settings, generator=self.generator.fields)
         spaces = build_label_spaces(scenario.labels, methods, context.manifest, folder.cache.root)
         geometry = scenario.labels.geometry
         self.space = spaces[geometry]
@@ -75,7 +88,8 @@ class ClassificationServer:
         trainer = StudentTrainer(
             folder, student, self.settings.class_names, context.seed, transfer, test
         )
-        columns = data.input_columns or ([data.text_column] if transfer.name == "text" else ())
+        has_texts = InputSpec.of(transfer).input_type == "text"
+        columns = data.input_columns or ([data.text_column] if has_texts else ())
         trainer = replace(trainer, input_columns=columns)
         if scenario.labels.bins and (values := spaces[geometry].coordinates) is not None:
             trainer = replace(
@@ -116,7 +130,9 @@ class ClassificationServer:
         if self.uses_prototypes and trainer.init_from is None:
             trainer = start_from_prototypes(trainer, replies.transfer)
         students = trainer.distill_all(self.methods, views, self.method_spaces)
-        test = replies.test if self.held_out else self._with_server_teacher(replies.test, "test")
+        test = replies.test
+        if not self.held_out:
+            test = self._with_generator(self._with_server_teacher(test, "test"), settings.test)
         ensembles = method_ensembles(self.methods, test, views, self.method_spaces)
         return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)
 
@@ -138,6 +154,7 @@ class ClassificationServer:
         if scenario.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)
             report_metrics = scenario.privacy is None or not scenario.privacy.secure_aggregation
+            all_were_trained = self.has_teachers and len(history) == 1
             with context.folder.stage("client evaluation"):
                 evaluation = evaluate_on_clients(
                     context.dispatcher,
@@ -145,11 +162,28 @@ class ClassificationServer:
                     context.clients,
                     context.label_id,
                     report_metrics=report_metrics,
+                    generator=None if all_were_trained else self.settings.generator,
                 )
         baselines = self.teacher.baselines if self.teacher else {}
-        if not scenario.data.has_test_set:
+        has_test_set = scenario.data.has_test_set
+        if self.generator is not None:
+            inputs = (context.test if has_test_set else context.transfer).inputs
+            baselines |= {GENERATOR_BASELINE: self.generator.predict_proba(inputs)}
+        if not has_test_set:
             return evaluate_agreement(context, history, self.space, baselines, evaluation)
-        return evaluate_classifiers(context, history, self.space, baselines, evaluation)
+        result = evaluate_classifiers(context, history, self.space, baselines, evaluation)
+        if self.generator is None or not self.has_teachers:
+            return result
+        return replace(result, warnings=(*result.warnings, *check_teacher_gain(result)))
+
+    def _with_generator(
+        self, predictions: TeacherPredictions, public: PublicSet
+    ) -> TeacherPredictions:
+        """Add the generator's classifier to the teachers, if the scenario asks for it."""
+        is_wanted = self.has_teachers and self.context.scenario.data.transfer.use_as_teacher
+        if self.generator is None or not is_wanted:
+            return predictions
+        return self.generator.add_predictions(predictions, public)
 
     def _with_server_teacher(
         self, predictions: TeacherPredictions, name: Literal["transfer", "test"]
@@ -200,12 +234,17 @@ class ClassificationServer:
         teacher = self.teacher
         dispatcher = self.context.dispatcher
         checkpoint = read_checkpoint(folder, settings)
-        if checkpoint is None:
+        if checkpoint is None and self.generator is None:
             save_statistics(self.context)
         if checkpoint is not None:
             replies = checkpoint
         elif self.uses_prototypes:
             replies = run_prototype_protocol(self.context, settings)
+        elif self.generator is not None and not self.has_teachers:
+            generator = self.generator
+            replies = store_classifier(
+                folder, settings, generator.predict_proba, generator.num_samples
+            )
         elif self.secagg is None:
             replies = run_protocol(dispatcher, settings)
         else:
@@ -225,8 +264,10 @@ class ClassificationServer:
         predictions = replace(predictions, num_augmented=self.context.manifest.num_augmented)
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
         all_teachers = self._with_server_teacher(predictions, "transfer")
+        all_teachers = self._with_generator(all_teachers, settings.transfer)
         aggregation = self.context.scenario.aggregation
-        if self.uses_prototypes and aggregation.prior_strength == "tuned":  # It has the true prior.
+        if not self.has_teachers and aggregation.prior_strength == "tuned":
+            # A classifier from the statistics of all clients has the true prior.
             aggregation = aggregation.model_copy(update={"prior_strength": 0.0})
         views = method_views(
             predictions, all_teachers, methods, aggregation, agreement_scores=agreement
@@ -257,4 +298,5 @@ def protocol_settings(context: RunContext, methods: Sequence[Method]) -> Protoco
         test=context.test,
         num_bias_inputs=scenario.release.num_bias_inputs if biased else None,
         evaluate=scenario.run.baselines and scenario.data.has_test_set,
+        shares_test_set=not (scenario.sampling and context.folder.deployment.is_file()),
     )

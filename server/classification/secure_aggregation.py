@@ -79,6 +79,8 @@ def run_secure_protocol(
         "total_samples": total_samples,
         "prior_strength": weighting.prior_strength,
     }
+    if settings.transfer.sampled_id:
+        inputs["transfer_id"] = settings.transfer.id
     if settings.consensus is not None:
         inputs["consensus"] = _consensus_history(folder, settings.transfer.id, settings.consensus)
 
@@ -110,7 +112,7 @@ def run_secure_protocol(
     with suppress(QuorumError):
         # The test aggregate is optional: only a baseline needs it, and policies may forbid it.
         # Clients only unmask it if it has the same members as the transfer aggregate.
-        if settings.test.inputs:
+        if settings.test.inputs and settings.shares_test_set:
             aggregate(test, survivors, "uniform")
     sizes = {AGGREGATE_NAME: sum(members[client] for client in survivors)}
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})

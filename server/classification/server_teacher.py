@@ -9,7 +9,7 @@ from typing import Literal
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.files import read_arrays, write_array, write_arrays
+from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.weights import bias_vector
 from fedkd.app.engines.tasks import Task, run_tasks
@@ -25,6 +25,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
 
 from .distill import StudentTrainer
+from .store import insert_teacher
 
 
 class ServerTeacher:
@@ -70,24 +71,9 @@ class ServerTeacher:
         """Add the predictions of the model trained on server data, if ``use_as_teacher``."""
         if not self.settings.use_as_teacher:
             return predictions
+        bias = None if predictions.bias is None else self.bias()
         probs = self.probs[f"{name}_probs"]
-        file = predictions.folder / SERVER / "probs.npy"
-        file.parent.mkdir(parents=True, exist_ok=True)
-        write_array(file, probs.astype(np.float32))
-        index = sum(client < SERVER for client in predictions.clients)
-        bias = predictions.bias
-        mask = predictions.mask
-        odds = predictions.odds
-        counts = predictions.class_counts
-        return replace(
-            predictions,
-            clients=(*predictions.clients[:index], SERVER, *predictions.clients[index:]),
-            client_sizes=np.insert(predictions.client_sizes, index, len(self.dataset)),
-            bias=None if bias is None else np.insert(bias, index, self.bias(), axis=0),
-            odds=None if odds is None else np.insert(odds, index, 1, axis=0),
-            class_counts=None if counts is None else np.insert(counts, index, 0, axis=0),
-            mask=None if mask is None else np.insert(mask, index, True, axis=0),
-        )
+        return insert_teacher(predictions, SERVER, probs, num_samples=len(self.dataset), bias=bias)
 
     def score_student(self, student: Path) -> float:
         """Return a saved student's mean log-likelihood on the server's validation set."""

@@ -123,6 +123,7 @@ EXEMPT = {
     "tested with their input files": "plugins *.model *.model_path labels.matrix labels.encoder",
     "no teacher depends on them": "privacy.statistics.*",
     "tested with a continuous target": "labels.bins",
+    "tested with a synthetic transfer set": "data.transfer.use_as_teacher privacy.statistics_only",
     "tested with an endpoint": "data.labeled",
     "they have no other valid value": "topics:method.0.name student.loss student.*classes",
 }

@@ -51,6 +51,7 @@ def test_valid_keys_at_resolves_list_indices_and_aliases():
         "source",
         "max_samples",
         "num_augmented",
+        "use_as_teacher",
     ]
     assert valid_keys_at(Shape, ["color", "0"]) == ["name"]
     assert valid_keys_at(Shape, ["sides"]) == []

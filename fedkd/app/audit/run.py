@@ -32,10 +32,11 @@ from fedkd.app.audit.probes import (
     collect_attack_inputs,
 )
 from fedkd.app.engines.apps import import_app_module
+from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import AuditError, DataError, Notice
-from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.federation.privacy.config import sends_only_statistics, uses_prototypes
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.protocol.encoding import decode, prediction_mask
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
@@ -168,10 +169,7 @@ def audit_seed(
         bounds = compare_epsilons(results, guarantees)
         secure = privacy.secure_aggregation
         return AuditResult(seed, secure, {}, {}, results, {}, bounds, (CANARY_NOTE,))
-    if not scenario.data.has_test_set:
-        message = "An audit needs private data and a labeled test set, but $value has no test set."
-        hint = "`fedkd ledger` shows what the clients sent."
-        raise DataError(message, key="run", value=str(folder.root), code="no_test_set", hint=hint)
+    _check_auditable(scenario, folder)
     manifest = read_json(folder.manifest)
     counts = {
         client: np.asarray(info["label_counts"], np.float64)
@@ -302,3 +300,17 @@ def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
         return np.empty((0, 1))
     vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs, split)
     return vectors
+
+
+def _check_auditable(scenario: Scenario, folder: RunDirectory) -> None:
+    """Raise :class:`DataError` if a run lacks what the attacks on predictions need."""
+    if sends_only_statistics(scenario.privacy) or (scenario.sampling and scenario.sampling.encoder):
+        message = "$value has no predictions for texts, rows or images, which an audit attacks."
+        hint = "`fedkd ledger` shows what the clients sent."
+        raise DataError(
+            message, key="run", value=str(folder.root), code="no_predictions", hint=hint
+        )
+    if not scenario.data.has_test_set:
+        message = "An audit needs private data and a labeled test set, but $value has no test set."
+        hint = "`fedkd ledger` shows what the clients sent."
+        raise DataError(message, key="run", value=str(folder.root), code="no_test_set", hint=hint)

@@ -20,7 +20,7 @@ from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import DataError, DeployError, FedkdError
 from fedkd.federation.protocol.client_config import check_transfer_size
-from fedkd.federation.protocol.job import JOB_FILE, MAX_SEEDS, Job
+from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job
 from fedkd.federation.protocol.roster import Roster, read_roster
 from fedkd.federation.run_directory import RunDirectory
 
@@ -28,9 +28,11 @@ from fedkd.federation.run_directory import RunDirectory
 def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
     """Raise :class:`FedkdError` if a scenario needs a simulation or does not fit the clients."""
     draws = scenario.topics.upload.num_posterior_samples if scenario.topics else 0
+    sampling = scenario.sampling
     for key, value, limit in (
         ("seeds", len(scenario.seeds), MAX_SEEDS),
         ("rounds.count", scenario.rounds.count if scenario.rounds else 1, 1000),
+        ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
         ("release.num_bias_inputs", scenario.release.num_bias_inputs, 100_000),
         ("topics.upload.num_posterior_samples", draws, 1000),
     ):
@@ -61,8 +63,8 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
     with contextlib.chdir(folder):
         setups = {seed: get_task(scenario).server_setup(scenario, seed) for seed in scenario.seeds}
         public = {seed: setup.public_data() for seed, setup in setups.items()}
-    for data in public.values():
-        check_transfer_size(len(data.transfer) - data.num_augmented)
+    for setup in setups.values():
+        check_transfer_size(len(setup.public.transfer) - setup.public.num_augmented)
     values = tomllib.loads(dump_scenario(scenario))
     values["run"].pop("input_dir", None)
     submitted = datetime.now(UTC).isoformat()

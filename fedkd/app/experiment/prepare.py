@@ -28,7 +28,7 @@ from fedkd.data.types.storage import write_dataset
 from fedkd.federation.adversaries import AttackConfig, attacks_by_client
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import ClientConfig
-from fedkd.federation.run_directory import Manifest, RunDirectory
+from fedkd.federation.run_directory import TEMPLATE_FILE, Manifest, RunDirectory
 from fedkd.models import is_pretrained
 from fedkd.models.runtime import describe_device, num_threads
 from fedkd.models.spec import ModelSpec
@@ -120,7 +120,10 @@ def write_server_files(
         clients: Teacher type and, in a simulation, dataset statistics of each client.
         inputs: Hash of each input file, or None in a deployment.
     """
-    write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
+    if data.is_sampled:
+        write_dataset(folder.public / TEMPLATE_FILE, data.transfer.inputs[:0])
+    else:
+        write_dataset(folder.public / "transfer.jsonl", data.transfer.inputs)
     write_dataset(folder.public / "test.jsonl", concat_inputs(split.inputs for split in tests))
     labels = np.concatenate([split.label for split in tests])
     arrays: dict[str, AnyArray] = {"test": labels, "transfer": data.transfer.label, **truth}
@@ -165,6 +168,9 @@ def build_client_config(
             scenario's hardware settings.
     """
     run, secure_plan = scenario.run, scenario.secure_plan
+    sampling = scenario.sampling
+    if sampling and deployed:  # A job must not make a client load a model.
+        sampling = replace(sampling, encoder=None)
     return ClientConfig(
         name=name,
         seed=seed,
@@ -186,6 +192,7 @@ def build_client_config(
         plugins=plugins,
         instance_weights=scenario.needs_instance_weights,
         rounds=scenario.rounds,
+        sampling=sampling,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
         student=scenario.student if scenario.clients.evaluate_student else None,
     )

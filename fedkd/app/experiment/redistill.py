@@ -24,7 +24,7 @@ from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
-from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
 
 _SERVER_SIDE = re.compile(
@@ -34,7 +34,8 @@ _SERVER_SIDE = re.compile(
 # What the server had before it trained students, and the simulated clients' ledgers.
 _COPIED = (
     "federation.json deployment.json round*.json ledger.jsonl wire.jsonl reference.jsonl *.npz "
-    "public/*.* nodes/* server/*.jsonl server/*.inputs *_predictions/*/* clients/*/ledger.jsonl"
+    "public/*.* nodes/* server/*.jsonl server/*.inputs *_predictions/*/* clients/*/ledger.jsonl "
+    "statistics/*.npz"
 )
 
 
@@ -115,8 +116,8 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
     if new.needs_instance_weights and not old.needs_instance_weights:
         message = "$key must be 'none', because the clients released no instance weights."
         raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
-    if excluded and uses_prototypes(old.privacy):
-        message = "$key cannot remove $value, because only the total of the class sums is stored."
+    if excluded and (sends_only_statistics(old.privacy) or old.data.transfer.use_as_teacher):
+        message = "$key cannot remove $value, because only the sum of the statistics is stored."
         raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
     if old.privacy is not None and old.privacy.secure_aggregation:
         plans = {old.secure_plan, new.secure_plan}
@@ -136,4 +137,6 @@ def _copy_releases(source: RunDirectory, folder: RunDirectory, excluded: list[st
         folder.log("events", event)
     if excluded:
         text = f"The students were distilled without the releases of {', '.join(excluded)}."
+        if folder.generator.is_file():
+            text += " Any statistics that they sent still shape the synthetic transfer set."
         folder.warn(Notice(text, code="clients_excluded", clients=excluded))

@@ -19,7 +19,7 @@ from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
 from fedkd.errors import DataError
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
-from fedkd.federation.run_directory import RunDirectory, completed_seeds
+from fedkd.federation.run_directory import TEMPLATE_FILE, RunDirectory, completed_seeds
 from fedkd.metrics.checks import check_predictions
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -85,7 +85,9 @@ class SeedResult:
     @cached_property
     def training_bytes(self) -> tuple[int, int]:
         """Total bytes (sent, received) by the clients, without messages that only evaluate."""
-        transfer = self.folder.public / "transfer.inputs"  # Every client needs a copy.
+        # Every client needs a copy of the transfer set, unless it draws the samples itself.
+        is_sampled = (self.folder.public / TEMPLATE_FILE).is_file()
+        transfer = self.folder.public / ("template.inputs" if is_sampled else "transfer.inputs")
         transfer = transfer if transfer.is_file() else transfer.with_suffix(".jsonl")
         totals = {"up": 0, "down": transfer.stat().st_size * len(self.clients)}
         for record in self.folder.records("wire"):

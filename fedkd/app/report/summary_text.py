@@ -29,11 +29,12 @@ from fedkd.app.report.summary import (
     summarize,
 )
 from fedkd.app.report.terminal.table import print_notes, print_table
+from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.errors import Notice
 
 _MAX_NAMES = 10
 ECE_WARNING_THRESHOLD = 0.1
-_REFERENCES = ("fedavg", "fedprox", "centralized")
+_REFERENCES = (GENERATOR_BASELINE, "fedavg", "fedprox", "centralized")
 
 
 def headline(summary: Summary) -> tuple[str, ...]:

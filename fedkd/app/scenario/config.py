@@ -18,6 +18,7 @@ from fedkd.app.scenario.config_hash import config_hash, with_defaults
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.paths import unresolve_paths
 from fedkd.app.scenario.sweep import SweepConfig
+from fedkd.app.scenario.synthetic import choose_statistic, frozen_encoder
 from fedkd.config import (
     BaseConfig,
     OverrideConfig,
@@ -36,7 +37,9 @@ from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
     plan_secure_aggregation,
 )
+from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.releases import EMBEDDING_STATISTICS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.spec import MethodSpec
@@ -171,6 +174,23 @@ class Scenario(BaseConfig):
         return self
 
     @model_validator(mode="after")
+    def _plan_synthetic_transfer_set(self) -> Self:
+        """Sample the transfer set if none is given, and have the clients release what it needs."""
+        data = self.data
+        transfer = data.transfer
+        privacy = self.privacy or PrivacyConfig()
+        takes_samples = transfer.source or (transfer.max_samples and data.has_source)
+        is_default = not ("from_" in transfer.model_fields_set or takes_samples or not data.labeled)
+        if self.topics or not (is_default or transfer.from_ == "synthetic"):
+            return self
+        statistic = choose_statistic(data, self.teacher, self.student, privacy)
+        if statistic:
+            transfer = transfer.model_copy(update={"from_": "synthetic"})
+            object.__setattr__(self, "data", data.model_copy(update={"transfer": transfer}))
+            object.__setattr__(self, "privacy", privacy.with_generator(statistic))
+        return self
+
+    @model_validator(mode="after")
     def _select_mechanism(self) -> Self:
         if self.privacy and self.privacy.needs_selection and not self.topics:
             conflicts = keys_ruling_out(features.PROTOTYPES, self)
@@ -233,6 +253,14 @@ class Scenario(BaseConfig):
     def effective_rounds(self) -> RoundsConfig:
         """The ``[rounds]`` table, or a single round if the scenario has none."""
         return self.rounds or RoundsConfig(count=1)
+
+    @property
+    def sampling(self) -> Sampling | None:
+        """How the transfer set is drawn from a generator, or None if it has real samples."""
+        transfer = self.data.transfer
+        statistic = self.privacy.generator_statistic if self.privacy else ""
+        encoder = frozen_encoder(self.student) if statistic == EMBEDDING_STATISTICS else None
+        return Sampling(transfer.num_sampled, statistic, encoder) if transfer.is_sampled else None
 
     @property
     def needs_instance_weights(self) -> bool:

@@ -32,11 +32,16 @@ class ServerSetup(ABC):
     public: PublicSets
 
     def public_data(self) -> PublicData:
-        """Return what the job delivers to the clients. Transfer and test labels stay here."""
+        """Return what the job delivers to the clients. Transfer and test labels stay here.
+
+        If the transfer set is sampled, the job has only its template, and no test sample either.
+        """
+        transfer = self.public.transfer.inputs
+        is_sampled = self.public.is_sampled
         return PublicData(
             class_names=self.public.class_names,
-            transfer=self.public.transfer.inputs,
-            test=self.public.test.inputs,
+            transfer=transfer[:0] if is_sampled else transfer,
+            test=transfer[:0] if is_sampled else self.public.test.inputs,
             num_augmented=self.public.num_augmented,
             **self._task_data(),
         )

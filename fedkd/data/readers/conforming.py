@@ -121,6 +121,11 @@ def _choose_schema(
                 where = f"column in {table.origin}"
                 raise unknown_name_error(where, "data.input_columns", name, table.columns)
         return inferred.select(data.input_columns or inferred.names)
+    return select_input_columns(declared, data)
+
+
+def select_input_columns(declared: DataSchema, data: DataConfig) -> DataSchema:
+    """Return the part of a schema that models read, or raise :class:`DataError` if it is empty."""
     roles = {data.label_column, data.domain_column, data.group_column}
     names = data.input_columns or [name for name in declared.names if name not in roles]
     if not names:

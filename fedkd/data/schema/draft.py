@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.frames import to_columns
 from fedkd.data.schema.cells import (
     WORD_PATTERN,
@@ -89,6 +89,37 @@ def draft_column(name: str, cells: Sequence[Any]) -> Column:
         update = _describe_dates(values, column)
     else:
         update = _describe_numbers(values, name)
+    return column.model_copy(update=update)
+
+
+def has_domain(column: Column) -> bool:
+    """Return whether a column declares the range, categories or words that a generator needs."""
+    if column.is_numeric:
+        return bool(column.typical_range) or all(map(math.isfinite, column.bounds))
+    return (column.vocabulary if column.kind == "text" else column.levels) is not None
+
+
+def complete_column(column: Column, values: AnyArray) -> Column:
+    """Draft the range, categories or words that a column lacks, without changing its kind.
+
+    Args:
+        column: The column as declared or inferred.
+        values: Its parsed cells, shape (num_rows,).
+    """
+    if has_domain(column):
+        return column
+    update: dict[str, Any]
+    if column.kind == "text":
+        update = {"vocabulary": tuple(frequent_words(values, MIN_COUNT))}
+    elif column.kind == "category":
+        update = _describe_categories(Counter(filter(None, values)))
+    else:
+        present = values[np.isfinite(values)]
+        present = present if len(present) else np.zeros(1)
+        if column.kind == "date":
+            update = _describe_dates(present, column)
+        else:
+            update = _describe_range(present)
     return column.model_copy(update=update)
 
 
@@ -232,14 +263,23 @@ def _describe_categories(counts: Mapping[str, int], *, integers: bool = False) -
 
 
 def _describe_numbers(values: Float64Array, name: str) -> dict[str, Any]:
-    is_integer = bool((values % 1 == 0).all() and np.abs(values).max() < 2**53)
-    update: dict[str, Any] = {"type": "integer" if is_integer else "number"}
     distinct, counts = np.unique(values, return_counts=True)
-    if is_integer and len(distinct) > 2:
+    if _are_integers(values) and len(distinct) > 2:
         is_named = _CODE_NAME.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
         if is_named or integer_codes(values):
             codes = dict(zip(map(number_name, distinct.tolist()), counts.tolist(), strict=True))
-            return update | _describe_categories(codes, integers=True)
+            return {"type": "integer"} | _describe_categories(codes, integers=True)
+    return _describe_range(values)
+
+
+def _are_integers(values: Float64Array) -> bool:
+    return bool((values % 1 == 0).all() and np.abs(values).max() < 2**53)
+
+
+def _describe_range(values: Float64Array) -> dict[str, Any]:
+    is_integer = _are_integers(values)
+    update: dict[str, Any] = {"type": "integer" if is_integer else "number"}
+    distinct = np.unique(values)
     low, high = _round_outward(distinct[0], distinct[-1], is_integer=is_integer)
     update["constraints"] = Constraints(minimum=low, maximum=high)
     bottom, median, top = np.quantile(values, [0.05, 0.5, 0.95]).tolist()

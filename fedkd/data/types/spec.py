@@ -13,6 +13,7 @@ from fedkd._utils.files import read_json, write_json
 from fedkd._utils.frames import to_pandas
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
+from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError
 
@@ -30,6 +31,8 @@ class InputSpec:
     @classmethod
     def of(cls, inputs: Inputs, columns: Sequence[str] = ()) -> InputSpec:
         """Describe inputs that were read from ``columns``."""
+        if isinstance(inputs, Embedded):  # A model that is trained on them reads real samples.
+            return cls(inputs.source_type, tuple(columns), inputs.source_schema)
         return cls(inputs.name, tuple(inputs.schema.get("columns", columns)), inputs.schema)
 
     @classmethod

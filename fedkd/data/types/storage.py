@@ -17,6 +17,7 @@ from fedkd._utils.files import atomic_open, read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.text import Texts
 from fedkd.errors import ArgumentError
 
@@ -104,7 +105,8 @@ def _write(inputs: Inputs, file: Any) -> None:
 
 def _parse(buffer: memoryview) -> Inputs:
     name = bytes(buffer[:_HEADER_SIZE]).decode().strip()
-    return get_input_type(name).from_buffer(buffer[_HEADER_SIZE:])
+    kind = Embedded if name == Embedded.name else get_input_type(name)
+    return kind.from_buffer(buffer[_HEADER_SIZE:])
 
 
 def fingerprint(items: Iterable[str]) -> str:

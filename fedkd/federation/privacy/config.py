@@ -19,7 +19,7 @@ from fedkd.config import (
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.mechanisms import MECHANISMS, check_not_removed
 from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
-from fedkd.federation.releases import ARRAY_RELEASES, STATISTICS, Statistic
+from fedkd.federation.releases import ARRAY_RELEASES, GENERATOR_STATISTICS, STATISTICS, Statistic
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
@@ -216,11 +216,18 @@ class PrivacyPolicy(BaseConfig):
 
     @property
     def released_statistics(self) -> dict[str, Statistic]:
-        """The statistics by name. A mechanism that cannot protect a teacher implies class sums."""
+        """The statistics by name. Noisy sums imply class sums, unless a generator is fitted."""
         specs = self.statistics
-        if self.mechanism.resolve().protection == "noisy-sums":
+        if self.mechanism.resolve().protection == "noisy-sums" and not self.generator_statistic:
             specs = (StatisticSpec(name=CLASS_SUMS), *specs)
         return {spec.name: spec.resolve() for spec in specs}
+
+    @property
+    def generator_statistic(self) -> str:
+        """Name of the statistic behind a synthetic transfer set, or "" if there is none."""
+        return next(
+            (spec.name for spec in self.statistics if spec.name in GENERATOR_STATISTICS), ""
+        )
 
     @property
     def covered_requests(self) -> tuple[RequestKind, ...]:
@@ -277,6 +284,11 @@ class PrivacyOverride(OverrideConfig, BaseConfig):
     allow_instance_weights: bool | None = Field(
         None, description="Allow these clients to send open-set odds and class frequencies."
     )
+    allow_exact_statistics: bool | None = Field(
+        None,
+        description="Allow these clients to release statistics without noise. If not, they still "
+        "predict a synthetic transfer set.",
+    )
 
 
 class PrivacyConfig(PrivacyPolicy):
@@ -284,6 +296,11 @@ class PrivacyConfig(PrivacyPolicy):
 
     secure_aggregation: bool = Field(
         False, description="Reveal only the weighted sum of the clients' predictions to the server."
+    )
+    statistics_only: bool = Field(
+        False,
+        description="Train no teachers: each client sends the statistics of a synthetic transfer "
+        "set, and students learn from the generator's classifier. Noisy statistics imply this.",
     )
     override: tuple[PrivacyOverride, ...] = ()
     _reason: str = ""
@@ -302,6 +319,15 @@ class PrivacyConfig(PrivacyPolicy):
         """A sentence on why fedkd selected the mechanism, or "" if it did not."""
         return self._reason and f"Selected {self.mechanism.name!r} because {self._reason}."
 
+    def with_generator(self, statistic: str) -> Self:
+        """Return a copy that also releases a generator's statistic, and any that precede it."""
+        listed = {spec.name for spec in self.statistics}
+        added = (StatisticSpec(name=n) for n in GENERATOR_STATISTICS[statistic] if n not in listed)
+        extended = self.model_copy(update={"statistics": (*added, *self.statistics)})
+        if "statistics" not in self.model_fields_set:
+            extended.model_fields_set.remove("statistics")  # A saved, then edited copy adds anew.
+        return extended
+
     def select_mechanism(self, teacher: Mapping[str, Any], conflicts: Sequence[str]) -> Self:
         """Return a copy with a mechanism, selected from public settings and never from data.
 
@@ -319,6 +345,12 @@ class PrivacyConfig(PrivacyPolicy):
         if self.unit == "client":
             name = "client-gaussian"
             reason = "no other mechanism gives client-level DP"
+        elif self.generator_statistic:
+            name = "gaussian"
+            reason = (
+                "there is no public data. The whole budget goes to the statistics, and no teacher "
+                "is queried"
+            )
         elif self.statistics:
             name = "gaussian"
             reason = "no other mechanism protects `privacy.statistics`"
@@ -345,7 +377,9 @@ class PrivacyConfig(PrivacyPolicy):
         If an override changes the mechanism, the shared ``allowed_requests`` are restricted to
         those it covers, and the shared ``epsilon`` is dropped if it has no DP guarantee.
         """
-        values = self.model_dump(exclude={"override", "secure_aggregation"}, exclude_unset=True)
+        values = self.model_dump(include=set(PrivacyPolicy.model_fields), exclude_unset=True)
+        if self.statistics:
+            values["statistics"] = self.statistics
         overrides = [override for override in self.override if override.applies_to(index, name)]
         mechanisms = [
             override.mechanism for override in overrides if override.mechanism is not None
@@ -355,7 +389,7 @@ class PrivacyConfig(PrivacyPolicy):
                 mechanisms = [self.mechanism]
             elif self.unit != "client" and any(override.epsilon for override in overrides):
                 # Class prototypes need every client, so one budget alone cannot select them.
-                default = "gaussian" if uses_prototypes(self) else "dp-sgd"
+                default = "gaussian" if sends_only_statistics(self) else "dp-sgd"
                 mechanisms = [MechanismSpec(name=default)]
             if mechanisms:
                 values["mechanism"] = mechanisms[0].model_dump()
@@ -375,3 +409,12 @@ def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
 def uses_prototypes(policy: PrivacyPolicy | None) -> bool:
     """Return whether a policy releases class sums instead of predictions."""
     return policy is not None and CLASS_SUMS in policy.released_statistics
+
+
+def sends_only_statistics(policy: PrivacyPolicy | None) -> bool:
+    """Return whether a classifier fitted to statistics replaces the clients' teachers."""
+    if policy is None:
+        return False
+    is_requested = isinstance(policy, PrivacyConfig) and policy.statistics_only
+    is_noisy = get_mechanism(policy).protection == "noisy-sums"
+    return is_requested or is_noisy or uses_prototypes(policy)

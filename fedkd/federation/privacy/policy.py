@@ -24,9 +24,10 @@ from fedkd.federation.privacy.config import (
     PrivacyConfig,
     PrivacyPolicy,
     get_mechanism,
-    uses_prototypes,
+    sends_only_statistics,
 )
 from fedkd.federation.privacy.mechanisms.base import require_epsilon
+from fedkd.federation.releases import GENERATOR_STATISTICS
 from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
@@ -113,7 +114,7 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
     unit = client_policy.unit or scenario_policy.unit
     requested = scenario_policy.mechanism
     if client_policy.needs_selection and requested.name == "none":
-        if uses_prototypes(scenario_policy):
+        if sends_only_statistics(scenario_policy):
             requested = MechanismSpec(name="client-gaussian" if unit == "client" else "gaussian")
         elif unit != "client":
             requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
@@ -249,6 +250,41 @@ def check_statistics(policy: PrivacyPolicy, *, deployed: bool) -> None:
             )
         if mechanism.unit is None:
             check_accepts(policy, "allow_exact_statistics", deployed=deployed)
+
+
+def accept_policy(
+    own: PrivacyPolicy, requested: PrivacyPolicy, job: PrivacyConfig, *, deployed: bool
+) -> PrivacyPolicy:
+    """Return a client's policy for a job, without a generator's statistic that it declines.
+
+    Such a client still predicts the transfer set that the others' statistics give. That is
+    impossible if the job has no predictions, or if all its secure sums need the same clients.
+
+    Args:
+        own: The policy of the client's operator. Simulated clients have none, and ignore it.
+        requested: The job's policy for this client.
+        job: The job's ``[privacy]`` table.
+        deployed: Whether the client is deployed, and thus has to opt in to exact statistics.
+
+    Raises:
+        PolicyError: If the policies are incompatible, or forbid a statistic that the job needs.
+    """
+
+    def accept(policy: PrivacyPolicy) -> PrivacyPolicy:
+        merged = merge_policies(own, policy) if deployed else policy
+        check_statistics(merged, deployed=deployed)
+        return merged
+
+    try:
+        return accept(requested)
+    except PolicyError:
+        name = requested.generator_statistic
+        if not name or job.secure_aggregation or sends_only_statistics(job):
+            raise
+    others = tuple(
+        spec for spec in requested.statistics if spec.name not in GENERATOR_STATISTICS[name]
+    )
+    return accept(requested.model_copy(update={"statistics": others}))
 
 
 def _check_accepted_statistics(client_policy: PrivacyPolicy, merged: PrivacyPolicy) -> None:

@@ -32,6 +32,22 @@ REFUSALS_FILE = "refusals.jsonl"  # refusals with a withheld reason, pending ope
 
 
 @dataclass(frozen=True)
+class Sampling:
+    """How every party obtains a transfer set that is drawn from a generator.
+
+    Attributes:
+        num_samples: Size of the transfer set.
+        statistic: Name of the statistic that the server fits the generator to, or "" if the
+            generator follows from the schema alone.
+        encoder: The frozen model behind embedding statistics, if it is not the teacher's.
+    """
+
+    num_samples: int
+    statistic: str = ""
+    encoder: ModelSpec | None = None
+
+
+@dataclass(frozen=True)
 class ClientConfig:
     """Settings of one client for one run, stored in its ``client.json``.
 
@@ -63,6 +79,7 @@ class ClientConfig:
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
         declared_samples: Training set size that is reported in place of the exact one.
         teacher_dir: Relative path of the first round's teacher, which deployed jobs can share.
+        sampling: How to draw the transfer set, or None if it is among the public files.
     """
 
     name: str
@@ -91,6 +108,7 @@ class ClientConfig:
     pretrain_teacher: bool = False
     declared_samples: int | None = None
     teacher_dir: str = "."
+    sampling: Sampling | None = None
 
     def to_dict(self, exclude: set[str]) -> dict[str, Any]:
         """Return the non-default settings as JSON values, which stay stable as fields are added."""

@@ -25,6 +25,7 @@ from fedkd.federation.client_settings import ClientName
 
 JOB_FILE = "job.json"
 MAX_SEEDS = 100
+MAX_SAMPLED = 100_000  # transfer samples, which cost a coordinator nothing to ask for
 MAX_CLASSES = 10_000
 JobInputs = Annotated[Inputs, PlainValidator(decode_inputs), PlainSerializer(encode_inputs)]
 
@@ -33,6 +34,7 @@ class PublicData(BaseConfig):
     """The public inputs of one seed. Clients use these and never open a scenario's data paths.
 
     Attributes:
+        transfer: The transfer set, or only its type and schema if it is drawn from a generator.
         num_augmented: Number of augmented samples at the end of ``transfer``.
         ground_cost: Cost matrix between classes. Empty if all errors cost the same.
         label_sets: Classes of the clients that have their own.

@@ -36,6 +36,16 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
         topics.TopicOutputs,
     )
 }
+TABLE_STATISTICS = "table_statistics"
+EMBEDDING_STATISTICS = "embedding_statistics"
+TEXT_STATISTICS = "text_statistics"
+WORDS = "words"
+# All that a generator needs, by the name of the statistic that it is fitted to.
+GENERATOR_STATISTICS: Mapping[str, tuple[str, ...]] = {
+    TABLE_STATISTICS: (TABLE_STATISTICS,),
+    EMBEDDING_STATISTICS: (EMBEDDING_STATISTICS,),
+    TEXT_STATISTICS: (WORDS, TEXT_STATISTICS),
+}
 STATISTICS = Registry(
     "fedkd.statistics",
     Statistic,

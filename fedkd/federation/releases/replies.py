@@ -42,7 +42,8 @@ class Description(ScalarReply):
     reveals = "client name, number of private samples and teacher type"
     protected_by = ANY_PROTECTION
     public_fields = frozenset(
-        {"client", "num_samples", "label_id", "teacher", "pretrains", "noise_multiplier"}
+        {"client", "num_samples", "label_id", "teacher"}
+        | {"pretrains", "noise_multiplier", "sends_statistics"}
     )
 
 

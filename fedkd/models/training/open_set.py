@@ -15,6 +15,7 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.embedded import Embedded
 from fedkd.models import parse_model
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.models.spec import ModelSpec
@@ -54,6 +55,11 @@ def fit_open_set(
     """
     size = min(len(public), max(MIN_BACKGROUND, BACKGROUND_RATIO * len(private)))
     rows = np.linspace(0, len(public), size, endpoint=False, dtype=int)
+    if isinstance(public, Embedded):
+        encoder = model.build(
+            2, seed=seed, public_inputs=public, fit_inputs=private, cache_dir=cache_dir
+        )
+        private = Embedded(encoder.featurize(private).values)
     inputs = private.concat([public[rows]])
     classes, targets = np.unique(label, return_inverse=True)
     loss = trainer.hard_label_loss(np.append(targets, np.full(size, len(classes))))

@@ -62,6 +62,7 @@ from fedkd.federation.protocol.client_config import (
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.signatures import PEERS_DIR
 from fedkd.federation.rounds import RoundsConfig
+from fedkd.federation.run_directory import TEMPLATE_FILE
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.base import TrainableModel
 
@@ -120,7 +121,8 @@ class JobPlan:
         first = setups[scenario.seeds[0]]
         self.requested = privacy.for_client(-1, settings.name)
         self.own_policy = policies.read_client_policy(folder)
-        self.policy = first.resolve_policy(policies.merge_policies(self.own_policy, self.requested))
+        accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
+        self.policy = first.resolve_policy(accepted)
         self._check_policy(secure=privacy.secure_aggregation)
         self.notes: list[str] = []
         self._keys: dict[str, Sequence[str]] = {}
@@ -161,8 +163,9 @@ class JobPlan:
             with chdir(self.folder):
                 self.notes += seed.setup.write(run_dir, config, self.private, self.test)
             public = self.job.public[config.seed]
-            for name, inputs in (("transfer", public.transfer), ("test", public.test)):
-                write_dataset(run_dir / TEXTS_DIR / f"{name}.jsonl", inputs)
+            transfer_file = TEMPLATE_FILE if config.sampling else "transfer.jsonl"
+            for name, inputs in ((transfer_file, public.transfer), ("test.jsonl", public.test)):
+                write_dataset(run_dir / TEXTS_DIR / name, inputs)
             for name, dataset in (("private", self.private), ("test", self.test)):
                 self._link_dataset(run_dir / f"{name}.jsonl", dataset)
             file = seed.teacher_dir / MECHANISM_FILE
@@ -184,7 +187,6 @@ class JobPlan:
         settings = self.settings
         topics = self.scenario.topics
         policies.check_teacher(self.policy, settings.teacher)
-        policies.check_statistics(self.policy, deployed=True)
         if not secure and (rules.require_secure_aggregation or self.own_policy.min_clients):
             message = "The client's policy requires $key, which the job does not enable."
             raise PolicyError(message, key="privacy.secure_aggregation", value=False)
@@ -317,6 +319,8 @@ class JobPlan:
             )
         if config.secure_aggregation and mechanism.protection == "noisy-sums":
             inputs.append(self.job.id)  # A replayed share of noise would cancel between two sums.
+        if config.sampling and config.sampling.statistic and mechanism.protection != "noisy-sums":
+            inputs.append(self.job.id)  # The teacher depends on a generator that is not known yet.
         transfer = self.job.public[config.seed].transfer
         settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)
         return fingerprint([settings, *transfer.content_keys()])[:32]
@@ -329,6 +333,13 @@ def parse_job(job: Job, folder: Path) -> Scenario:
     check_deployable(scenario, job.clients)
     formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
     sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
+    sampling = scenario.sampling
+    has_unused_samples = False
+    if sampling:
+        sets += [public.transfer for public in job.public.values()]
+        has_unused_samples = any(
+            p.transfer or p.test or p.num_augmented for p in job.public.values()
+        )
     relabeled = {client for table in scenario.labels.override for client in table.clients}
     forged = any(set(public.label_sets) != relabeled for public in job.public.values())
     if (
@@ -336,9 +347,11 @@ def parse_job(job: Job, folder: Path) -> Scenario:
         or len(formats) > 1
         or any(InputSpec.of(inputs) != InputSpec.of(sets[0]) for inputs in sets)
         or forged
+        or has_unused_samples
         or scenario.run.input_dir
     ):
         raise DeployError("The job's data does not match its settings.", code="malformed_job")
     for public in job.public.values():
-        check_transfer_size(len(public.transfer) - public.num_augmented)
+        num_original = len(public.transfer) - public.num_augmented
+        check_transfer_size(sampling.num_samples if sampling else num_original)
     return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")

@@ -13,7 +13,7 @@ from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget
-from fedkd.federation.privacy.config import uses_prototypes
+from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
     describe_group_privacy,
@@ -40,9 +40,10 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
             yield Notice(f"  {kind}: {text}", code="release", kind=kind)
     for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
         yield Notice(f"  {name}: {text}", code="release", kind=name)
+    yield from _describe_sampling(plan)
     if (
         config.instance_weights
-        and not uses_prototypes(policy)
+        and not (sends_only_statistics(policy) or sends_only_statistics(plan.scenario.privacy))
         and policy.permits_instance_weights
         and plan.private
     ):
@@ -116,6 +117,27 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
         )
         lines.append(Notice(text, code="unprotected_findings"))
     return lines
+
+
+def _describe_sampling(plan: JobPlan) -> Iterator[str]:
+    """Say where the queries come from if the job has none, and which statistic is declined."""
+    sampling = plan.scenario.sampling
+    if sampling is None:
+        return
+    if sampling.statistic and not plan.policy.generator_statistic:
+        text = (
+            f"  {sampling.statistic}: declined, so this client only sends predictions. To send it, "
+            "policy.toml needs allow_exact_statistics = true, no privacy mechanism for teachers "
+            "and no `statistics` list that lacks it"
+        )
+        yield Notice(text, code="allow_exact_statistics", allowed=False)
+    if sends_only_statistics(plan.scenario.privacy):
+        return
+    origin = "the job's schema alone"
+    if sampling.statistic:
+        origin = "one generator that the server sends later, so you cannot review them now"
+    text = f"This client draws the {sampling.num_samples} transfer samples from {origin}."
+    yield Notice(text, code="sampled_queries", count=sampling.num_samples)
 
 
 def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:

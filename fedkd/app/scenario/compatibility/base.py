@@ -15,6 +15,7 @@ from fedkd.federation.releases.base import Declaration
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import parse_methods
 from fedkd.methods.spec import MethodSpec
+from fedkd.models.spec import ModelSpec, TeacherSpec
 
 
 class Tables(Protocol):
@@ -27,6 +28,14 @@ class Tables(Protocol):
     @property
     def clients(self) -> ClientsConfig:
         """The ``[clients]`` table."""
+
+    @property
+    def teacher(self) -> TeacherSpec:
+        """The ``[teacher]`` table."""
+
+    @property
+    def student(self) -> ModelSpec:
+        """The ``[student]`` table."""
 
     @property
     def method(self) -> tuple[MethodSpec, ...]:

@@ -8,9 +8,9 @@ from typing import get_args
 from fedkd.app.scenario.compatibility import finders
 from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
-from fedkd.data.config import DataConfig
-from fedkd.federation.privacy.config import uses_prototypes
-from fedkd.federation.releases import ARRAY_RELEASES
+from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
+from fedkd.federation.privacy.config import CLASS_SUMS, sends_only_statistics
+from fedkd.federation.releases import ARRAY_RELEASES, EMBEDDING_STATISTICS
 from fedkd.federation.releases.base import Protection
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
@@ -70,12 +70,12 @@ def _stopping_by(metric: str) -> Feature:
 SECURE_AGGREGATION = Feature("secure aggregation", keys("privacy.secure_aggregation"))
 SECURE_PREDICTIONS = Feature(
     "secure aggregation",
-    keys("privacy.secure_aggregation", given=lambda s: not uses_prototypes(s.privacy)),
+    keys("privacy.secure_aggregation", given=lambda s: not sends_only_statistics(s.privacy)),
 )
 SECURE_ROUNDS = Feature(
     "secure aggregation over several rounds", keys("privacy.secure_aggregation", given=_has_rounds)
 )
-PROTOTYPES = Feature("class prototypes", finders.prototypes)
+PROTOTYPES = Feature("statistics in place of teachers", finders.prototypes)
 STATISTICS = Feature("additive statistics", tables("privacy.statistics"))
 UNLISTED_MECHANISM = Feature(
     "a mechanism that a statistic does not list", finders.unprotected_statistics
@@ -97,14 +97,14 @@ ENSEMBLE_MECHANISM = Feature(
     remedy="Use 'dp-sgd' instead.",
 )
 CLIENT_PROTOTYPES = Feature(
-    "class prototypes on some clients", finders.overridden_mechanisms(prototypes=True)
+    "noisy statistics on some clients", finders.overridden_mechanisms(prototypes=True)
 )
 CLIENT_TEACHERS = Feature(
     "another mechanism on some clients", finders.overridden_mechanisms(prototypes=False)
 )
 TEACHERS = Feature(
     "teachers on the other clients",
-    keys("privacy.mechanism.name", given=lambda s: not uses_prototypes(s.privacy)),
+    keys("privacy.mechanism.name", given=lambda s: not sends_only_statistics(s.privacy)),
 )
 BUDGET = Feature("a privacy budget", keys("privacy.epsilon"))
 UNREACHABLE_THRESHOLD = Feature("too few clients for the threshold", finders.unreachable_threshold)
@@ -231,7 +231,12 @@ STOP_BY_SERVER = _stopping_by("server")
 STOP_BY_COHERENCE = _stopping_by("coherence")
 
 # Clients and their teachers. Deployed clients choose their own models.
-TEACHER_OVERRIDES = Feature("per-client teachers", tables("teacher.override"), TrainingMetrics)
+TEACHER_OVERRIDES = Feature(
+    "per-client teachers",
+    # A generator's statistics do not depend on the teachers, so clients with any can send them.
+    lambda s: () if s.privacy.generator_statistic else tables("teacher.override")(s),
+    TrainingMetrics,
+)
 UNTRAINABLE_TEACHER = Feature(
     "a teacher that is not trained by gradient descent",
     keys(*_TEACHER_MODELS, where=lambda model: not is_trainable(model), given=_is_simulated),
@@ -239,7 +244,7 @@ UNTRAINABLE_TEACHER = Feature(
 )
 UNTRAINABLE_TEACHERS = Feature(
     "teachers that are not trained by gradient descent",
-    lambda s: () if s.uses(TEACHER_OVERRIDES) else s.uses(UNTRAINABLE_TEACHER),
+    lambda s: () if s.get("teacher.override") else s.uses(UNTRAINABLE_TEACHER),
 )
 PREDICTIONS_FILE = Feature(
     "a predictions file as a teacher",
@@ -289,6 +294,44 @@ TRANSFER_HASH = Feature(
     keys("teacher.transfer_hash", "teacher.override.*.transfer_hash"),
 )
 
+# Transfer sets from a generator
+_FROM = "data.transfer.from"
+SAMPLED = Feature(
+    "a transfer set from a generator",
+    keys(_FROM, where=lambda origin: origin in SAMPLED_ORIGINS),
+    remedy="Provide public samples in `data.transfer.source`, and remove this key.",
+)
+SYNTHETIC = Feature("a synthetic transfer set", keys(_FROM, where=lambda v: v == "synthetic"))
+SCHEMA_ROWS = Feature(
+    "rows from the schema alone", keys(_FROM, where=lambda origin: origin == "schema")
+)
+NOT_SYNTHETIC = Feature(
+    "a transfer set that is not synthetic", keys(_FROM, where=lambda origin: origin != "synthetic")
+)
+REAL_SAMPLES = Feature(
+    "a transfer set of real samples", keys(_FROM, where=lambda v: v not in SAMPLED_ORIGINS)
+)
+NO_GENERATOR = Feature("inputs that have no generator", finders.missing_generator)
+TRANSFER_SOURCE = Feature("a separate transfer set", keys("data.transfer.source"))
+GENERATOR_TEACHER = Feature(
+    "the generator's classifier as a teacher", keys("data.transfer.use_as_teacher")
+)
+GENERATOR_OPTIONS = Feature("options for a generator", finders.generator_options)
+CLASS_SUM_STATISTIC = Feature(
+    "class sums", keys("privacy.statistics.*.name", where=lambda name: name == CLASS_SUMS)
+)
+SYNTHETIC_EMBEDDINGS = Feature(
+    "synthetic embeddings",
+    keys(_FROM, given=lambda s: s.privacy.generator_statistic == EMBEDDING_STATISTICS),
+)
+CLIENT_LEVEL_DP = Feature("client-level DP", mechanisms(lambda m: m.unit == "client"))
+SERVER_DATA = Feature("labeled data on the server", tables("server"))
+NO_SOURCE = Feature(
+    "a scenario without a dataset",
+    keys("data.source", where=lambda source: source == ()),
+    remedy="Set it.",
+)
+
 # Tasks
 CLASSIFICATION = Feature("classification", lambda s: [Use("", None)] if s.methods else ())
 TOPICS = Feature(
@@ -316,6 +359,7 @@ CLASSIFIER_OPTIONS = Feature(
 
 # Deployment
 DEPLOYMENT = Feature("a deployment", finders.deployment)
+SIMULATION = Feature("a simulation", lambda s: () if s.deployed else [Use("", True)])
 FAULTS = Feature("injected faults", lambda s: tables("faults")(s) if s.get("faults.rate") else ())
 PLUGINS = Feature("plugin files", keys("plugins"))
 SWEPT_PRIVACY = Feature("a sweep over privacy settings", finders.swept_privacy)

@@ -6,10 +6,12 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
-from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyPolicy, uses_prototypes
+from fedkd.app.scenario.synthetic import choose_statistic, has_tables
+from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyPolicy, sends_only_statistics
 from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.secure_aggregation.plan import client_prior_strength
 from fedkd.federation.privacy.secure_aggregation.terms import MIN_CLIENTS, plan_tolerance
+from fedkd.federation.releases import GENERATOR_STATISTICS
 from fedkd.federation.requests import REQUESTS
 from fedkd.methods import Method
 
@@ -92,18 +94,23 @@ def overridden_mechanisms(*, prototypes: bool) -> Finder:
     def find(settings: Settings) -> Iterator[Use]:
         statistics = settings.privacy.statistics
         for spec in filter(None, (table.mechanism for table in settings.privacy.override)):
-            if uses_prototypes(PrivacyPolicy(mechanism=spec, statistics=statistics)) == prototypes:
+            if (
+                sends_only_statistics(PrivacyPolicy(mechanism=spec, statistics=statistics))
+                == prototypes
+            ):
                 yield Use("privacy.override", spec.name)
 
     return find
 
 
 def prototypes(settings: Settings) -> Iterator[Use]:
-    """Find the key that makes the clients release class sums instead of predictions."""
+    """Find the key that makes the clients release statistics instead of predictions."""
     privacy = settings.privacy
     if any(spec.name == CLASS_SUMS for spec in privacy.statistics):
         yield Use("privacy.statistics", CLASS_SUMS)
-    elif uses_prototypes(privacy):
+    elif privacy.statistics_only:
+        yield Use("privacy.statistics_only", True)
+    elif sends_only_statistics(privacy):
         yield Use("privacy.mechanism", privacy.mechanism.name)
 
 
@@ -128,8 +135,29 @@ def deployment(settings: Settings) -> Iterator[Use]:
 def missing_test_set(settings: Settings) -> Iterator[Use]:
     """Find the key that leaves a simulation without a test set."""
     data = settings.scenario.data
-    if not (data.has_test_set or settings.deployed):
+    if data.has_source and not (data.has_test_set or settings.deployed):
         yield Use("data.test_size", data.test_size) if data.labeled else Use("data.labeled", False)
+
+
+def missing_generator(settings: Settings) -> Iterator[Use]:
+    """Find an input type that the requested kind of generator cannot produce."""
+    data = settings.scenario.data
+    scenario = settings.scenario
+    if data.transfer.from_ == "schema":
+        is_possible = has_tables(data, scenario.student.model)
+    else:
+        statistic = choose_statistic(data, scenario.teacher, scenario.student, settings.privacy)
+        is_possible = bool(statistic) and statistic == settings.privacy.generator_statistic
+    if settings.methods and not is_possible:
+        yield Use("data.input_type", data.input_type)
+
+
+def generator_options(settings: Settings) -> Iterator[Use]:
+    """Find the settings that only apply to a generator that is fitted to statistics."""
+    yield from keys("data.transfer.use_as_teacher", "privacy.statistics_only")(settings)
+    listed = {spec.name for spec in settings.privacy.statistics}
+    if names := sorted(listed & set().union(*GENERATOR_STATISTICS.values())):
+        yield Use("privacy.statistics", names)
 
 
 def missing_server_source(settings: Settings) -> Iterator[Use]:

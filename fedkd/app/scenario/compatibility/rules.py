@@ -22,7 +22,7 @@ def derive_rules(feature: Feature) -> Iterator[Rule]:
         if mechanism is not f.PROTOTYPES:
             reasons[mechanism] = f"the mechanism does not protect {needed}"
         elif not feature.accepts_prototypes:
-            reasons[mechanism] = "class sums replace the clients' teachers"
+            reasons[mechanism] = "the clients then train no teachers"
     if issubclass(release, ArrayRelease) and not (release.additive or feature.works_locally):
         reasons[f.SECURE_PREDICTIONS] = f"a sum cannot stand in for {needed}"
     for privacy, reason in reasons.items():
@@ -37,7 +37,7 @@ _FEATURES = (*f.METHOD_RELEASES, *(v for v in vars(f).values() if isinstance(v, 
 _DERIVED = tuple(rule for feature in _FEATURES for rule in derive_rules(feature))
 
 _CANCELS = "an unchanged teacher cancels between two sums, which exposes the others"
-_ALL_OR_NONE = "either all clients send class sums or none"
+_ALL_OR_NONE = "either all clients send statistics instead of predictions or none"
 _PRIVACY = (
     Rule(
         f.UNREACHABLE_THRESHOLD,
@@ -65,7 +65,8 @@ _PRIVACY = (
         f.UNLISTED_MECHANISM,
         f.STATISTICS,
         "one of them may not be released under this mechanism",
-        "Use 'gaussian', or remove the statistic.",
+        "Use 'gaussian'. To do without statistics, remove them, or replace a synthetic transfer "
+        "set by public data or by `data.transfer.from = 'schema'`.",
     ),
     Rule(f.CLIENT_TEACHERS, f.PROTOTYPES, _ALL_OR_NONE),
     Rule(f.CLIENT_PROTOTYPES, f.TEACHERS, _ALL_OR_NONE),
@@ -128,6 +129,37 @@ _DATA = (
     Rule(f.SERVER_SPLIT, f.UNLABELED, "the server needs labels", "Set it to a labeled file."),
 )
 
+_NEEDS_REAL_SAMPLES = "that needs real samples"
+_BIAS_UNKNOWN = "its bias vector is not estimated"
+_SAMPLED = (
+    Rule(
+        f.SAMPLED,
+        f.NO_GENERATOR,
+        "a schema only describes tables, text pairs have no generator, and images and texts under "
+        "DP need a frozen backbone or encoder that teachers and student share",
+    ),
+    Rule(f.TRANSFER_SOURCE, f.SAMPLED, "there is only one transfer set"),
+    Rule(f.AUGMENTATION, f.SAMPLED, "clients download no samples", "Raise `max_samples` instead."),
+    Rule(f.SAMPLED, f.PREDICTIONS_FILE, _NEEDS_REAL_SAMPLES),
+    Rule(f.SAMPLED, f.ORACLE_SPLITTER, _NEEDS_REAL_SAMPLES),
+    Rule(f.CLASS_SUM_STATISTIC, f.SAMPLED, _NEEDS_REAL_SAMPLES),
+    Rule(
+        f.PROTOTYPES,
+        f.SCHEMA_ROWS,
+        "the clients then send nothing but predictions",
+        "Set `data.transfer.from = 'synthetic'`.",
+    ),
+    Rule(f.CLIENT_LEVEL_DP, f.SYNTHETIC, "it rescales the counts", "Provide public data."),
+    Rule(f.SERVER_DATA, f.SYNTHETIC_EMBEDDINGS, "its model cannot mix them with real samples"),
+    Rule(f.GENERATOR_OPTIONS, f.NOT_SYNTHETIC, "no generator is fitted"),
+    Rule(f.GENERATOR_TEACHER, f.SECURE_PREDICTIONS, "it has no weight in the sum"),
+    Rule(f.GENERATOR_TEACHER, f.BIAS_WEIGHTS, _BIAS_UNKNOWN),
+    Rule(f.GENERATOR_TEACHER, f.BIAS_CORRECTION, _BIAS_UNKNOWN),
+    Rule(f.NO_SOURCE, f.SIMULATION, "simulated clients get their data from it"),
+    Rule(f.NO_SOURCE, f.REAL_SAMPLES, "the samples come from it"),
+    Rule(f.SERVER_SPLIT, f.NO_SOURCE, "the server needs labels", "Set it to a labeled file."),
+)
+
 _NO_CLASSES = "it only applies to classification"
 _TOPICS = (
     *(
@@ -184,4 +216,4 @@ _DEPLOYMENT = (
     ),
 )
 
-RULES = (*_DERIVED, *_PRIVACY, *_TRAINING, *_DATA, *_TOPICS, *_DEPLOYMENT)
+RULES = (*_DERIVED, *_PRIVACY, *_TRAINING, *_DATA, *_SAMPLED, *_TOPICS, *_DEPLOYMENT)

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.coverage.findings import REFERENCE
 from fedkd.data.federation import Federation
+from fedkd.data.types import concat_inputs
 from fedkd.errors import Notice
 from fedkd.models import ModelConfig
 from fedkd.models.coverage import TextUse, check_coverage
@@ -24,8 +25,12 @@ def check_federation(
         student: The student's settings.
     """
     public = data.transfer.inputs[: len(data.transfer) - data.num_augmented]
+    if data.is_sampled:  # Placeholders say nothing about the data.
+        public = concat_inputs(client.train.inputs for client in data.clients)
+        if not public:
+            return []
     others = {}
-    if scenario.data.transfer.source or not data.sites:
+    if not data.is_sampled and (scenario.data.transfer.source or not data.sites):
         others[REFERENCE] = public
     if data.server is not None and scenario.server is not None and scenario.server.source:
         others["the server's data"] = data.server.train.inputs
@@ -34,7 +39,7 @@ def check_federation(
         {name: samples.inputs for name, samples in data.sites.items()},
         labels={name: samples.label for name, samples in data.sites.items()},
         others=others,
-        texts=_text_uses(data, teachers, student, public.as_text()),
+        texts=() if data.is_sampled else _text_uses(data, teachers, student, public.as_text()),
     )
 
 

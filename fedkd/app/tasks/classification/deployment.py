@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import numpy as np
 
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.synthetic import shares_encoder
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import count_queries, restrict_policy
@@ -19,6 +21,7 @@ from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schema import data_settings, schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
+from fedkd.app.tasks.classification.synthetic import build_empty_federation
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import (
     check_classes,
@@ -35,12 +38,14 @@ from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset, split_server_data
 from fedkd.data.transfer import split_transfer_set
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, Notice, ScenarioError
+from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.federation.client_settings import PrivateFile
-from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
+from fedkd.federation.privacy.config import PrivacyPolicy, sends_only_statistics, uses_prototypes
 from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
+from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.requests import RequestKind
@@ -54,6 +59,14 @@ from fedkd.models.teachers.base import PretrainedTeacher
 class ClassifierClientSetup(ClientSetup):
     """Setup of a deployed client with a classifier as its teacher."""
 
+    @cached_property
+    def transfer(self) -> Inputs:
+        """The transfer set, or placeholders if it is drawn from a generator during the run."""
+        sampling = self.scenario.sampling
+        if sampling is None:
+            return self.public.transfer
+        return Template.of(self.public.transfer).placeholders(sampling.num_samples)
+
     @property
     def teacher_inputs(self) -> object:
         """The labeled data for pretraining."""
@@ -62,7 +75,7 @@ class ClassifierClientSetup(ClientSetup):
     @property
     def num_queries(self) -> int:
         """Number of predictions to budget for."""
-        return count_queries(self.scenario, len(self.public.transfer))
+        return count_queries(self.scenario, len(self.transfer))
 
     @property
     def allowed_queries(self) -> list[dict[str, object]]:
@@ -109,13 +122,23 @@ class ClassifierClientSetup(ClientSetup):
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Allow only the server requests that the job needs."""
+        sampling = self.scenario.sampling
+        encoder = sampling and sampling.encoder
+        if encoder and not shares_encoder(self.settings.teacher, encoder):
+            raise PolicyError(
+                "The job's embeddings need a $key on the frozen model $value.",
+                key="teacher",
+                value=encoder.settings,
+                code="encoder_mismatch",
+                hint="Use these settings in client.toml.",
+            )
         return restrict_policy(policy, self.scenario)
 
     def describe_releases(self) -> Mapping[RequestKind, str]:
         """Describe the teacher outputs that each kind of request returns."""
-        if uses_prototypes(self.scenario.privacy):
+        if sends_only_statistics(self.scenario.privacy):
             return {}
-        transfer = f"({len(self.public.transfer)} transfer samples)"
+        transfer = f"({len(self.transfer)} transfer samples)"
         num_test = len(self.public.test)
         kinds = sorted({str(query["kind"]) for query in self.allowed_queries})
         outputs = " and ".join(ARRAY_RELEASES[kind].reveals for kind in kinds)
@@ -141,13 +164,13 @@ class ClassifierClientSetup(ClientSetup):
             for leaf in error.flatten():
                 leaf.file = "client.toml"
             raise
-        teacher.check_inputs(self.public.transfer, "teacher.model")
+        teacher.check_inputs(self.transfer, "teacher.model")
         teacher.check_files()
         notes: Sequence[str] = ()
         if isinstance(teacher, PretrainedTeacher):
             notes = check_pretrained_teacher(
                 teacher,
-                self.public.transfer,
+                self.transfer,
                 self.public.class_names,
                 private,
                 label_set=config.label_set,
@@ -200,6 +223,8 @@ class ClassifierServerSetup(ServerSetup):
             evaluate = self.scenario.clients.evaluate_student
             check_server_model(server, student, public.class_names, (), client_evaluation=evaluate)
             self.labeled.write(folder.server)
+        if public.is_sampled:
+            return ()
         transfer = public.transfer.inputs[: len(public.transfer) - public.num_augmented]
         notes = check_coverage(
             transfer.summarize(),
@@ -216,7 +241,13 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     labels = scenario.labels
     server = scenario.server
     labeled = None
-    if data.labeled:
+    if not data.has_source:
+        empty = build_empty_federation(scenario, seed)
+        transfer = test = empty.transfer
+        classes = empty.class_names, empty.values, empty.coordinates
+        labeled = empty.server
+        warnings = empty.warnings
+    elif data.labeled:
         corpus = load_corpus(data, labels, seed, "train" if server is None else server.from_)
         split = split_transfer_set(corpus, data, seed)
         transfer = split.transfer
@@ -233,8 +264,12 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
         classes = (check_classes(labels.keep or ()), None, None)
         labeled, notes = load_server_data(scenario, classes[0], transfer, seed)
         warnings = (*warnings, *notes)
+    sampling = scenario.sampling
+    if sampling:
+        transfer = Samples.of(Template.of(transfer.inputs).placeholders(sampling.num_samples))
     check_samples_per_round(scenario.rounds, len(transfer))
     check_held_out(scenario, len(transfer))
     public = PublicSets(*classes, transfer, test, (*warnings, *schema_warnings(scenario)))
+    public = replace(public, is_sampled=sampling is not None)
     public = augment_transfer_set(public, test.inputs, scenario, seed)
     return ClassifierServerSetup(scenario, public, labeled)

@@ -28,13 +28,14 @@ from fedkd.app.tasks.classification.policies import (
 from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.app.tasks.classification.prototypes import statistic_bytes
 from fedkd.app.tasks.classification.schema import data_settings
+from fedkd.app.tasks.classification.synthetic import describe_samples, describe_sampling
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import held_out_start
 from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
-from fedkd.federation.privacy.config import PrivacyPolicy, uses_prototypes
+from fedkd.federation.privacy.config import PrivacyPolicy, sends_only_statistics
 from fedkd.federation.privacy.description import (
     describe_guarantee,
     describe_statistics,
@@ -71,6 +72,8 @@ def plan(scenario: Scenario) -> Plan:
     rounds = scenario.effective_rounds
     num_test = sum(len(client.test) for client in federation.clients)
     predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
+    if federation.is_sampled and scenario.run.backend == "remote":
+        predicts_test = False  # Such a job has no samples at all.
     num_classes = len(federation.class_names)
     run = scenario.run
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
@@ -89,6 +92,7 @@ def plan(scenario: Scenario) -> Plan:
         client.name
         for client in (federation.clients if scenario.needs_instance_weights else ())
         if len(client.train)
+        and not sends_only_statistics(scenario.privacy)
         and resolved.policies.get(client.name, policies[0]).permits_instance_weights
     ]
     if weighted and not masked:
@@ -97,7 +101,7 @@ def plan(scenario: Scenario) -> Plan:
             for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
         )
     queries = _describe_queries(federation, byte_counts["for the transfer set"])
-    prototypes = uses_prototypes(scenario.privacy)
+    prototypes = sends_only_statistics(scenario.privacy)
     if prototypes:
         byte_counts.clear()
         queries = iter(())
@@ -116,6 +120,7 @@ def plan(scenario: Scenario) -> Plan:
         num_queried = rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
         evaluation = f"no test set, so {num_held_out} are held out to measure teacher agreement"
+    stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
     return Plan(
         scenario=scenario,
         class_names=federation.class_names,
@@ -125,13 +130,14 @@ def plan(scenario: Scenario) -> Plan:
         data=(
             ("engine", f"{run.backend}: {placement}"),
             ("classes", describe_labels(spaces[scenario.labels.geometry])),
-            ("transfer", f"{num_original} public unlabeled samples; {evaluation}"),
+            ("transfer", f"{num_original} {describe_samples(scenario)}; {evaluation}"),
             *queries,
             *(("text", note) for note in federation.text_loss),
             *_describe_server(scenario.server, federation.server),
         ),
         releases=(
             ("weights", _describe_instance_weights(len(weighted), len(clients))),
+            *describe_sampling(scenario, federation, resolved.policies),
             *_describe_uploads(scenario, byte_counts),
             *_describe_privacy(scenario, federation, resolved),
             *(("", note) for note in signal if note.code != "low_signal"),
@@ -139,8 +145,7 @@ def plan(scenario: Scenario) -> Plan:
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple(
-            (m.key, "class prototypes" if prototypes else _describe_targets(m, secagg))
-            for m in methods
+            (m.key, stand_in if prototypes else _describe_targets(m, secagg)) for m in methods
         ),
         warnings=(
             *federation.warnings,
@@ -162,7 +167,7 @@ def _check_other_seeds(scenario: Scenario, federation: Federation, seeds: Sequen
     at_risk = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
     by = scenario.clients.partition.by
     varies = by in ("dirichlet", "custom") or (by in ("domain", "source") and at_risk)
-    if not varies:
+    if not varies or not scenario.data.has_source:
         return
     for seed in seeds:
         with add_seed_to_errors(seed):
@@ -281,7 +286,9 @@ def _plan_clients(
 def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Iterator[PlanItem]:
     """Describe each client's uploads, given their size in bytes by purpose."""
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
-    encoding = "int64" if uses_prototypes(scenario.privacy) else str(scenario.release.encoding)
+    encoding = (
+        "int64" if sends_only_statistics(scenario.privacy) else str(scenario.release.encoding)
+    )
     encoding = "masked, 4 bytes per value" if masked else encoding
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))

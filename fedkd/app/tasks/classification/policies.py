@@ -20,7 +20,7 @@ from fedkd.app.tasks.classification.prototypes import statistic_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
-from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, uses_prototypes
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, sends_only_statistics
 from fedkd.federation.privacy.forecast import (
     describe_signal,
     expected_vote_accuracy,
@@ -28,14 +28,15 @@ from fedkd.federation.privacy.forecast import (
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import (
+    accept_policy,
     calibrate_policy,
     check_policy,
     check_requests,
-    check_statistics,
     check_teacher,
     restrict_requests,
     scenario_error_paths,
 )
+from fedkd.federation.protocol.sampling import no_statistics_error
 from fedkd.federation.requests import RequestKind
 from fedkd.methods import Method, needs_bias, parse_methods
 
@@ -97,7 +98,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
             with error_scope():
                 check_policy(policy, size)
                 check_teacher(policy, setup.model)
-                check_statistics(policy, deployed=False)
+                calibrated = accept_policy(policy, calibrated, scenario.privacy, deployed=False)
                 check_requests(policy, required)
                 _check_limits(policy, scenario, federation)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
@@ -107,6 +108,9 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         resolved.policies[client.name] = calibrated
         resolved.events[client.name] = event
     _require_quorum(scenario, resolved.refusals)
+    willing = [p for name, p in resolved.policies.items() if name not in resolved.refusals]
+    if scenario.privacy.generator_statistic and not any(p.generator_statistic for p in willing):
+        raise no_statistics_error(list(resolved.policies))
     return resolved
 
 
@@ -132,7 +136,7 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> 
 
 def count_queries(scenario: Scenario, num_transfer: int) -> int:
     """Count the predictions that a client sends per seed, or the statistics that replace them."""
-    if scenario.privacy is not None and uses_prototypes(scenario.privacy):
+    if scenario.privacy is not None and sends_only_statistics(scenario.privacy):
         return len(scenario.privacy.released_statistics)
     rounds = scenario.effective_rounds
     return rounds.count * rounds.num_queries(num_transfer)
@@ -169,7 +173,7 @@ def describe_privacy_cost(
     per_seed = compute_epsilon([event], delta)
     spent = f"epsilon {per_seed:.3g}{cap}"
     noise = f"noise multiplier {event.noise:.3g}"
-    if uses_prototypes(policy):
+    if sends_only_statistics(policy):
         yield f"{noise}; the {' and '.join(policy.released_statistics)} cost {spent}"
     elif mechanism.spends_per_release:
         text = f"{noise}; the {event.count:,} predictions of a seed cost {spent}"
@@ -210,7 +214,7 @@ def describe_privacy_cost(
 def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolicies) -> list[Notice]:
     """Forecast the signal-to-noise ratio if all clients use DP-SGD or class prototypes."""
     noises = [
-        event.noise / math.sqrt(1 if uses_prototypes(scenario.privacy) else event.count)
+        event.noise / math.sqrt(1 if sends_only_statistics(scenario.privacy) else event.count)
         for name, event in resolved.events.items()
         if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
     ]
@@ -218,7 +222,7 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
     sizes = [len(client.train) for client in data.clients]
     if privacy is None or len(noises) < len(sizes) or not any(sizes):
         return []
-    shared = privacy.secure_aggregation and uses_prototypes(privacy)
+    shared = privacy.secure_aggregation and sends_only_statistics(privacy)
     noise = max(noises) if shared else median(noises)
     return [describe_signal(privacy, noise, sizes, len(data.class_names), shared=shared)]
 
@@ -227,7 +231,7 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
     """Restrict a client's privacy policy to the server requests that the scenario needs."""
     required = _required_requests(scenario, parse_methods(scenario.method))
     optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
-    if uses_prototypes(scenario.privacy):  # There is no teacher to compare with.
+    if sends_only_statistics(scenario.privacy):  # There is no teacher to compare with.
         optional = ()
     if scenario.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
@@ -237,7 +241,7 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
 def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
     """Map each request kind needed for distillation to the setting that requires it."""
     kinds: dict[RequestKind, str] = {"describe": "every scenario"}
-    prototypes = uses_prototypes(scenario.privacy)
+    prototypes = sends_only_statistics(scenario.privacy)
     if not prototypes:
         kinds["train"] = "every scenario"
     if scenario.rounds is not None and scenario.rounds.count > 1:
@@ -280,7 +284,7 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
         num_samples += rounds.count * scenario.release.num_bias_inputs
     if not masked and scenario.needs_instance_weights and policy.permits_instance_weights:
         size += rounds.count * instance_weight_bytes(per_round, num_classes, chunk_size)
-    if uses_prototypes(policy):
+    if sends_only_statistics(scenario.privacy):
         num_samples = size = 0
     num_samples += len(policy.released_statistics)
     if policy.max_bytes:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from fedkd._utils.cache.keys import digest, source_files
 from fedkd._utils.cache.stages import shared_cache_dir
-from fedkd._utils.files import hash_files, list_files
+from fedkd._utils.files import hash_files, list_files, write_json
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.scenario.config import Scenario
@@ -22,6 +22,11 @@ from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schema import data_settings, schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
+from fedkd.app.tasks.classification.synthetic import (
+    add_placeholders,
+    build_empty_federation,
+    forecast_generator,
+)
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation, check_held_out
 from fedkd.config import client_key_path
@@ -36,7 +41,7 @@ from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
 from fedkd.federation.privacy.description import describe_group_privacy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import LABELED_FILE
-from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.run_directory import RANGES_FILE, RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
@@ -65,6 +70,10 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     for index, client in enumerate(federation.clients):
         if client.name in resolved.policies:
             write_policy(folder.client(index), resolved.policies[client.name])
+    if federation.drafted_schema is not None:
+        write_json(folder.public / RANGES_FILE, federation.drafted_schema.to_dict())
+    if scenario.sampling and scenario.sampling.statistic:
+        forecast_generator(scenario, federation)  # Refuse an impossible one before any work.
     if federation.server is not None:
         federation.server.write(folder.server)
         if scenario.server and scenario.server.pretrain_teachers:
@@ -113,13 +122,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         FedkdError: If the data, client or model settings are invalid.
     """
     methods = parse_methods(scenario.method)
-    if scenario.data.labeled:
-        federation = split_federation(
-            data_settings(scenario), scenario.labels, scenario.clients, seed, scenario.server
-        )
-    else:
-        federation = build_unlabeled_federation(scenario, seed)
-    federation = replace(federation, warnings=(*federation.warnings, *schema_warnings(scenario)))
+    federation = _load_federation(scenario, seed)
     check_held_out(scenario, len(federation.transfer))
     check_samples_per_round(scenario.rounds, len(federation.transfer))
     datasets = [federation.transfer, *(p.train for p in federation.clients)]
@@ -181,6 +184,19 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     ]
     coverage = check_federation(scenario, federation, teachers, student)
     return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
+
+
+def _load_federation(scenario: Scenario, seed: int) -> Federation:
+    if not scenario.data.has_source:
+        federation = build_empty_federation(scenario, seed)
+    elif scenario.data.labeled:
+        federation = split_federation(
+            data_settings(scenario), scenario.labels, scenario.clients, seed, scenario.server
+        )
+    else:
+        federation = build_unlabeled_federation(scenario, seed)
+    federation = replace(federation, warnings=(*federation.warnings, *schema_warnings(scenario)))
+    return add_placeholders(federation, scenario) if scenario.sampling else federation
 
 
 def _warn_about_group_privacy(scenario: Scenario, federation: Federation) -> Federation:

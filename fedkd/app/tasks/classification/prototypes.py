@@ -9,18 +9,17 @@ import numpy as np
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import release_bytes
+from fedkd.app.tasks.classification.synthetic import forecast_generator, total_noise
 from fedkd.data.federation import Federation
 from fedkd.federation.privacy.config import (
     CLASS_SUMS,
     PrivacyConfig,
     get_mechanism,
 )
-from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.federation.privacy.public_features import frozen_features
-from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
+from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases.statistic import Query
-from fedkd.generators.prototypes import SENSITIVITY, projection_dim, signal_to_noise
+from fedkd.generators.prototypes import projection_dim, signal_to_noise
 
 
 def expected_snr(
@@ -40,20 +39,9 @@ def expected_snr(
     Raises:
         PolicyError: If the total could overflow under secure aggregation.
     """
-    privacy = scenario.privacy
-    assert privacy is not None
-    if noise_multiplier is None:
-        num_seeds = len(scenario.seeds) if scenario.run.backend == "remote" else 1
-        num_releases = num_seeds * len(privacy.released_statistics)
-        mechanism = get_mechanism(calibrate_policy(privacy, num_releases, num_classes))
-        noise_multiplier = mechanism.scale if mechanism.unit else 0.0
-    noise = noise_multiplier * len(sizes) ** 0.5
-    num_clients = len(sizes) if get_mechanism(privacy).unit == "client" else None
-    if privacy.secure_aggregation:
-        num_honest = plan_tolerance(privacy, len(sizes)).num_honest
-        share = NoiseShare(noise_multiplier, SENSITIVITY, num_honest)
-        share.check_range((num_clients or sum(sizes)) * SENSITIVITY, len(sizes))
-        noise /= num_honest**0.5
+    noise = total_noise(scenario, sizes, num_classes, noise_multiplier)
+    is_client_level = get_mechanism(scenario.privacy or PrivacyConfig()).unit == "client"
+    num_clients = len(sizes) if is_client_level else None
     return signal_to_noise(sum(sizes), num_classes, noise, num_clients)
 
 
@@ -62,6 +50,11 @@ def statistic_bytes(scenario: Scenario, data: Federation) -> int:
     privacy = scenario.privacy or PrivacyConfig()
     num_classes = len(data.class_names)
     public = data.transfer.inputs
+    queries: dict[str, Query] = {}
+    default = Query(num_classes, public)
+    if privacy.generator_statistic:
+        _, queries = forecast_generator(scenario, data)
+        default = Template.of(public, data.drafted_schema).query(num_classes)
     total = 0
     for name, statistic in privacy.released_statistics.items():
         if name == CLASS_SUMS:  # Its shape depends on a projection that is not fitted yet.
@@ -69,7 +62,7 @@ def statistic_bytes(scenario: Scenario, data: Federation) -> int:
             dim = projection_dim(expected_snr(scenario, sizes, num_classes))
             num_values = num_classes * (1 + min(dim, count_features(scenario, public)))
         else:
-            num_values = statistic.num_values(Query(num_classes, public))
+            num_values = statistic.num_values(queries.get(name, default))
         dtype = np.uint32 if privacy.secure_aggregation else np.int64
         total += release_bytes({name: np.zeros(num_values, dtype)})
     return total

@@ -12,7 +12,7 @@ from fedkd.federation.privacy.description import DRAFTED_SCHEMA
 
 def data_settings(scenario: Scenario) -> DataConfig:
     """Return ``[data]``. With DP, simulated clients repair invalid cells, like deployed ones."""
-    if scenario.data.on_bad_cells is None and _uses_dp(scenario):
+    if scenario.data.on_bad_cells is None and uses_dp(scenario):
         return scenario.data.model_copy(update={"on_bad_cells": "repair"})
     return scenario.data
 
@@ -20,13 +20,14 @@ def data_settings(scenario: Scenario) -> DataConfig:
 def schema_warnings(scenario: Scenario) -> list[Notice]:
     """Warn if a run with DP shares a schema that was drafted from private files."""
     file = scenario.data.schema_
-    if file and _uses_dp(scenario) and DataSchema.read(file).is_drafted:
+    if file and uses_dp(scenario) and DataSchema.read(file).is_drafted:
         remedy = "Take its values from public knowledge, then delete its `origin` property."
         return [Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema")]
     return []
 
 
-def _uses_dp(scenario: Scenario) -> bool:
+def uses_dp(scenario: Scenario) -> bool:
+    """Return whether any client has a privacy budget or a DP mechanism."""
     if scenario.privacy is None:
         return False
     policies: list[PrivacyPolicy | PrivacyOverride] = [scenario.privacy, *scenario.privacy.override]

@@ -49,6 +49,8 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     Raises:
         ScenarioError: If augmentation was requested, but the input type does not support it.
     """
+    if data.is_sampled:
+        return data
     if scenario.secure_plan is not None:
         data = _omit_test_inputs(data, test)
     inputs: Inputs = data.transfer.inputs

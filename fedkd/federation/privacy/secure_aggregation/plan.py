@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.federation.privacy.config import PrivacyConfig, uses_prototypes
+from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.methods.base import Method
 
@@ -42,9 +42,9 @@ def plan_secure_aggregation(
         server_teacher: Whether the server adds its own teacher to the sum.
 
     Returns:
-        The plan, or None if secure aggregation is off or class sums replace the predictions.
+        The plan, or None if secure aggregation is off or statistics replace the predictions.
     """
-    if privacy is None or not privacy.secure_aggregation or uses_prototypes(privacy):
+    if privacy is None or not privacy.secure_aggregation or sends_only_statistics(privacy):
         return None
     table = config.for_method(methods[0].aggregation)
     # A lower cap means equal weights.

@@ -1,0 +1,146 @@
+"""Transfer sets that every party draws from a generator, so that no sample is ever sent.
+
+The parties agree on a :class:`Template` before the run. The server then sends only the generator,
+since the size and the seed follow from the approved job.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.seeds import derive_seed
+from fedkd.data.schema import DataSchema
+from fedkd.data.types import get_input_type
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.embedded import Embedded
+from fedkd.data.types.storage import fingerprint, load_dataset
+from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.data.types.text import Texts
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.protocol.fields import Fields, Scalar
+from fedkd.federation.releases import EMBEDDING_STATISTICS, TABLE_STATISTICS, TEXT_STATISTICS
+from fedkd.federation.releases.statistic import Query
+from fedkd.federation.run_directory import RANGES_FILE, TEMPLATE_FILE
+from fedkd.generators import (
+    MAX_GENERATOR_BYTES,
+    EmbeddingKind,
+    Generator,
+    TableKind,
+    TextKind,
+    schema_generator,
+)
+
+GENERATOR_FIELD = "generator"
+_KINDS = {
+    TABLE_STATISTICS: TableKind,
+    EMBEDDING_STATISTICS: EmbeddingKind,
+    TEXT_STATISTICS: TextKind,
+}
+
+
+@dataclass(frozen=True)
+class Template:
+    """What is public about a transfer set before it is drawn.
+
+    Attributes:
+        inputs: No samples, but their type and schema.
+        schema: The columns of a table with their ranges and categories, or None for other inputs.
+    """
+
+    inputs: Inputs
+    schema: DataSchema | None = None
+
+    @classmethod
+    def of(cls, inputs: Inputs, schema: DataSchema | None = None) -> Template:
+        """Describe inputs like these. ``schema`` replaces their own if that lacks ranges."""
+        if schema is None and isinstance(inputs, TableRows):
+            schema = to_data_schema(inputs.schema)
+        return cls(inputs[:0], schema)
+
+    @classmethod
+    def read(cls, public_dir: Path) -> Template:
+        """Load the template from a run's public files."""
+        ranges = public_dir / RANGES_FILE
+        inputs = load_dataset(public_dir / TEMPLATE_FILE)["inputs"]
+        return cls.of(inputs, DataSchema.read(ranges) if ranges.is_file() else None)
+
+    @property
+    def id(self) -> str:
+        """The fingerprint that requests for statistics cite, as there is no transfer set yet."""
+        schema = self.schema.to_dict() if self.schema else self.inputs.schema
+        return fingerprint([self.inputs.name, json.dumps(schema, sort_keys=True)])
+
+    def query(self, num_classes: int, parameters: Fields | None = None) -> Query:
+        """Return the public inputs of a statistic."""
+        return Query(num_classes, self.inputs, parameters or {}, self.schema)
+
+    def uniform_generator(self, num_classes: int) -> Generator:
+        """Return the generator of table rows that needs no statistics.
+
+        Raises:
+            DataError: If the schema lacks a column's range or categories.
+        """
+        assert self.schema is not None, "ensured by the compatibility rules"
+        return schema_generator(self.schema, num_classes)
+
+    def placeholders(self, num_samples: int) -> Inputs:
+        """Return meaningless samples, on which models can be checked before the run."""
+        if self.schema is not None:
+            return self.draw(self.uniform_generator(1), num_samples, 0)[0]
+        sample: Inputs = Texts(["synthetic text"])
+        if self.inputs.name == "image":
+            sample = get_input_type("image").from_python(np.zeros((1, 32, 32), np.uint8), "image")
+        return sample.conform(self.inputs.schema, "A placeholder")[[0] * num_samples]
+
+    def check(self, generator: Generator, statistic: str, num_classes: int) -> None:
+        """Raise ``ReleaseError`` unless a generator is for the job's inputs and classes."""
+        kind = generator.kind
+        schema = kind.schema if isinstance(kind, TableKind) else None
+        if (type(kind), schema, kind.num_classes) != (_KINDS[statistic], self.schema, num_classes):
+            message = "The $key does not match the inputs and classes of the approved job."
+            raise ReleaseError(message, key=GENERATOR_FIELD, code="wrong_generator")
+
+    def draw(self, generator: Generator, num_samples: int, run_seed: int) -> tuple[Inputs, str]:
+        """Return the transfer set, and an ID that does not depend on this machine's rounding."""
+        seed = derive_seed(run_seed, "", 0, "transfer set")
+        samples = generator.sample(num_samples, seed)
+        if isinstance(self.inputs, TableRows):
+            samples = replace(samples, data_schema=self.inputs.data_schema)
+        elif not isinstance(samples, Inputs):
+            samples = Embedded(samples, self.inputs.name, self.inputs.schema)
+        return samples, generator.transfer_id(num_samples, seed)
+
+
+def encode_generator(data: bytes) -> dict[str, Scalar]:
+    """Return the request fields that carry a serialized generator."""
+    return {GENERATOR_FIELD: base64.b64encode(data).decode()}
+
+
+def decode_generator(fields: Fields) -> bytes:
+    """Invert :func:`encode_generator`, or raise ``ReleaseError`` for oversized or invalid text."""
+    text = str(fields[GENERATOR_FIELD])
+    message = f"The $key must be base64 for at most {MAX_GENERATOR_BYTES:,} bytes."
+    if 3 * (len(text) // 4 - 1) > MAX_GENERATOR_BYTES:
+        raise ReleaseError(message, key=GENERATOR_FIELD, code="invalid_generator")
+    try:
+        return base64.b64decode(text, validate=True)
+    except ValueError as error:
+        raise ReleaseError(message, key=GENERATOR_FIELD, code="invalid_generator") from error
+
+
+def no_statistics_error(clients: Sequence[str]) -> PolicyError:
+    """Build the error for a synthetic transfer set to which none of ``clients`` contributes."""
+    return PolicyError(
+        f"$key is $value, but all {len(clients)} clients decline to send statistics.",
+        key="data.transfer.from",
+        value="synthetic",
+        code="no_statistics",
+        hint="Set `allow_exact_statistics = true` in their policies, provide public data, or "
+        "sample table rows with `from = 'schema'`.",
+    )

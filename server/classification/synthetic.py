@@ -1,0 +1,238 @@
+"""The stage before the teachers: sum statistics, fit a generator and draw the transfer set."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from statistics import median
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd._utils.files import atomic_open, read_arrays, write_arrays
+from fedkd.app.report.results import SeedResult
+from fedkd.app.tasks.classification.synthetic import embed, plan_generator, total_noise
+from fedkd.data.server_config import GENERATOR_BASELINE, GENERATOR_TEACHER
+from fedkd.data.types import to_inputs
+from fedkd.data.types.storage import write_dataset
+from fedkd.errors import Notice
+from fedkd.federation.privacy.config import PrivacyConfig
+from fedkd.federation.protocol.fields import Fields, Scalar
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.protocol.sampling import Template, encode_generator, no_statistics_error
+from fedkd.federation.releases import WORDS
+from fedkd.federation.releases.generators import GeneratorStatistic, Words
+from fedkd.generators import EmbeddingKind, Generator, WordSketch, load_generator
+
+from ..protocol import discover_clients
+from ..statistics import collect
+from ..store import PublicSet
+from ..task import RunContext
+from .secure_aggregation import eligible_members
+from .store import insert_teacher
+
+MIN_ACCURACY_GAIN = 0.002
+MIN_NLL_GAIN = 0.02  # relative
+MIN_COVERED_FRACTION = 0.5  # of the samples, after suppression
+
+
+@dataclass(frozen=True)
+class FittedGenerator:
+    """The generator of a run's synthetic transfer set, as a classifier and a message.
+
+    Attributes:
+        context: The run.
+        generator: The fitted generator.
+        num_samples: Total training set size of the clients whose statistics it has.
+    """
+
+    context: RunContext
+    generator: Generator
+    num_samples: int
+
+    @property
+    def fields(self) -> dict[str, Scalar]:
+        """The request fields from which a client regenerates the transfer set."""
+        return encode_generator(self.generator.to_bytes())
+
+    def predict_proba(self, samples: Sequence[Any]) -> Float64Array:
+        """Classify real or synthetic samples, shape (num_samples, num_classes)."""
+        if isinstance(self.generator.kind, EmbeddingKind):
+            context = self.context
+            features = embed(context.scenario, to_inputs(samples), context.folder.cache.root)
+            return self.generator.predict_proba(features)
+        return self.generator.predict_proba(samples)
+
+    def add_predictions(
+        self, predictions: TeacherPredictions, public: PublicSet
+    ) -> TeacherPredictions:
+        """Add the classifier to the teachers, with as much weight as all clients behind it."""
+        probs = self.predict_proba(public.inputs[slice(*public.row_range)])
+        return insert_teacher(predictions, GENERATOR_TEACHER, probs, num_samples=self.num_samples)
+
+
+def sample_transfer_set(context: RunContext) -> FittedGenerator | None:
+    """Draw ``context.transfer`` if the scenario asks for it, resuming any earlier attempt.
+
+    Returns:
+        The generator, if it was fitted to statistics.
+
+    Raises:
+        QuorumError: If too few clients deliver their statistics.
+        PolicyError: If all of them decline to.
+    """
+    sampling = context.scenario.sampling
+    if sampling is None:
+        return None
+    folder = context.folder
+    template = Template.read(folder.public)
+    fitted = None
+    if sampling.statistic:
+        if not folder.generator.is_file():
+            with folder.stage("statistics"):
+                _GeneratorStage(context, template).run()
+        generator = load_generator(folder.generator.read_bytes())
+        num_samples = int(read_arrays(folder.statistic(sampling.statistic))["_num_samples"])
+        fitted = FittedGenerator(context, generator, num_samples)
+        for notice in _check_signal(generator, num_samples):
+            folder.warn(notice)
+    else:
+        generator = template.uniform_generator(len(context.manifest.class_names))
+    inputs, sampled_id = template.draw(generator, sampling.num_samples, context.seed)
+    file = folder.public / "transfer.jsonl"
+    if not file.is_file():
+        write_dataset(file, inputs)
+    # Students of a run that moves to another machine keep training on the same bits.
+    inputs = folder.public_inputs("transfer")
+    context.transfer = replace(context.transfer, inputs=inputs, sampled_id=sampled_id)
+    return fitted
+
+
+@dataclass(frozen=True)
+class _GeneratorStage:
+    """Collects the statistics that are not saved yet, and writes the generator last."""
+
+    context: RunContext
+    template: Template
+
+    def run(self) -> None:
+        context = self.context
+        folder = context.folder
+        name = self._privacy.generator_statistic
+        statistic = self._privacy.released_statistics[name]
+        assert isinstance(statistic, GeneratorStatistic)
+        vocabulary = self._vocabulary() if WORDS in self._privacy.released_statistics else []
+        if not folder.statistic(name).is_file():
+            sizes = self._sizes
+            reported = median(context.dispatcher.noise_multipliers[client] for client in sizes)
+            noise = total_noise(context.scenario, sizes.values(), self._num_classes, reported)
+            kind = plan_generator(
+                context.scenario,
+                self.template,
+                self._num_classes,
+                sum(sizes.values()),
+                noise=noise,
+                vocabulary=vocabulary,
+            )
+            self._collect(name, statistic.parameters(kind))
+        for other in self._privacy.released_statistics:
+            if not folder.statistic(other).is_file():
+                self._collect(other, {})
+        total, parameters = self._read(name)
+        kind = statistic.generator_kind(self.template.query(self._num_classes, parameters))
+
+        def fit() -> None:
+            with atomic_open(folder.generator) as file:
+                file.write(kind.fit(total, float(total["_stddev"])).to_bytes())
+
+        inputs = [kind.to_dict(), {key: total[key] for key in (*kind.shapes, "_stddev")}]
+        output = str(folder.generator.relative_to(folder.root))
+        folder.cache.run("generators", inputs, folder.root, [output], fit)
+
+    @property
+    def _privacy(self) -> PrivacyConfig:
+        return self.context.scenario.privacy or PrivacyConfig()
+
+    @property
+    def _num_classes(self) -> int:
+        return len(self.context.manifest.class_names)
+
+    @cached_property
+    def _sizes(self) -> dict[str, int]:
+        """The training set size of each client that is willing to send statistics."""
+        context = self.context
+        dispatcher = context.dispatcher
+        sizes = discover_clients(dispatcher, context.clients, context.quorum, context.label_id)
+        willing = {c: size for c, size in sizes.items() if c not in dispatcher.without_statistics}
+        if not willing:
+            raise no_statistics_error(list(sizes))
+        return willing
+
+    def _vocabulary(self) -> list[str]:
+        words = Words()
+        if not self.context.folder.statistic(WORDS).is_file():
+            sketch = WordSketch.plan(sum(self._sizes.values()), len(self._sizes))
+            self._collect(WORDS, words.parameters(sketch))
+        total, parameters = self._read(WORDS)
+        sketch = words.sketch(self.template.query(self._num_classes, parameters))
+        found, is_complete = sketch.decode(total["sketch"])
+        if not is_complete:
+            text = (
+                f"Only {len(found):,} of the clients' words could be decoded, because they are too "
+                "many or a client sent invalid ones. Try an 'encoder', or provide public texts."
+            )
+            self.context.folder.warn(Notice(text, code="incomplete_vocabulary", count=len(found)))
+        return list(found)
+
+    def _collect(self, name: str, parameters: Fields) -> None:
+        """Sum a statistic, and save it with its noise level, clients and plan."""
+        context = self.context
+        secure = self._privacy.secure_aggregation
+        sizes = eligible_members(context.folder, self._sizes) if secure else self._sizes
+        statistic = self._privacy.released_statistics[name]
+        query = self.template.query(self._num_classes, parameters)
+        total = collect(context, statistic, query, sizes, secure=secure)
+        absent = [client for client in context.clients if client not in total.clients]
+        if absent:
+            text = f"The synthetic transfer set lacks the statistics of {', '.join(absent)}."
+            context.folder.warn(Notice(text, code="missing_statistics", clients=absent))
+        metadata = {
+            "_stddev": np.array(total.stddev),
+            "_clients": np.array(total.clients),
+            "_num_samples": np.array(sum(sizes[client] for client in total.clients)),
+            "_parameters": np.array(json.dumps(dict(parameters))),
+        }
+        write_arrays(context.folder.statistic(name), {**total.arrays, **metadata})
+
+    def _read(self, name: str) -> tuple[Mapping[str, GenericArray], Fields]:
+        arrays = read_arrays(self.context.folder.statistic(name))
+        return arrays, json.loads(str(arrays["_parameters"]))
+
+
+def _check_signal(generator: Generator, num_samples: int) -> Iterator[Notice]:
+    """Warn if noise or suppression left too little of the clients' data in the statistics."""
+    yield from generator.warnings()
+    fraction = float(generator.class_counts.sum()) / num_samples
+    if generator.signal == 1 and fraction < MIN_COVERED_FRACTION:
+        text = (
+            f"The statistics cover only {fraction:.0%} of the samples, because clients withhold "
+            "classes of a few people. Merge rare classes, or provide public data."
+        )
+        yield Notice(text, code="suppressed_statistics", fraction=fraction)
+
+
+def check_teacher_gain(result: SeedResult) -> Iterator[Notice]:
+    """Say so if no student beats the generator's own classifier in test accuracy or NLL."""
+    own = result.baselines[GENERATOR_BASELINE]
+    accuracy = max(scores["accuracy"] for scores in result.methods.values())
+    nll = min(scores["nll"] for scores in result.methods.values())
+    if accuracy <= own["accuracy"] + MIN_ACCURACY_GAIN and nll >= own["nll"] * (1 - MIN_NLL_GAIN):
+        text = (
+            f"The teachers add nothing here: the classifier from the statistics alone has accuracy "
+            f"{own['accuracy']:.3f}, and the best student {accuracy:.3f}. With "
+            "`privacy.statistics_only = true`, clients send no predictions and reveal less."
+        )
+        yield Notice(text, code="teachers_add_nothing")

@@ -1,0 +1,320 @@
+"""Simulations without public data, whose transfer set is drawn from a generator."""
+
+from __future__ import annotations
+
+import json
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd._utils.cache.stages import read_stamps
+from fedkd._utils.files import read_arrays
+from fedkd.app.experiment.redistill import redistill_run
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.results import read_result
+from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.errors import DataError, PolicyError, ScenarioError
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.generators import TableGenerator, load_generator
+from tests.deploy.reviews import reviews, write_csv
+from tests.errors import raises
+from tests.patients import PATIENT_SCHEMA, patients, symptoms
+
+SIZE = 400
+GENERATOR = "generator-classifier"
+
+
+def build(root, **changes):
+    values = {"name": "synthetic", "clients": {"count": 3}, "method": [{"name": "cross-entropy"}]}
+    defaults = {"data.transfer.from": "synthetic", "data.transfer.max_samples": SIZE}
+    for path, value in (defaults | {"run.output_dir": str(root / "runs")} | changes).items():
+        *parents, key = path.split(".")
+        table = values
+        for parent in parents:
+            table = table.setdefault(parent, {})
+        if value is not None:
+            table[key] = value
+    return parse_scenario(values)
+
+
+def hospitals(root, rows=None, **changes):
+    (patients(750) if rows is None else rows).to_csv(root / "patients.csv", index=False)
+    (root / "schema.json").write_text(json.dumps(PATIENT_SCHEMA))
+    settings = {
+        "data.source": str(root / "patients.csv"),
+        "data.input_type": "table",
+        "data.label_column": "outcome",
+        "data.schema": str(root / "schema.json"),
+        "teacher.epochs": 15,
+        "student.epochs": 15,
+    }
+    return build(root, **settings | changes)
+
+
+def shops(root, **changes):
+    write_csv(root / "reviews.csv", reviews(300, 0))
+    return build(root, **{"data.source": str(root / "reviews.csv")} | changes)
+
+
+def run(scenario, **options):
+    run_scenario(scenario, **options)
+    return read_result(RunDirectory(scenario.folder(0)))
+
+
+def accuracy(result):
+    return next(iter(result.methods.values()))["accuracy"]
+
+
+def releases(result, client=None):
+    entries = (e for e in result.folder.records("ledger") if e["arrays"])
+    return {entry["kind"] for entry in entries if client in (None, entry["client"])}
+
+
+def codes(result):
+    return {event.get("code") for event in result.folder.records("events")}
+
+
+def notices(plan):
+    texts = (*(text for _, text in plan.releases), *plan.warnings)
+    return {text.code: text for text in texts if getattr(text, "code", "")}
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory):
+    scenario = hospitals(tmp_path_factory.mktemp("synthetic"))
+    return scenario, run(scenario)
+
+
+def test_all_rows_stay_private_and_the_student_learns(finished):
+    _, result = finished
+    assert sum(result.train_sizes.values()) == 600
+    assert len(result.folder.public_inputs("transfer")) == SIZE
+    assert releases(result) == {"table_statistics", "probabilities"}
+    assert min(accuracy(result), result.baselines[GENERATOR]["accuracy"]) > 0.83
+    assert "centralized" in result.baselines
+    assert "student-transfer-labels" not in result.baselines
+    assert fedkd.load_student(result.folder.root / "student").predict(patients(5, 1)).labels
+
+
+def test_saved_statistics_describe_the_private_data(finished):
+    _, result = finished
+    generator = load_generator(result.folder.generator.read_bytes())
+    counts = np.sum([client["label_counts"] for client in result.clients.values()], axis=0)
+    assert isinstance(generator, TableGenerator)
+    assert generator.class_counts == pytest.approx(counts)
+    assert read_arrays(result.folder.statistic("table_statistics"))["_stddev"] == 0
+
+
+def test_check_forecasts_the_download(finished):
+    scenario, result = finished
+    forecast = notices(make_plan(scenario))["download"].details["bytes"]
+    assert result.training_bytes[1] / 3 == pytest.approx(forecast, abs=3000)
+
+
+def test_redistilling_needs_no_client_and_keeps_the_transfer_set(finished):
+    _, result = finished
+    again = redistill_run([result.folder], load_scenario(result.folder.scenario), ())
+    assert read_result(RunDirectory(again.folder / "0")).hashes == result.hashes
+
+
+def test_interrupted_run_resumes_without_asking_for_statistics_again(finished, tmp_path):
+    _, result = finished
+    scenario = hospitals(tmp_path)
+
+    def interrupt(direction, message, data):
+        if message.metadata.message_type == "train.teacher":
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run(scenario, on_message=interrupt)
+    (scenario.folder(0) / "public/generator.bin").unlink()
+    resumed = run(scenario)
+    asked = [r for r in resumed.folder.records("wire") if r.get("kind") == "query.statistic"]
+    assert len(asked) == 2 * 3
+    assert resumed.hashes == result.hashes
+
+
+@pytest.mark.slow
+def test_generator_and_teachers_are_cached_until_the_data_changes(tmp_path, monkeypatch):
+    monkeypatch.delenv("FEDKD_CACHE")
+    quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False}
+
+    def reused(name, rows=None, **changes):
+        result = run(hospitals(tmp_path, rows, name=name, **quick | changes))
+        return {stamp["stage"] for stamp in read_stamps(result.folder.root) if "reused" in stamp}
+
+    assert reused("first") == set()
+    assert reused("second", **{"student.epochs": 2}) == {"generators", "teachers", "predictions"}
+    assert reused("third", patients(750).iloc[1:]) == set()
+
+
+def test_synthetic_is_the_default_only_if_nothing_else_is_asked_for(tmp_path):
+    unset = {"data.transfer.from": None, "data.transfer.max_samples": None}
+    default = hospitals(tmp_path, **unset)
+    assert default.sampling.statistic == "table_statistics"
+    (tmp_path / "saved.toml").write_text(dump_scenario(default))
+    assert load_scenario(tmp_path / "saved.toml").config_hash == default.config_hash
+    assert shops(tmp_path, **unset).sampling.statistic == "text_statistics"
+    for given in ({"data.transfer.max_samples": 50}, {"data.transfer.source": "public.csv"}):
+        assert hospitals(tmp_path, **unset | given).sampling is None
+    assert (
+        build(tmp_path, **unset, **{"data.source": "x", "data.input_type": "image"}).sampling
+        is None
+    )
+
+
+def test_rows_from_the_schema_need_nothing_but_predictions(tmp_path):
+    result = run(hospitals(tmp_path, **{"data.transfer.from": "schema"}))
+    assert releases(result) == {"probabilities"}
+    assert accuracy(result) > 0.8
+    assert GENERATOR not in result.baselines
+
+
+def test_one_message_is_enough_without_teachers(tmp_path):
+    result = run(hospitals(tmp_path, **{"privacy.statistics_only": True}))
+    assert {e["kind"] for e in result.folder.records("ledger")} == {"describe", "table_statistics"}
+    assert accuracy(result) > 0.83
+
+
+@pytest.mark.slow
+def test_generator_can_join_the_teachers(finished, tmp_path):
+    result = run(hospitals(tmp_path, **{"data.transfer.use_as_teacher": True}))
+    assert result.hashes["teacher_predictions"] == finished[1].hashes["teacher_predictions"]
+    assert result.hashes["student"] != finished[1].hashes["student"]
+    assert accuracy(result) > 0.83
+
+
+def test_run_says_when_teachers_add_nothing(tmp_path):
+    flipped = {"adversary": [{"kind": "flip", "clients": [0, 1, 2]}], "run.baselines": False}
+    warnings = run(hospitals(tmp_path, **flipped)).warnings
+    assert any("statistics_only" in warning for warning in warnings)
+
+
+def test_client_that_declines_statistics_still_predicts(tmp_path):
+    declines = {"privacy.override": [{"clients": [0], "allow_exact_statistics": False}]}
+    scenario = hospitals(tmp_path, **declines)
+    assert notices(make_plan(scenario))["statistics_declined"].details["clients"] == ["client-0"]
+    result = run(scenario)
+    assert releases(result, "client-0") == {"probabilities"}
+    assert releases(result, "client-1") == {"table_statistics", "probabilities"}
+    with raises(PolicyError, key="privacy.override.0.allow_exact_statistics"):
+        make_plan(hospitals(tmp_path, **declines, **{"privacy.secure_aggregation": True}))
+    with raises(PolicyError, code="no_statistics"):
+        make_plan(hospitals(tmp_path, **{"privacy.allow_exact_statistics": False}))
+
+
+def test_secure_run_survives_synthetic_rows_that_equal_test_rows(tmp_path):
+    changes = {"data.schema": None, "privacy.secure_aggregation": True}
+    scenario = hospitals(tmp_path, symptoms(600), **changes)
+    assert "drafted_ranges" in notices(make_plan(scenario))
+    result = run(scenario)
+    assert all(set(e["arrays"]) <= {"masked"} for e in result.folder.records("ledger"))
+    assert accuracy(result) > 0.85
+
+
+@pytest.mark.parametrize("secure", [False, True])
+def test_budget_goes_to_the_statistics_and_no_prediction_follows(tmp_path, secure):
+    changes = {
+        "privacy.epsilon": 3,
+        "privacy.secure_aggregation": secure,
+        "teacher.override": [{"clients": [0], "model": "sklearn"}],
+        "teacher.epochs": None,
+    }
+    scenario = hospitals(tmp_path, patients(2000), **changes)
+    assert "budget_split" in notices(make_plan(scenario))
+    result = run(scenario)
+    assert releases(result) == {"table_statistics"}
+    spent = [e["epsilon_spent"] for e in result.folder.records("ledger") if e["arrays"]]
+    assert len(spent) == 3
+    assert all(2.9 < epsilon <= 3 for epsilon in spent)
+    assert accuracy(result) > 0.8
+
+
+def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
+    with raises(DataError, code="undeclared_domain"):
+        make_plan(hospitals(tmp_path, **{"privacy.epsilon": 1, "data.schema": None}))
+    scenario = hospitals(tmp_path, **{"privacy.epsilon": 0.01})
+    assert "low_signal" in notices(make_plan(scenario))
+    assert codes(run(scenario)) & {"weak_signal", "absent_classes"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"method": [{"name": "lelp"}, {"name": "embedding-distillation"}, {"name": "feddf"}]},
+        {"method": [{"name": "knot", "weights": "bias"}], "baseline": [{"name": "fedavg"}]},
+        {"teacher.model": "sklearn", "teacher.epochs": None, "clients.evaluate_student": True},
+        {"rounds.count": 2, "rounds.samples_per_round": 200, "data.transfer.use_as_teacher": True},
+        {"server.max_samples": 60, "server.pretrain_teachers": True},
+        {"privacy.statistics_only": True, "clients.evaluate_student": True},
+    ],
+    ids=lambda changes: next(iter(changes)),
+)
+def test_other_features_work_on_synthetic_rows(tmp_path, changes):
+    result = run(hospitals(tmp_path, **changes))
+    assert all(scores["accuracy"] > 0.75 for scores in result.methods.values())
+    assert not [e for e in result.folder.records("events") if e["event"] == "unusable reply"]
+
+
+@pytest.mark.slow
+def test_rare_classes_constant_columns_and_one_class_sites_give_a_valid_run(tmp_path):
+    rows = patients(300).assign(smoker=1)
+    rows.loc[:1, "outcome"] = "rare"
+    shards = {"clients.partition": {"by": "dirichlet", "alpha": 0.05}, "data.schema": None}
+    result = run(hospitals(tmp_path, rows, **shards))
+    assert "absent_classes" in codes(result)
+    assert np.isfinite(next(iter(result.methods.values()))["nll"])
+
+
+@pytest.mark.slow
+def test_ray_gives_the_same_student(finished, tmp_path):
+    assert run(hospitals(tmp_path, **{"run.backend": "ray"})).hashes == finished[1].hashes
+
+
+@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_any_text_teacher_reads_pseudo_texts(tmp_path, secure):
+    result = run(shops(tmp_path, **{"privacy.secure_aggregation": secure}))
+    assert {"words", "text_statistics"} < releases(result)
+    assert min(accuracy(result), result.baselines[GENERATOR]["accuracy"]) > 0.9
+
+
+def test_texts_under_dp_and_images_need_a_frozen_model(tmp_path):
+    for changes in ({"privacy.epsilon": 1}, {"data.input_type": "image"}):
+        with raises(ScenarioError, key="data.transfer.from", code="conflict"):
+            make_plan(shops(tmp_path, **changes))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "changes", [{"clients.evaluate_student": True}, {"rounds.count": 2}, {"privacy.epsilon": 50}]
+)
+def test_heads_on_one_encoder_read_synthetic_embeddings(tmp_path, changes):
+    from tests.tiny_bert import write_tiny_bert
+
+    texts, labels = zip(*reviews(300, 0), strict=True)
+    encoder = {"model": "encoder", "name": write_tiny_bert(tmp_path / "bert", texts)}
+    teacher = None if "privacy.epsilon" in changes else encoder
+    result = run(shops(tmp_path, teacher=teacher, student=encoder, **changes))
+    assert "embedding_statistics" in releases(result)
+    assert not [e for e in result.folder.records("events") if e["event"] == "unusable reply"]
+    predicted = fedkd.load_student(result.folder.root / "student").predict(list(texts)).labels
+    assert np.mean(np.array(predicted) == labels) > 0.7
+
+
+@pytest.mark.slow
+def test_heads_on_one_backbone_read_synthetic_embeddings(tmp_path):
+    from tests.models.test_backbone import save_checkpoint
+
+    save_checkpoint(tmp_path / "resnet")
+    pixels = np.random.default_rng(0).integers(0, 100, (120, 16, 16, 3), np.uint8)
+    pixels[1::2, ..., 0] += 150
+    np.savez(tmp_path / "images.npz", x=pixels, y=np.arange(120) % 2)
+    backbone = {"model": "backbone", "name": str(tmp_path / "resnet")}
+    source = {"data.source": str(tmp_path / "images.npz")}
+    result = run(build(tmp_path, teacher=backbone, student=backbone, **source))
+    assert "embedding_statistics" in releases(result)
+    assert accuracy(result) > 0.9
+    assert len(fedkd.load_student(result.folder.root / "student").predict(pixels[:2]).labels) == 2

@@ -1,0 +1,198 @@
+"""Four hospitals train a student from a schema alone. The coordinator has no row at all."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import fedkd
+from fedkd._utils.files import read_arrays
+from fedkd.app.deploy.approval.decisions import receive_job, review_job
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.report.results import read_result
+from fedkd.app.scenario.load import read_scenario
+from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.schema import DataSchema
+from fedkd.data.types.table import TableRows
+from fedkd.errors import DeployError, PolicyError
+from fedkd.federation.protocol.messages import read_refusal
+from fedkd.federation.protocol.sampling import Template, encode_generator
+from fedkd.generators import TableGenerator, schema_generator
+from tests.deploy.federation import init_deployment
+from tests.deploy.jobs import approve, run_job, submit
+from tests.deploy.reviews import configure
+from tests.deploy.test_side_channels import ask
+from tests.errors import raises
+from tests.patients import PATIENT_SCHEMA, patients
+from tests.system.deployment import Deployment, free_ports, running
+
+NAMES = ("a", "b", "c", "d")
+CONSENT = "allow_exact_statistics = true\nallow_student_evaluation = true\n"
+INPUTS = DataSchema.from_dict({"fields": PATIENT_SCHEMA["fields"][:-1]})
+SCENARIO = """
+name = "hospitals"
+clients.count = 4
+teacher.epochs = 15
+student.epochs = 15
+method = [{ name = "cross-entropy" }]
+[data]
+schema = "schema.json"
+input_type = "table"
+label_column = "outcome"
+transfer.max_samples = 400
+"""
+
+
+def deploy(root, policy=CONSENT, port=8443):
+    file = root / "hospitals.toml"
+    file.write_text(SCENARIO)
+    root = root / "deployment"
+    init_deployment(root, NAMES, "localhost", port, file)
+    (root / "server/schema.json").write_text(json.dumps(PATIENT_SCHEMA))
+    data = {"path": "train.csv", "test": "test.csv", "input_type": "table", "num_samples": 200}
+    data |= {"label_column": "outcome", "class_names": ["ill", "well"]}
+    for index, name in enumerate(NAMES):
+        client = root / "clients" / name
+        patients(200, index).to_csv(client / "train.csv", index=False)
+        patients(50, 10 + index).to_csv(client / "test.csv", index=False)
+        configure(client, data=data)
+        (client / "policy.toml").write_text(policy)
+    return root
+
+
+def accuracy(run):
+    test = patients(300, 99)
+    labels = fedkd.load_student(run.root / "student").predict(test).labels
+    return np.mean(test.outcome == list(labels))
+
+
+def releases(run, client):
+    return {e["kind"] for e in run.records("ledger") if e["client"] == client and e["arrays"]}
+
+
+def review_codes(client, job):
+    receive_job(client, job.to_bytes())
+    lines = review_job(client, job.id)
+    return {getattr(line, "details", {}).get("kind") or getattr(line, "code", "") for line in lines}
+
+
+def test_job_has_no_rows_and_a_hospital_may_keep_its_statistics(tmp_path):
+    root = deploy(tmp_path)
+    (root / "clients/d/policy.toml").write_text("")
+    remote = read_scenario(root / "server/scenario.toml", ["run.backend='remote'"])
+    assert make_plan(remote).num_transfer == 400
+    job = submit(root)
+    assert not (job.public[0].transfer or job.public[0].test)
+    assert {"table_statistics", "sampled_queries"} <= review_codes(root / "clients/a", job)
+    assert "table_statistics" not in review_codes(root / "clients/d", job)
+    run = run_job(root, job)
+    assert releases(run, "a") == {"table_statistics", "probabilities"}
+    assert releases(run, "d") == {"probabilities"}
+    assert accuracy(run) > 0.85
+    assert read_result(run).clients["a"]["student"]["accuracy"] > 0.75
+    reply = ask(root / "clients/d", job.runs[0], "query.statistic", statistic="table_statistics")
+    assert read_refusal(reply).error == "PolicyError"
+
+
+@pytest.mark.slow
+def test_clients_whose_rounding_differs_agree_on_the_transfer_set(tmp_path, monkeypatch):
+    sample = TableGenerator.sample
+    calls = []
+
+    def jittered(generator, *arguments):
+        rows = sample(generator, *arguments)
+        calls.append(arguments)
+        return replace(rows, numbers=rows.numbers * (1 + 1e-15 * len(calls)))
+
+    monkeypatch.setattr(TableGenerator, "sample", jittered)
+    root = deploy(tmp_path)
+    run = run_job(root, submit(root))
+    assert not [event for event in run.records("events") if event["event"] == "unusable reply"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "setting", "key"),
+    [
+        ("", "privacy.secure_aggregation=true", "allow_exact_statistics"),
+        ("", "privacy.statistics_only=true", "allow_exact_statistics"),
+        ("statistics = []", "privacy.epsilon=1", "privacy.statistics"),
+    ],
+)
+def test_job_that_cannot_do_without_a_declined_statistic_is_refused(tmp_path, policy, setting, key):
+    root = deploy(tmp_path, policy)
+    with raises(PolicyError, key=key):
+        JobPlan(root / "clients/a", submit(root, setting))
+
+
+def test_client_accepts_one_generator_for_the_approved_schema(tmp_path):
+    root = deploy(tmp_path)
+    client = root / "clients/a"
+    job = submit(root)
+    approve(client, job)
+
+    def refusal(data):
+        reply = ask(client, job.runs[0], "query.describe", **encode_generator(data))
+        return (failure := read_refusal(reply)) and failure.code
+
+    valid = schema_generator(INPUTS, 2)
+    other = valid.kind.build(valid.parameters | {"bias": np.ones(2)})
+    assert refusal(b"junk") == "invalid_generator"
+    assert refusal(schema_generator(INPUTS, 3).to_bytes()) == "wrong_generator"
+    assert refusal(schema_generator(INPUTS.select(["age"]), 2).to_bytes()) == "wrong_generator"
+    assert refusal(valid.to_bytes()) is refusal(valid.to_bytes()) is None
+    assert refusal(other.to_bytes()) == "second_generator"
+
+
+def test_job_cannot_smuggle_rows_or_ask_for_too_many(tmp_path):
+    root = deploy(tmp_path)
+    job = submit(root)
+    rows = Template.of(job.public[0].transfer).placeholders(60)
+    crafted = job.model_copy(
+        update={"public": {0: job.public[0].model_copy(update={"test": rows})}}
+    )
+    with raises(DeployError, code="malformed_job"):
+        JobPlan(root / "clients/a", crafted)
+    with raises(DeployError, key="data.transfer.max_samples"):
+        submit(root, "data.transfer.max_samples=10_000_000")
+
+
+@pytest.mark.slow
+def test_second_job_replays_the_noisy_statistics_at_no_cost(tmp_path):
+    root = deploy(tmp_path, "epsilon = 3\n")
+    runs = [run_job(root, submit(root, "privacy.epsilon=3")) for _ in range(2)]
+    first, second = (read_arrays(run.statistic("table_statistics")) for run in runs)
+    assert first["_stddev"] > 0
+    assert np.array_equal(first["histograms"], second["histograms"])
+    assert releases(runs[1], "a") == {"table_statistics"}
+    assert max(e["epsilon_spent"] or 0 for e in runs[1].records("ledger")) <= 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "setting", ["privacy.secure_aggregation=true", "data.transfer.from='schema'"]
+)
+def test_other_jobs_without_rows(tmp_path, setting):
+    root = deploy(tmp_path)
+    run = run_job(root, submit(root, setting))
+    assert accuracy(run) > 0.8
+    assert not [event for event in run.records("events") if event["event"] == "unusable reply"]
+
+
+@pytest.mark.slow
+def test_no_row_of_a_patient_reaches_a_running_server(tmp_path):
+    root = deploy(tmp_path, f"{CONSENT}[approval]\nautomatic = true\n", *free_ports(1))
+    clients = [root / "clients" / name for name in NAMES]
+    with running(Deployment(root / "server", clients)) as deployment:
+        scenario = read_scenario(root / "server/scenario.toml")
+        run = deployment.finish(deployment.queue.submit(scenario).id)
+    assert accuracy(run) > 0.85
+    stored = {file.name for file in (root / "server").rglob("*.inputs")}
+    assert stored == {"template.inputs", "test.inputs", "transfer.inputs"}
+    assert not run.public_inputs("test")
+    transfer = run.public_inputs("transfer")
+    assert isinstance(transfer, TableRows)
+    real = {value for index in range(len(NAMES)) for value in patients(200, index).glucose}
+    assert real.isdisjoint(transfer.to_python().glucose)
