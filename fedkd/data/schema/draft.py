@@ -178,9 +178,10 @@ def integer_codes(numbers: Float64Array) -> list[float]:
 
 def is_free_text(cells: Iterable[str]) -> bool:
     """Return whether cells are mostly distinct and have several words each."""
-    texts = [text for text in cells if category_name(text.strip())]
-    distinct = set(texts)
-    if len(distinct) <= min(len(texts) / 2, MAX_CATEGORIES):
+    counts = Counter(cells)
+    distinct = [text for text in counts if category_name(text.strip())]
+    num_present = sum(counts[text] for text in distinct)
+    if len(distinct) <= min(num_present / 2, MAX_CATEGORIES):
         return False
     return sum(len(text.split()) for text in distinct) >= MIN_TEXT_WORDS * len(distinct)
 

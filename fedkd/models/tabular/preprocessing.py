@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from typing import Any, Self
 
 import numpy as np
@@ -136,9 +137,6 @@ class TableEncoder(BaseModel, frozen=True):
 
     def transform(self, samples: Any) -> Float32Array:
         """Encode table rows, a DataFrame or an array as features, shape (num_samples, dim)."""
-        from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
-        from sklearn.preprocessing import OneHotEncoder  # noqa: PLC0415
-
         rows: Any = self.spec.read(samples, "inputs")
         if not len(rows):
             return np.empty((0, self.dim), np.float32)
@@ -146,14 +144,11 @@ class TableEncoder(BaseModel, frozen=True):
             z = ((rows.numbers - self.center) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
         parts = [np.arcsinh(np.nan_to_num(z)), np.isnan(z[:, self.incomplete])]
         parts += [rows.numbers[:, [index]] == code for index, code in self.codes]
-        if self.categories:
-            known = list(self.categories.values())
-            encoder = OneHotEncoder(categories=known, handle_unknown="ignore", dtype=np.uint8)
-            parts.append(encoder.fit_transform(rows.categories).toarray())
+        for known, cells in zip(self.categories.values(), rows.categories.T, strict=True):
+            parts.append(_one_hot(cells, known))
         for name, texts in zip(rows.categorical, rows.categories.T, strict=True):
             if words := self.words.get(name):
-                bag = CountVectorizer(vocabulary=words, token_pattern=WORD_PATTERN, binary=True)
-                parts.append(bag.transform(texts).toarray())
+                parts.append(_bag_of_words(texts, words))
         return np.hstack(parts, dtype=np.float32)
 
     def probe_rows(self, count: int = 64) -> TableRows:
@@ -261,5 +256,24 @@ def _known_values(column: Column, cells: AnyArray) -> list[str]:
     """Return the declared categories and "" for missing, or else the most frequent cells."""
     if column.kind == "text" or column.levels is not None:
         return list(dict.fromkeys([*(column.levels or ()), ""]))
-    values, counts = np.unique(cells, return_counts=True)
-    return values[np.argsort(-counts, kind="stable")[:MAX_CATEGORIES]].tolist() or [""]
+    counts = Counter(cells.tolist())
+    return sorted(counts, key=lambda value: (-counts[value], value))[:MAX_CATEGORIES] or [""]
+
+
+def _one_hot(cells: AnyArray, known: list[str]) -> AnyArray:
+    """Return indicators, shape (num_samples, len(known)). An unknown category has none."""
+    import pandas as pd  # noqa: PLC0415  # slow import
+
+    # scikit-learn's encoder refits on every call, which took a seventh of a whole job.
+    codes = pd.Index(known, dtype=object).get_indexer(pd.Index(cells, dtype=object))
+    indicators: AnyArray = codes[:, None] == np.arange(len(known))
+    return indicators
+
+
+def _bag_of_words(texts: AnyArray, words: list[str]) -> AnyArray:
+    """Return which words each text contains, shape (num_samples, len(words))."""
+    from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
+
+    bag = CountVectorizer(vocabulary=words, token_pattern=WORD_PATTERN, binary=True)
+    indicators: AnyArray = bag.transform(texts).toarray()
+    return indicators
