@@ -115,18 +115,19 @@ class EmbeddingKind(GeneratorKind):
         return math.floor(SENSITIVITY * math.sqrt(NORM_SHARE))
 
     @cached_property
-    def _gram(self) -> GramCode:
+    def gram(self) -> GramCode:
+        """The encoding of the second moments."""
         return GramCode(self.moment_dim, FEATURE_NORM**2, SENSITIVITY * math.sqrt(MOMENT_SHARE))
 
     def _spectral_noise(self, stddev: float) -> float:
         """Return the largest eigenvalue of the noise in the Gram matrix of unit vectors."""
-        return 2 * math.sqrt(self.moment_dim) * stddev * self._gram.divisor / FEATURE_NORM**2
+        return 2 * math.sqrt(self.moment_dim) * stddev * self.gram.divisor / FEATURE_NORM**2
 
     @property
     def shapes(self) -> Shapes:
         """Class sums with the scaled class size first, the log norms, and the upper triangle."""
         shapes = {"sums": (self.num_classes, 1 + self.dim), "log_norms": (1,)}
-        return {**shapes, "moments": (self._gram.size,)} if self.moment_dim else shapes
+        return {**shapes, "moments": (self.gram.size,)} if self.moment_dim else shapes
 
     @property
     def parameter_shapes(self) -> Shapes:
@@ -157,7 +158,7 @@ class EmbeddingKind(GeneratorKind):
         }
         if self.moment_dim:
             features = scale_to_norm(directions, FEATURE_NORM)[:, : self.moment_dim]
-            arrays["moments"] = self._gram.encode(features, labels, suppression, people[keep])
+            arrays["moments"] = self.gram.encode(features, labels, suppression, people[keep])
         return arrays
 
     def clean(self, inputs: Any) -> Float64Array:
@@ -182,7 +183,7 @@ class EmbeddingKind(GeneratorKind):
         vectors = np.zeros((0, 0))
         if self.moment_dim:
             leading = means[:, : self.moment_dim]
-            gram = self._gram.decode(total["moments"]) / FEATURE_NORM**2
+            gram = self.gram.decode(total["moments"]) / FEATURE_NORM**2
             values, vectors = clipped_eigh((gram - (leading.T * counts) @ leading) / size)
             # Clipping the negative eigenvalues of noise adds variance that the data cannot have.
             values /= max(values.sum() / (variance * self.dim), 1)

@@ -92,7 +92,7 @@ class TableKind(GeneratorKind):
             return cls(num_classes, schema)
         kind = cls(num_classes, schema, MIN_NOISY_BINS, moments=1)
         stddev = noise_multiplier * SENSITIVITY
-        if stddev * kind._gram.divisor / FEATURE_SCALE**2 > MAX_MOMENT_NOISE * num_samples:
+        if stddev * kind.gram.divisor / FEATURE_SCALE**2 > MAX_MOMENT_NOISE * num_samples:
             kind = replace(kind, moments=0)
         snr = num_samples / num_classes / (stddev / kind.unit)
         return replace(
@@ -102,7 +102,7 @@ class TableKind(GeneratorKind):
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
         histograms = f"per-class histograms with up to {self.num_bins} bins"
-        if not self._gram.dim:
+        if not self.gram.dim:
             return f"The whole budget goes to {histograms}, since noise would drown correlations."
         return (
             f"{1 - MOMENT_SHARE:.0%} of the budget goes to {histograms} and {MOMENT_SHARE:.0%} to "
@@ -124,7 +124,7 @@ class TableKind(GeneratorKind):
     @property
     def unit(self) -> int:
         """The integer that a row adds to its cell of a histogram."""
-        share = 1 - MOMENT_SHARE if self._gram.dim else 1
+        share = 1 - MOMENT_SHARE if self.gram.dim else 1
         return math.floor(SENSITIVITY * math.sqrt(share / len(self.columns)))
 
     @cached_property
@@ -141,7 +141,8 @@ class TableKind(GeneratorKind):
         return tables
 
     @cached_property
-    def _gram(self) -> GramCode:
+    def gram(self) -> GramCode:
+        """The encoding of the second moments."""
         widths = [table.shape[1] for table in self.features if table.size]
         max_norm = FEATURE_SCALE**2 * math.sqrt(len(widths) * (len(widths) + 1) / 2)
         return GramCode(sum(widths), max_norm, SENSITIVITY * math.sqrt(MOMENT_SHARE))
@@ -150,7 +151,7 @@ class TableKind(GeneratorKind):
     def shapes(self) -> Shapes:
         """The concatenated histograms of each class, and the Gram matrix's upper triangle."""
         histograms = {"histograms": (self.num_classes, self.spans[-1].stop)}
-        return {**histograms, "moments": (self._gram.size,)} if self._gram.dim else histograms
+        return {**histograms, "moments": (self.gram.size,)} if self.gram.dim else histograms
 
     @property
     def parameter_shapes(self) -> Shapes:
@@ -162,7 +163,7 @@ class TableKind(GeneratorKind):
             "signal": (),
             "probs": (self.num_classes, num_cells),
             "order": (num_cells,),
-            "loadings": (num_latents, min(num_latents, self._gram.dim, MAX_RANK)),
+            "loadings": (num_latents, min(num_latents, self.gram.dim, MAX_RANK)),
             "logits": (self.num_classes, num_cells),
             "bias": (self.num_classes,),
         }
@@ -192,10 +193,10 @@ class TableKind(GeneratorKind):
         histograms = np.zeros(self.shapes["histograms"], np.int64)
         starts = [span.start for span in self.spans]
         np.add.at(histograms, (labels[:, None], cells + starts), self.unit)
-        if not self._gram.dim:
+        if not self.gram.dim:
             return {"histograms": histograms}
         features = np.hstack([table[c] for table, c in zip(self.features, cells.T, strict=True)])
-        moments = self._gram.encode(features, labels, suppression, people)
+        moments = self.gram.encode(features, labels, suppression, people)
         return {"histograms": histograms, "moments": moments}
 
     def _merge_small_cells(
@@ -231,8 +232,8 @@ class TableKind(GeneratorKind):
             Marginal(cells, to_probabilities(denoised[:, span], counts), table / FEATURE_SCALE)
             for cells, span, table in zip(self.columns, self.spans, self.features, strict=True)
         ]
-        gram = self._gram.decode(total.get("moments", np.zeros(0))) / FEATURE_SCALE**2
-        gram_noise = stddev * self._gram.divisor / FEATURE_SCALE**2
+        gram = self.gram.decode(total.get("moments", np.zeros(0))) / FEATURE_SCALE**2
+        gram_noise = stddev * self.gram.divisor / FEATURE_SCALE**2
         moments = TableMoments(marginals, counts, gram, noise, gram_noise)
         loadings, order = moments.copula(self.parameter_shapes["loadings"][1])
         logits, bias = moments.classifier()
