@@ -82,6 +82,7 @@ nav:
       - Accuracy and communication: benchmark.md
       - Byzantine robustness: evidence/adversaries.md
       - Privacy-utility trade-off: evidence/privacy.md
+      - Attacks on statistics: evidence/statistics.md
       - Performance: performance.md
 extra_css: [assets/site.css]
 extra:

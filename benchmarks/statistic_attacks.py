@@ -134,7 +134,9 @@ class View:
             return np.array(errors)
         centered = features - self.means[labels]
         known = np.arange(features.shape[1]) % 4 < 2  # A table's features come in pairs.
-        slopes = np.linalg.solve(self.covariance[known][:, known], self.covariance[known][:, ~known])
+        slopes = np.linalg.solve(
+            self.covariance[known][:, known], self.covariance[known][:, ~known]
+        )
         return np.square(centered[:, ~known] - centered[:, known] @ slopes).sum(axis=1)
 
 

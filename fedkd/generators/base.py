@@ -186,7 +186,10 @@ class Generator(ABC):
         return np.asarray(scipy.special.softmax(self._logits(inputs), axis=1))
 
     def warnings(self) -> list[Notice]:
-        """Report, with remedies, if the fitted statistics had too little signal or lack classes."""
+        """Report, with remedies, if the fitted statistics had too little signal or lack classes.
+
+        This does not apply to a generator from a schema alone, which has no statistics.
+        """
         if self.signal < MIN_SIGNAL:
             text = (
                 f"Only {self.signal:.0%} of the differences between the classes' statistics are "

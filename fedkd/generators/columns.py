@@ -48,7 +48,7 @@ class Cells(ABC):
 
     @abstractmethod
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
-        """Pick a value within each cell. All arrays have shape (num_samples,)."""
+        """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
 
     def features(self, *, missing: bool) -> Int64Array:
         """Return each cell's features, shape (size, num_features): one-hot, or ±1 for two values.
@@ -93,7 +93,7 @@ class Bins(Cells):
         return np.where(np.isfinite(values), cells, self.size - 1)
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
-        """Pick a value within each cell, shape (num_samples,)."""
+        """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         bins = cells.clip(max=self.size - 2)
         offsets = uniforms * np.diff(self.edges)[bins]
         values = self.edges[bins] + (np.floor(offsets) if _is_whole(self.column) else offsets)
@@ -134,7 +134,7 @@ class Categories(Cells):
         return np.array([cells.get(value, unknown) for value in values.tolist()], np.int64)
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
-        """Pick a value within each cell, shape (num_samples,)."""
+        """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         return np.array([*self.levels, ""], object)[cells]
 
 
@@ -161,7 +161,7 @@ class Word(Cells):
         return np.array(lacks, np.int64)
 
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
-        """Pick a value within each cell, shape (num_samples,)."""
+        """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         return np.array([self.word, ""], object)[cells]
 
 

@@ -22,11 +22,13 @@ class Suppression:
 
     Attributes:
         min_count: Every released class and histogram cell has no people or at least this many.
-        min_word_count: The same for words.
+        min_word_count: The same for words, over all classes. A released word's count within one
+            class may be smaller: suppressing those cost 3 to 6 points of accuracy on Banking77.
         people_per_dim: Second moments cover only blocks of features with this many people per
             feature. The Gram matrix of fewer samples than features reveals their span.
         num_masked: The number of honest clients in a masked sum, or 1 without secure aggregation.
-            Each then needs only its share of the people for second moments.
+            Each then needs only its share of the people for second moments, which assumes that
+            the others contribute about as many.
     """
 
     min_count: int = 5
@@ -36,8 +38,8 @@ class Suppression:
 
     def common_classes(self, labels: Int64Array, people: Int64Array) -> BoolArray:
         """Mark the samples of classes with enough people. All arrays have shape (num_samples,)."""
-        num_people = np.bincount(labels, person_weights(people, labels))
-        return np.asarray(num_people[labels] >= self.min_count - _TOLERANCE)
+        sizes = {c: effective_people(people[labels == c]) for c in np.unique(labels).tolist()}
+        return np.isin(labels, [c for c, n in sizes.items() if n >= self.min_count - _TOLERANCE])
 
     def merge_bins(self, num_people: AnyArray) -> Int64Array:
         """Merge neighboring bins until each is large enough, as in microaggregation.
@@ -92,23 +94,38 @@ class Suppression:
         np.add.at(sums, index, features)
         between = sums.T @ (sums / counts[:, None])
         # Each class mean uses up one person's degree of freedom.
-        num_people = (len(np.unique(people)) - len(classes)) * self.num_masked
+        num_people = (round(effective_people(people)) - len(classes)) * self.num_masked
         max_block = max(1, num_people // self.people_per_dim)
         varies = np.ptp(features, axis=0) > 0
         num_varying = max(1, int(varies.sum()))
         num_blocks = math.ceil(num_varying / max_block)
         blocks = (np.cumsum(varies) - 1) * num_blocks // num_varying
-        exact = features.T @ features + self._small_pair_shifts(features, person_weights(people))
-        return np.where(np.equal.outer(blocks, blocks), exact, between)
+        weights = person_weights(people)
+        is_binary = varies & ((features == features.min(0)) | (features == features.max(0))).all(0)
+        is_safe = np.outer(is_binary, is_binary) | ~self._has_small_support(features, weights)
+        exact = features.T @ features + self._small_pair_shifts(features, weights, is_binary)
+        return np.where(np.equal.outer(blocks, blocks) & is_safe, exact, between)
 
-    def _small_pair_shifts(self, features: Float64Array, weights: Float64Array) -> Float64Array:
+    def _has_small_support(self, features: Float64Array, weights: Float64Array) -> BoolArray:
+        """Mark the pairs of features in which only a few people have two unusual values.
+
+        If one person alone activates a sparse feature, its row of the Gram matrix is a multiple of
+        that person's features, however many others there are.
+        """
+        is_unusual = (features != np.quantile(features, 0.5, axis=0, method="lower")).astype(float)
+        support = (is_unusual.T * weights) @ is_unusual
+        return np.asarray((support > 0) & (support < self.min_count - _TOLERANCE))
+
+    def _small_pair_shifts(
+        self, features: Float64Array, weights: Float64Array, is_binary: BoolArray
+    ) -> Float64Array:
         """Return the change of the Gram matrix that empties small cells of 2 × 2 tables.
 
         For two features with two values each, one entry and the histograms give all four cells.
         """
         low = features.min(axis=0)
         high = features.max(axis=0)
-        binary = np.flatnonzero(((features == low) | (features == high)).all(axis=0) & (low < high))
+        binary = np.flatnonzero(is_binary)
         is_high = (features[:, binary] == high[binary]).astype(np.float64)
 
         def smallest_cells(unit: Float64Array) -> tuple[Float64Array, Float64Array]:
@@ -129,6 +146,15 @@ class Suppression:
 
 
 UNMASKED = Suppression()
+
+
+def effective_people(people: Int64Array) -> float:
+    """Count the people in an array of shape (num_samples,) as Kish's effective sample size.
+
+    It is their number if all have equally many samples, and near 1 if one dominates every sum.
+    """
+    counts = np.unique(people, return_counts=True)[1]
+    return float(counts.sum() ** 2 / np.square(counts).sum())
 
 
 def person_weights(people: Int64Array, labels: Int64Array | None = None) -> Float64Array:

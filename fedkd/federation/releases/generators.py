@@ -134,7 +134,7 @@ class TextStatistics(GeneratorStatistic):
     reveals: ClassVar[str] = (
         "class sizes, and how many private texts of each class contain each word of a vocabulary "
         f"(without DP, {_SMALL_CLASSES} and words of fewer than {UNMASKED.min_word_count} are left "
-        "out; exact values can still show whether a known person took part)"
+        "out; counts of 1 remain, and exact values can still show whether a known person took part)"
     )
     parameter_names = ("vocabulary", "max_words")
 
