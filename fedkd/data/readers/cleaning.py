@@ -20,6 +20,7 @@ from fedkd.data.readers.dialogues import join_context
 from fedkd.data.readers.images import apply_image_schema
 from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
+from fedkd.data.schema import DataSchema, apply_schema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
@@ -52,14 +53,18 @@ def clean_tables(
         DataError: If a column has non-scalar values, a split ends up empty, or there are invalid
             rows and ``columns.on_bad_rows`` is "error".
     """
+    if not columns.infer_labels:
+        raw = {split: _blank_nested_cells(table) for split, table in raw.items()}
     labeled = {split: table for split, table in raw.items() if "label" in table.values}
     targets = {}
     if columns.bins:
-        targets = {split: to_target(table.values["label"]) for split, table in labeled.items()}
+        schema = columns.label_schema
+        targets = {s: to_target(table.values["label"], schema) for s, table in labeled.items()}
         labels = {s: _bin_labels(targets[s], columns.bins) for s in labeled}
     else:
-        labels = {split: _labels(table, origins[split]) for split, table in labeled.items()}
-    names = match_class_names(set[str]().union(*labels.values()), declared)
+        labels = {s: _labels(table, origins[s], columns) for s, table in labeled.items()}
+    distinct = set[str]().union(*labels.values())
+    names, doubts = _match_labels(distinct, declared, infer=columns.infer_labels)
     if not columns.label_required:
         names[""] = ""
     tables = {}
@@ -98,11 +103,18 @@ def clean_tables(
             warnings += _find_outside_bins(table.target, columns.bins, table.origin)
     tables, inferred = apply_image_schema(tables, columns)
     skipped = (text for table in raw.values() for text in table.warnings)
-    return tables, (*warnings, *skipped, *inferred)
+    return tables, (*warnings, *doubts, *skipped, *inferred)
 
 
-def to_target(cells: Sequence[object]) -> Float64Array:
-    """Convert cells to numbers, with NaN for all that are not finite, shape (num_rows,)."""
+def to_target(cells: Sequence[object], schema: DataSchema | None = None) -> Float64Array:
+    """Convert cells to numbers, with NaN for all that are not finite, shape (num_rows,).
+
+    Args:
+        cells: The cells of a label column.
+        schema: A schema of that one column. A number's notation and missing-value codes apply.
+    """
+    if schema and (column := schema.fields[0]).kind == "number":
+        return apply_schema(schema, {column.name: list(cells)})[0][column.name]
     target = np.full(len(cells), math.nan)
     for row, cell in enumerate(cells):
         with suppress(TypeError, ValueError):
@@ -143,6 +155,38 @@ def match_class_names(labels: Iterable[str], declared: Sequence[str] | None) -> 
             raise DataError(message, code="one_based_labels", hint=hint)
         return {str(index): name for index, name in enumerate(declared) if index in indices}
     return {name: name for name in declared}
+
+
+def _match_labels(
+    labels: Iterable[str], declared: Sequence[str] | None, *, infer: bool
+) -> tuple[dict[str, str], list[Notice]]:
+    """Match labels to classes. Without ``infer``, no label affects another, and doubts warn."""
+    if infer or declared is None:
+        return match_class_names(labels, declared), []
+    names = {name: name for name in declared}
+    if not any(map(_INDEX.fullmatch, declared)):
+        names |= {str(index): name for index, name in enumerate(declared)}
+    try:
+        match_class_names(labels, declared)
+    except DataError as error:
+        return names, [Notice(str(error), code=error.code)]
+    return names, []
+
+
+def _blank_nested_cells(raw: RawTable) -> RawTable:
+    """Empty the labels and group IDs that are not single values, which invalidates their rows."""
+
+    def blank(cell: object, read: Callable[[object], str]) -> object:
+        with suppress(TypeError):
+            read(cell)
+            return cell
+        return None
+
+    values = dict(raw.values)
+    for role, read in (("label", to_label), ("group", to_class_name)):
+        if role in values:
+            values[role] = [blank(cell, read) for cell in values[role]]
+    return replace(raw, values=values)
 
 
 def to_class_name(value: object) -> str:
@@ -254,17 +298,21 @@ def _column(
         raise DataError(f"{message} Check $key.", key=f"data.{key}_column") from error
 
 
-def _labels(raw: RawTable, origin: str) -> list[str]:
+def _labels(raw: RawTable, origin: str, columns: ColumnNames) -> list[str]:
     """Convert a split's labels to class names, rejecting mixed spellings such as 1 and 1.0."""
     values = raw.values["label"]
     if raw.classes is not None:  # integers are class indices, and -1 means unlabeled
         numbers = dict(enumerate(raw.classes)) | {-1: None}
         values = [numbers.get(v, v) if isinstance(v, int) else v for v in values]
+    if schema := columns.label_schema:
+        codes = set(map(to_class_name, schema.missing_codes(schema.fields[0])))
+        pairs = zip(values, _column(values, "label", origin, to_label), strict=True)
+        values = [None if name in codes else value for value, name in pairs]
     if set(map(type, values)) == {int}:  # Equal labels share one string, which is hashed once.
         return list(map(cache(to_label), values))
     names = _column(values, "label", origin, to_label)
     spellings = {value.strip() for value in values if isinstance(value, str)}
-    for spelling in sorted(spellings):
+    for spelling in sorted(spellings) if columns.infer_labels else ():
         if to_class_name(spelling) != spelling and to_class_name(spelling) in spellings:
             message = f"The labels include both $value and {to_class_name(spelling)!r}. Use one."
             raise DataError(message, value=spelling, file=origin, code="inconsistent_labels")

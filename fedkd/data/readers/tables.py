@@ -59,6 +59,9 @@ class ColumnNames:
         bins: Bin edges if the label column is a continuous target.
         image: The declared size, channels and pixel range of images.
         infer_images: Whether to infer a folder's layout and pixel range from all of its images.
+        infer_labels: Whether the labels are judged together, as names or indices and for mixed
+            spellings. If not, each label and group ID is read alone and invalidates only its row.
+        label_schema: The label column's declaration, with its notation and missing-value codes.
     """
 
     text: str = "text"
@@ -80,10 +83,14 @@ class ColumnNames:
     bins: Sequence[float] | None = None
     image: ImageSchema | None = None
     infer_images: bool = True
+    infer_labels: bool = True
+    label_schema: DataSchema | None = None
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
         """Select the input and label columns of a ``[data]`` table, then apply ``changes``."""
+        schema = DataSchema.read(data.schema_) if data.schema_ else DataSchema()
+        has_label = data.label_column in schema.names
         columns = cls(
             data.text_column,
             data.label_column,
@@ -97,7 +104,8 @@ class ColumnNames:
             infer_types=data.schema_ is None,
             ignored=(data.label_column, getattr(data, "domain_column", None)),
             group=data.group_column,
-            image=DataSchema.read(data.schema_).image if data.schema_ else None,
+            image=schema.image,
+            label_schema=schema.select([data.label_column]) if has_label else None,
         )
         get_input_type(data.input_type or "text")  # A typo must not look like an unreadable file.
         if data.label_column in data.input_columns:

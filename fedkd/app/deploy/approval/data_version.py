@@ -20,6 +20,7 @@ from fedkd._utils.files import (
 )
 from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.settings import STATE_DIR, read_client_settings
+from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError
 from fedkd.federation.client_settings import ClientSettings
@@ -94,7 +95,12 @@ def _hash_inputs(folder: Path, settings: ClientSettings) -> str:
         hashes = sorted(map(hash_file, list_files(paths).values()))
         if settings.data.path and paths[0].is_dir():  # An image's directory is its label.
             hashes.append(hash_directory(paths[0], ""))
-    # A teacher is named after its job's schema, so pinning one needs no new data version.
+    # A teacher is named after its job's schema, so pinning one needs no new data version, unless
+    # it declares the label column, which jobs do not.
+    pinned = DataSchema.read(settings.data.schema_) if settings.data.schema_ else DataSchema()
+    if (label := settings.data.label_column) in pinned.names:
+        hashes.append(pinned[label].model_dump_json(exclude={"title", "description"}))
+        hashes += sorted(pinned.missing_codes(pinned[label]))
     unrelated = {"path", "test", "schema_", "on_bad_cells"}
     options = settings.data.model_dump_json(exclude=unrelated, exclude_defaults=True)
     return fingerprint([options, *hashes])

@@ -30,9 +30,11 @@ from fedkd.app.tasks.classification.unlabeled import (
     load_transfer_set,
 )
 from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
+from fedkd.data.bins import bin_names
 from fedkd.data.corpus import load_corpus
 from fedkd.data.coverage.findings import REFERENCE
 from fedkd.data.federation import PublicSets
+from fedkd.data.readers.conforming import lenient_columns
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import Samples
@@ -100,8 +102,11 @@ class ClassifierClientSetup(ClientSetup):
         if data.context_turns != turns:
             message = "The job needs $key = $value in client.toml."
             raise DataError(message, key="data.context_turns", value=turns)
-        # The client declares its bins, or a job could choose how the labels are read.
-        if data.bins and (data.bins != self.scenario.labels.bins or own):
+        # The client declares its bins, or a job could choose how the labels are read. A job that
+        # named only one of them would be refused exactly if that bin is empty.
+        bins = bin_names(data.bins or ())
+        has_same_bins = data.bins == self.scenario.labels.bins and set(bins) == set(classes)
+        if data.bins and (own or not has_same_bins):
             message = "$key is $value in client.toml, but the job gives this client other classes."
             hint = "Copy the job's `labels.bins`."
             raise DataError(message, key="data.bins", value=list(data.bins), hint=hint)
@@ -109,7 +114,9 @@ class ClassifierClientSetup(ClientSetup):
             message = "The job has a continuous target, so it needs $key = $value in client.toml."
             raise DataError(message, key="data.bins", value=list(self.scenario.labels.bins))
         columns = ColumnNames.of(data, infer_types=False, infer_images=False, bins=data.bins)
-        declared = tuple(classes) if data.bins else data.class_names or tuple(classes)
+        if data.on_bad_rows == "drop":  # as under DP, where one row must not affect the others
+            columns = replace(lenient_columns(columns), infer_labels=False)
+        declared = bins or data.class_names or tuple(classes)
         table, warnings = read_table(file.path, file.raw_path, columns, declared)
         label = np.array([classes[name] for name in table.label or ()], np.int64)
         if self.scenario.data.group_column and not data.group_column:
