@@ -213,3 +213,48 @@ def test_binned_student_is_close_to_pooled_ridge_regression():
         fedkd.run("a.toml").metrics.mae.iloc[0]
         < 1.1 * np.abs(ridge.predict(x_test) - y_test).mean()
     )
+
+
+@pytest.mark.parametrize("name", ["worker_no", "who"])
+def test_init_asks_about_numeric_ids_whose_label_changes(name):
+    ids = np.arange(200) // 4
+    is_smoker = np.random.default_rng(0).integers(2, size=50)[ids if name == "who" else 0]
+    frame = patients(200).assign(smoker=is_smoker, **{name: 7 * ids})
+    with raises(DataError, key="--group", value=[name, "none"]):
+        init_table(frame, label="outcome")
+
+
+def test_column_with_derived_columns_is_not_taken_for_an_id():
+    frame = patients(400).assign(decade=lambda d: d.age // 10, squared=lambda d: d.age**2)
+    assert init_table(frame, label="outcome").data.group_column is None
+
+
+def private_samples(scenario):
+    clients = split_federation(scenario.data, scenario.labels, scenario.clients, 0).clients
+    return [part for client in clients for part in (client.train, client.test)]
+
+
+@pytest.mark.parametrize("write", [float, "${:,.2f}".format], ids=["plain", "amount"])
+def test_continuous_target_may_have_a_notation_and_a_missing_value_code(write):
+    cost = np.random.default_rng(0).uniform(500, 3000, 300).round(2)
+    cells = [-999 if row % 10 == 0 else write(value) for row, value in enumerate(cost)]
+    scenario = init_table(stays(300).assign(target=cells))
+    assert scenario.labels.bins[0] >= 400 and "target" not in scenario.data.input_columns
+    read = np.hstack([part.target for part in private_samples(scenario)])
+    assert len(read) > 100 and set(read) <= set(cost[np.arange(300) % 10 > 0])
+
+
+def test_declared_missing_value_code_is_not_a_class():
+    frame = patients(300).assign(outcome=lambda d: d.outcome.where(d.index % 10 > 0, "n.d."))
+    scenario = init_table(frame)
+    schema = DataSchema.read(scenario.data.schema_).to_dict()
+    schema["fields"].append({"name": "outcome", "missingValues": ["n.d."]})
+    DataSchema.from_dict(schema).write(scenario.data.schema_)
+    assert set(fedkd.plan("a.toml").class_names) == set(patients(300).outcome)
+
+
+def test_header_in_another_spelling_is_pointed_out():
+    sites = [patients(60, seed) for seed in range(3)]
+    init_sites([sites[0].rename(columns={"glucose": "Glucose"}), *sites[1:]])
+    (notice,) = (n for n in fedkd.plan("sites.toml").warnings if n.code == "similar_column")
+    assert notice.details["column"] == "glucose" and "site0" in notice.details["file"]

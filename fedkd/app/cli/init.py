@@ -64,7 +64,7 @@ def init(
     from fedkd._utils.files import slugify, truncate_name
     from fedkd.app.cli import interview
     from fedkd.app.experiment.profile import ColumnRoles, profile_sources, read_columns
-    from fedkd.app.experiment.questions import NO_COLUMN
+    from fedkd.app.experiment.questions import NO_COLUMN, target_schema
     from fedkd.app.experiment.scaffold import default_num_clients, scaffold_scenario
 
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
@@ -92,8 +92,9 @@ def init(
         tables, roles, 0 if order and not bins else bins, can_ask=can_ask
     )
     columns = tuple(dict.fromkeys(column for table in tables.values() for column in table))
+    label_schema = target_schema(tables.values(), roles) if binning else None
     with rescope_error_key("data.label_column", "--label"):
-        profile = profile_sources(resolved, columns, roles, binning)
+        profile = profile_sources(resolved, columns, roles, binning, label_schema)
     positions = {} if binning else interview.choose_order(profile, order, can_ask=can_ask)
     left_out |= interview.explain_unused(tables, profile, skip=left_out)
     parts = list(tables.values())
@@ -163,6 +164,9 @@ def _drafted_schema(
         schema = draft_schema(tables, profile.features)
         findings = (finding for table in tables for finding in apply_schema(schema, table)[1])
         has_violations = any(finding.is_violation for finding in findings)
+        if profile.label_schema:
+            fields = (*schema.fields, *profile.label_schema.fields)
+            schema = schema.model_copy(update={"fields": fields})
     file.parent.mkdir(parents=True, exist_ok=True)
     schema.write(file)
     try:

@@ -28,6 +28,7 @@ from fedkd.app.experiment.scaffold import default_num_bins
 from fedkd.app.report.formatting import join_words
 from fedkd.data.bins import Bins, quantile_bins
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names
+from fedkd.data.readers.conforming import similar_columns
 from fedkd.data.samples import format_truncated, unknown_name_error
 from fedkd.errors import DataError, closest
 
@@ -118,6 +119,8 @@ def _choose_features(
         holders = [file for file, table in tables.items() if name in table]
         if 2 * len(holders) < len(tables):
             left_out[name] = f"only in {format_truncated(holders)}"
+            if twins := similar_columns(name, usable):
+                left_out[name] += f"; rename it if it is {twins[0]!r}"
     time, event = questions.find_survival_columns(columns) or (None, None)
     if time and event == roles.label:
         left_out[time] = "a follow-up time, which reveals the label; censoring is not modeled"
@@ -156,7 +159,7 @@ def choose_bins(
     if num_bins == 0 or roles.label is None:
         return None
     cells = [cell for table in tables.values() for cell in table.get(roles.label, ())]
-    target = questions.read_target(cells)
+    target = questions.read_target(cells, questions.target_schema(tables.values(), roles))
     if target is None and num_bins is None:
         return None
     if target is None or num_bins == 1:

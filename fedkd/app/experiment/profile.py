@@ -20,6 +20,7 @@ from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_label
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
 from fedkd.data.records import record_keys
+from fedkd.data.schema import DataSchema
 from fedkd.data.schema.cells import parse_number
 from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MIN_TEXT_WORDS, infer_type
 from fedkd.data.types import concat_inputs
@@ -71,6 +72,7 @@ class DataProfile(ColumnRoles):
         inputs: The training samples of all sources. Tables, whose columns may differ, have only
             those of the first.
         bins: The classes of a continuous target.
+        label_schema: The declaration of that target, if plain numbers do not describe it.
     """
 
     num_samples: int
@@ -81,6 +83,7 @@ class DataProfile(ColumnRoles):
     columns: tuple[str, ...]
     inputs: Inputs
     bins: Bins | None = None
+    label_schema: DataSchema | None = None
 
     @property
     def unused(self) -> list[str]:
@@ -241,6 +244,7 @@ def profile_sources(
     columns: Sequence[str],
     roles: ColumnRoles,
     bins: Bins | None = None,
+    label_schema: DataSchema | None = None,
 ) -> DataProfile:
     """Read the training splits as a run would, and summarize them.
 
@@ -249,6 +253,7 @@ def profile_sources(
         columns: The names of all their columns.
         roles: The columns to read.
         bins: The bins of the label, if it is continuous.
+        label_schema: The notation and missing-value codes of a continuous label.
 
     Raises:
         DataError: If a column is missing or undetected, or there are too few or too many classes.
@@ -263,6 +268,7 @@ def profile_sources(
         raise DataError(message, key=flags[0], code="undetected_column", hint=hint)
     names = ColumnNames(roles.text, roles.label, roles.domain, on_bad_rows="drop")
     names = replace(names, group=roles.group, bins=bins.edges if bins else None)
+    names = replace(names, label_schema=label_schema)
     is_table = bool(roles.features) and roles.input_type == "table"
     tables = []
     for source in sources:
@@ -294,6 +300,7 @@ def profile_sources(
         columns=tuple(columns),
         inputs=inputs,
         bins=bins,
+        label_schema=label_schema,
     )
 
 

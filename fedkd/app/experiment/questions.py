@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -26,13 +27,17 @@ from fedkd.app.experiment.profile import (
     is_metadata,
     matches,
 )
-from fedkd.data.readers.cleaning import all_numeric, to_target
+from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label, to_target
 from fedkd.data.samples import format_truncated
+from fedkd.data.schema import Column, DataSchema
+from fedkd.data.schema.draft import find_missing_codes, infer_type
 from fedkd.errors import DataError
 
 NO_COLUMN = "none"
 _MIN_GROUPS = 10  # Fewer distinct IDs are more likely a category.
 _MIN_UNNAMED_GROUPS = 20
+_MAX_COINCIDENCE = 1e-9  # probability that a column is constant for each ID by chance
+_ID = re.compile(r"\d+|(?=.*\d)(?=.*[^\W\d])[\w-]+")  # integers, or letters with digits
 _MIN_MULTI_LABEL_FRACTION = 0.05  # Fewer rows are annotation conflicts, which are dropped.
 _MIN_NUMERIC_FRACTION = 0.9
 _LABEL_SEPARATOR = re.compile(r"[|;,]")
@@ -117,7 +122,9 @@ def find_group(columns: Columns, roles: ColumnRoles) -> str | Question | None:
         candidates = [
             name
             for name in many
-            if matches(name, TABLE_NAMES["identifier"]) or _determines(columns[name], labels)
+            if matches(name, TABLE_NAMES["identifier"], TABLE_NAMES["numbered"])
+            or _determines(columns[name], labels)
+            or _has_attributes(name, columns, counts)
         ]
     if not candidates:
         return None
@@ -138,11 +145,53 @@ def _determines(ids: Sequence[Any], labels: Sequence[Any]) -> bool:
     return is_repeated and len(pairs) == len(distinct) and not all_numeric(distinct - {""})
 
 
-def read_target(cells: Sequence[Any]) -> Float64Array | None:
-    """Return a label column's numbers, shape (num_valid,), or None if it is not numeric."""
-    target = to_target(cells)
-    numbers = target[~np.isnan(target)]
+def _has_attributes(name: str, columns: Columns, counts: Mapping[str, Counter[str]]) -> bool:
+    """Return whether a column looks like IDs, each with a fixed value elsewhere, such as a sex.
+
+    A column that follows ranges of the values, as an age group follows the age, is no evidence.
+    """
+    sizes = {key: size for key, size in counts[name].items() if key}
+    num_repeats = sum(sizes.values()) - len(sizes)
+    if num_repeats < len(sizes) or not all(map(_ID.fullmatch, sizes)):
+        return False
+    ids = list(map(to_label, columns[name]))
+    in_order = sort_class_names(sizes)
+    for other in counts.keys() - {name}:
+        # The probability that two rows agree by chance.
+        chance = sum((size / len(ids)) ** 2 for size in counts[other].values())
+        if len(counts[other]) > len(sizes) + 1 or chance**num_repeats > _MAX_COINCIDENCE:
+            continue
+        values: dict[str, str] = {}
+        pairs = zip(ids, map(to_label, columns[other]), strict=True)
+        if all(values.setdefault(key, value) == value for key, value in pairs if key):
+            num_changes = sum(values[a] != values[b] for a, b in pairwise(in_order))
+            expected = (1 - chance) * (len(sizes) - 1)  # if the IDs are arbitrary
+            if num_changes > max(expected / 2, 2 * len(counts[other])):
+                return True
+    return False
+
+
+def target_schema(tables: Iterable[Columns], roles: ColumnRoles) -> DataSchema | None:
+    """Declare a table's numeric label if it has a notation or missing-value codes."""
+    if roles.label is None or not roles.features or roles.input_type != "table":
+        return None
+    column = infer_type(roles.label, [c for table in tables for c in table.get(roles.label, ())])
+    is_special = column.kind == "number" and column != Column(name=roles.label, type="number")
+    return DataSchema(fields=(column,)) if is_special else None
+
+
+def read_target(cells: Sequence[Any], schema: DataSchema | None = None) -> Float64Array | None:
+    """Return a label column's numbers, shape (num_valid,), or None if it is not numeric.
+
+    Args:
+        cells: The column's cells. Codes such as -999 are left out, since they would distort a bin.
+        schema: The result of :func:`target_schema`.
+    """
+    target = to_target(cells, schema)
+    codes = list(map(float, find_missing_codes(target)))
+    numbers = target[~np.isnan(target) & ~np.isin(target, codes)]
     words = {str(cell) for cell, value in zip(cells, target, strict=True) if np.isnan(value)}
+    words -= schema.missing_codes(schema.fields[0]) if schema else set()
     num_distinct = len(np.unique(numbers))
     is_numeric = num_distinct >= _MIN_NUMERIC_FRACTION * (num_distinct + len(words - {"", "None"}))
     return numbers if is_numeric and num_distinct > 1 else None

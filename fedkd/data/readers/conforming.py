@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from fedkd.data.config import DataConfig
 from fedkd.data.readers.sources import Source
-from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.data.samples import format_truncated, unknown_name_error
 from fedkd.data.schema import DataSchema, report_findings
 from fedkd.data.types.spec import InputSpec
@@ -55,6 +56,7 @@ def conform_sources(
                 check_shared_columns(table.inputs, schema, table.origin)
                 rows, findings = table.inputs.apply(schema, repair=data.repairs_cells)
                 warnings += report_findings(findings, table.origin, repaired=data.repairs_cells)
+                warnings += _find_renamed_columns(table, schema)
                 tables[split] = replace(table, inputs=rows)
             except DataError as error:
                 errors.append(error)
@@ -64,6 +66,31 @@ def conform_sources(
     if errors:
         raise DataError.from_errors(errors)
     return results
+
+
+def similar_columns(name: str, names: Iterable[str]) -> list[str]:
+    """Return the other names that differ only in case, spaces, hyphens, dots or underscores.
+
+    Example:
+        >>> similar_columns("heart_rate", ["heart_rate", "Heart Rate", "rate"])
+        ['Heart Rate']
+    """
+
+    def fold(text: str) -> str:
+        return re.sub(r"[\s_.-]+", "", text).casefold()
+
+    return [other for other in names if other != name and fold(other) == fold(name)]
+
+
+def _find_renamed_columns(table: Table, schema: DataSchema) -> list[Notice]:
+    """Warn about the absent columns that a file seems to have under another header."""
+    notices = []
+    for name in schema.names:
+        if name not in table.columns and (twins := similar_columns(name, table.columns)):
+            text = f"{table.origin} has {twins[0]!r} instead of {name!r}. If they are the same "
+            text += "column, use one header in all files, or models cannot match them."
+            notices.append(Notice(text, code="similar_column", column=name, file=table.origin))
+    return notices
 
 
 def check_shared_columns(rows: TableRows, schema: DataSchema, origin: str) -> None:
