@@ -17,6 +17,7 @@ from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
+from fedkd.data.readers.conforming import lenient_columns
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.types import concat_inputs, get_input_type
@@ -115,7 +116,7 @@ def predict_arguments(
     names = spec.columns or kind.default_columns(["x"])
     inputs = () if kind is Texts else spec.columns
     columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
-    columns = replace(columns, infer_types=not spec.has_declared_types)
+    columns = lenient_columns(replace(columns, infer_types=not spec.has_declared_types))
     for is_file, consecutive in groupby(arguments, _is_data_file):
         group = list(consecutive)
         if is_file:

@@ -83,11 +83,16 @@ def value_name(number: float) -> str:
     return f"{number + 0.0:.12g}"
 
 
+def is_typical_code(number: float) -> bool:
+    """Return whether a number is a usual code for "missing", such as 99, -999 or -1."""
+    return bool(_NINES.fullmatch(value_name(number)))
+
+
 def _find_sentinels(numbers: Float64Array, values: Float64Array) -> dict[float, int]:
     """Count the extremes that are typical codes, such as -999 or 0, and far from other values."""
     found = {}
     for value in {float(values[0]), float(values[-1])}:
-        if value == 0 or _NINES.fullmatch(value_name(value)):
+        if value == 0 or is_typical_code(value):
             others = numbers[numbers != value]
             count = len(numbers) - len(others)
             if len(others) >= MIN_ROWS and _is_sentinel(value, count, others, len(values)):

@@ -101,7 +101,8 @@ def find_recoding(
 def _is_recoded(own: Iterable[str], usual: Iterable[str]) -> bool:
     """Return whether numbers could be the same codes. Counts in other ranges are not."""
     ours, theirs = (sorted(map(float, values)) for values in (own, usual))
-    is_shifted = len(ours) == len(theirs) and (len(ours) <= 3 or abs(ours[0] - theirs[0]) == 1)
+    shifts = {one - other for one, other in zip(ours, theirs, strict=False)}
+    is_shifted = len(ours) == len(theirs) and (len(ours) <= 3 or shifts in ({1}, {-1}))
     return is_shifted or (ours[0], theirs[0]) in ((0, 1), (1, 0)) or not {*ours} & {*theirs} - {0}
 
 

@@ -11,8 +11,15 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.coverage import sites
-from fedkd.data.coverage.columns import MAX_CODES, MIN_ROWS, ColumnSummary
+from fedkd.data.coverage.columns import (
+    MAX_CODES,
+    MIN_ROWS,
+    ColumnSummary,
+    is_typical_code,
+    value_name,
+)
 from fedkd.data.coverage.findings import REFERENCE, Finding, Labels, Problem, Summary
+from fedkd.data.schema import DataSchema
 
 Columns = Mapping[str, AnyArray]
 BySite = Mapping[str, ColumnSummary]
@@ -69,6 +76,11 @@ UNSEEN_MISSING = Problem(
     f"Missing, but never in {REFERENCE}",
     "The student reads them as typical values. Add transfer samples with missing cells.",
 )
+UNDECLARED = Problem(
+    "outside_schema",
+    "Outside the ranges or categories of the schema",
+    "The student has not learned such values, so check these rows.",
+)
 _OF_SITES = (OTHER_UNIT, OTHER_SPELLING, SWAPPED, CONSTANT, SENTINEL, MOSTLY_MISSING)
 _PROBLEMS_IN_ORDER = (*_OF_SITES, IGNORED, UNKNOWN, OUT_OF_RANGE, UNSEEN_MISSING)
 
@@ -120,6 +132,29 @@ def check_tables(
     elif "features" in reference:
         findings += _find_swapped_public(reference, tables, summaries, is_site=bool(labels))
     return sorted(findings, key=lambda finding: _PROBLEMS_IN_ORDER.index(finding.problem))
+
+
+def find_undeclared(schema: DataSchema, site: str, columns: Columns) -> Iterator[Finding]:
+    """Find the cells that a schema forbids, however few. Only inputs for predictions have any.
+
+    Args:
+        schema: The schema that the table was read with.
+        site: Name of the file or argument.
+        columns: Some of its parsed columns, shape (num_rows,).
+    """
+    for column in schema.select(columns).fields:
+        cells = columns[column.name]
+        if column.is_numeric:
+            low, high = column.bounds
+            found = list(map(value_name, cells[(cells < low) | (cells > high)].tolist()))
+        elif column.is_closed:
+            valid = {"", *(column.levels or ())}
+            found = [cell for cell in cells.tolist() if cell not in valid]
+        else:
+            continue
+        if found:
+            examples = sites.quote(list(dict.fromkeys(found)))
+            yield Finding(UNDECLARED, site, len(found), len(cells), column.name, examples)
 
 
 def _check_column(name: str, site: str, column: ColumnSummary) -> Iterator[Finding]:
@@ -216,10 +251,25 @@ def _compare_public(
         outside = cells[((cells < floor) | (cells > high + margin)) & ~np.isin(cells, known)]
         # One absurd value matters, while a long tail is ordinary.
         is_absurd = (outside < low - 100 * margin) | (outside > high + 100 * margin)
-        if is_many(len(outside)) or (is_absurd.any() and public.quantiles[2] < public.quantiles[4]):
+        has_absurd = is_absurd.any() and public.quantiles[2] < public.quantiles[4]
+        if is_many(len(outside)) or has_absurd:
             extreme = outside[np.abs(outside - low).argmax()]
             evidence = f"{_round(extreme)}, not {_round(low)} to {_round(high)}"
             yield Finding(OUT_OF_RANGE, site, len(outside), own.total, name, evidence)
+        else:
+            yield from _find_stray_codes(name, site, cells, known, public)
+
+
+def _find_stray_codes(
+    name: str, site: str, cells: AnyArray, known: Sequence[float], public: ColumnSummary
+) -> Iterator[Finding]:
+    """Find even one -999 in a column without negative numbers, or one 99 far above its range."""
+    low, high = public.quantiles[0], public.quantiles[-1]
+    is_stray = ((cells < 0) & (low >= 0)) | (np.abs(cells) > 2 * max(-low, high))
+    values, counts = np.unique(cells[is_stray], return_counts=True)
+    for value, count in zip(values.tolist(), counts.tolist(), strict=True):
+        if is_typical_code(value) and value not in known:
+            yield Finding(SENTINEL, site, count, len(cells), name, f"the value {value:g}")
 
 
 def _is_inside(own: ColumnSummary, public: ColumnSummary) -> bool:

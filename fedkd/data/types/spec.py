@@ -104,7 +104,7 @@ def select_samples(data: Any, columns: Sequence[str], key: str) -> Any:
         wanted = list(map(str, columns))
         if missing := [name for name in wanted or [""] if found.count(name) != 1]:
             message = f"$key must have one column named {missing[0]!r}, but its columns are $value."
-            hint = "Rename it, or pass `input_column` to `distill`."
+            hint = "Rename or add it. In `distill`, `input_column` selects the columns."
             raise ArgumentError(message, key=key, value=names, hint=hint)
         return {name: select_samples(data[names[found.index(name)]], (), key) for name in wanted}
     if hasattr(data, "iloc") and columns and all(name in data.index for name in columns):

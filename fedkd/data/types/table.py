@@ -15,7 +15,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.data.coverage import findings as coverage
-from fedkd.data.coverage.tables import check_tables, summarize_table
+from fedkd.data.coverage.tables import check_tables, find_undeclared, summarize_table
 from fedkd.data.schema import Column, DataSchema, Finding, apply_schema, sample_column
 from fedkd.data.schema.cells import number_name, parse_number
 from fedkd.data.schema.draft import (
@@ -196,7 +196,12 @@ class TableRows(Inputs):
     ) -> list[coverage.Finding]:
         """Find uncovered values, suspicious columns, and sites with other units or codes."""
         tables = {name: rows._comparable_arrays() for name, rows in datasets.items()}
-        return check_tables(reference, tables, labels)
+        findings = check_tables(reference, tables, labels)
+        reported = {(finding.site, finding.column) for finding in findings}
+        for site, rows in datasets.items():
+            others = {n: cells for n, cells in tables[site].items() if (site, n) not in reported}
+            findings += find_undeclared(rows.data_schema, site, others) if rows.data_schema else ()
+        return findings
 
     def sample(self, index: int) -> tuple[float | str, ...]:
         """Return one row's cells."""

@@ -53,8 +53,8 @@ from fedkd.methods.distillation.teachers import (
     align_label_set,
     as_names,
     by_teacher,
+    check_columns,
     check_numbering,
-    find_unread_columns,
     infer_classes,
     predict_teacher,
 )
@@ -216,7 +216,7 @@ def distill(
     config, samples, spec = parse_student(student, data, columns, **training)
     _check_device(device, config)
     reference = _check_transfer(samples[: len(samples) - num_generated], config)
-    _warn(find_unread_columns(teachers, transfer, columns))
+    _warn(check_columns(teachers, transfer, columns))
     method = _adapt_method(method, config)
     if embeddings is not None:
         follow_up = local_follow_up(
@@ -323,7 +323,8 @@ def _check_arguments(
             raise ArgumentError(f"$key does not apply to `method={method.name!r}`.", key=key)
     if needs.follow_ups and ("embeddings" in given) == ("follow_up" in given):
         message = f"`method={method.name!r}` requires either $key or `follow_up`."
-        raise ArgumentError(message, key="embeddings")
+        hint = "Pass each teacher's hidden features of `transfer`, or use 'knot' or 'kd'."
+        raise ArgumentError(message, key="embeddings", hint=hint)
     if "bias" not in given and needs_bias([method], aggregation):
         raise ArgumentError(
             "$key is required for the 'bias' weights or prior correction.", key="bias"

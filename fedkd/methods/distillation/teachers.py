@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from itertools import permutations
 from os import PathLike, fspath
@@ -125,18 +125,49 @@ def _select_features(frame: pd.DataFrame, names: Iterable[str], key: str) -> pd.
     return frame[[columns[name] for name in names]]
 
 
-def find_unread_columns(
+def check_columns(
+    teachers: Mapping[Any, Any], transfer: Any, columns: Sequence[str]
+) -> list[Notice]:
+    """Compare the student's ``columns`` of a DataFrame with those that can inform it."""
+    if not isinstance(transfer, pd.DataFrame):
+        return []
+    unread = _find_unread_columns(teachers, transfer, columns)
+    return unread + _find_unlearnable_columns(teachers, transfer, columns)
+
+
+def _find_unread_columns(
     teachers: Mapping[Any, Any], transfer: Any, columns: Iterable[str]
 ) -> list[Notice]:
     """Warn about the varying columns of a DataFrame that teachers read, but not the student."""
-    if not isinstance(transfer, pd.DataFrame):
-        return []
     used = {name for t in teachers.values() for name in getattr(t, "feature_names_in_", ())}
     unread = sorted(used.intersection(transfer.columns).difference(columns))
     if not (unread := [name for name in unread if transfer[name].astype(str).nunique() > 1]):
         return []
     text = f"Teachers use the columns {format_truncated(unread)}, which the student cannot see."
     return [Notice(f"{text} Add them to `input_column`.", code="ignored_column", columns=unread)]
+
+
+def _find_unlearnable_columns(
+    teachers: Mapping[Any, Any], transfer: Any, columns: Sequence[str]
+) -> list[Notice]:
+    """Warn about the student's columns of a DataFrame that no teacher reads, or that never vary."""
+    if len(columns) < 2:
+        return []
+    notices = []
+    frame = transfer.rename(columns=str)
+    features = [getattr(teacher, "feature_names_in_", columns) for teacher in teachers.values()]
+    # A teacher that renames columns, as LightGBM does with spaces, may read any of them.
+    features = [names if set(names) <= set(frame.columns) else columns for names in features]
+    if unused := [name for name in columns if not any(name in names for names in features)]:
+        text = f"The student reads the columns {format_truncated(unused)}, which no teacher uses. "
+        text += "Drop a label or an ID from `transfer`, or predictions will need it."
+        notices.append(Notice(text, code="unused_column", columns=unused))
+    scalars = [name for name in columns if pd.api.types.is_scalar(frame[name].iloc[0])]
+    if constant := [name for name in scalars if name not in unused and frame[name].nunique() < 2]:
+        text = f"The columns {format_truncated(constant)} are constant or empty in `transfer`, so "
+        text += "the student cannot learn their effect. Add samples in which they vary."
+        notices.append(Notice(text, code="constant_column", columns=constant))
+    return notices
 
 
 def _unwrap(teacher: Any) -> Any:
