@@ -32,7 +32,8 @@ def test_forged_classes_do_not_reveal_whether_a_bin_is_empty(tmp_path):
         settings = DATA | {"path": "a.jsonl", "bins": edges}
         configure(client, data={k: v for k, v in settings.items() if k != "class_names"})
         job = offer(client).model_dump()
-        job["scenario"] |= {"data": {"source": "public.csv"}, "labels": {"bins": edges}}
+        data = {"source": "labeled.csv", "transfer": {"source": "public.csv"}}
+        job["scenario"] |= {"data": data, "labels": {"bins": edges}}
         outcomes = []
         for classes in (["20 to 30", "decoy"], ["0 to 10", "10 to 20", "20 to 30"]):
             job["public"][0]["class_names"] = classes
