@@ -26,6 +26,7 @@ from fedkd.app.report.sections.client_evaluation import (
 )
 from fedkd.app.report.sections.communication import draw_communication
 from fedkd.app.report.sections.confusions import MAX_METHODS, confusion_section
+from fedkd.app.report.sections.data_summary import data_summary_section
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import scores_section
@@ -70,6 +71,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         facts=_facts(results),
         summary=summary,
         scores=scores_section(summary),
+        data_summary=data_summary_section(results[0], labels),
         geometry=draw_labels(labels),
         seconds=draw_stage_times(results),
     )

@@ -82,12 +82,18 @@ class SeedResult:
         """Bytes (sent, received) by each client."""
         return {client: (n.get("up", 0), n.get("down", 0)) for client, n in self.bytes.items()}
 
+    @property
+    def is_sampled(self) -> bool:
+        """Whether the transfer set was drawn from a generator, so that it has no real sample."""
+        return (self.folder.public / TEMPLATE_FILE).is_file()
+
     @cached_property
     def training_bytes(self) -> tuple[int, int]:
         """Total bytes (sent, received) by the clients, without messages that only evaluate."""
         # Every client needs a copy of the transfer set, unless it draws the samples itself.
-        is_sampled = (self.folder.public / TEMPLATE_FILE).is_file()
-        transfer = self.folder.public / ("template.inputs" if is_sampled else "transfer.inputs")
+        transfer = self.folder.public / (
+            "template.inputs" if self.is_sampled else "transfer.inputs"
+        )
         transfer = transfer if transfer.is_file() else transfer.with_suffix(".jsonl")
         totals = {"up": 0, "down": transfer.stat().st_size * len(self.clients)}
         for record in self.folder.records("wire"):

@@ -71,7 +71,7 @@ def draw_labels(labels: LabelSpace | None) -> SvgFigure:
             panel.axhline(0, color=GRID_COLOR, lw=0.6)
             panel.axvline(0, color=GRID_COLOR, lw=0.6)
             panel.set_aspect("equal", adjustable="datalim")
-        for index, color in enumerate(_class_colors(labels)):
+        for index, color in enumerate(class_colors(labels)):
             name = labels.names[index]
             panel.scatter(x[index], y[index], s=46, color=color, zorder=3, gid=tooltip_id(name))
         panel.margins(0.14)
@@ -104,7 +104,7 @@ def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
     if len(counts) > MAX_CLIENTS:
         caption += f" Showing the {MAX_CLIENTS} largest of {len(counts)} clients."
     largest = sorted(counts, key=lambda name: -sum(counts[name]))[:MAX_CLIENTS]
-    colors = list(zip(labels.names, _class_colors(labels), strict=True))
+    colors = list(zip(labels.names, class_colors(labels), strict=True))
 
     def segments(class_counts: Sequence[int]) -> tuple[Segment, ...]:
         return tuple(
@@ -117,7 +117,8 @@ def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
     if transfer is None:
         caption += " The size of the transfer set was not recorded."
     else:
-        rows.append(("transfer set (public)", (Segment(transfer, "var(--grey)"),), f"{transfer:,}"))
+        name = f"transfer set ({'synthetic' if result.is_sampled else 'public'})"
+        rows.append((name, (Segment(transfer, "var(--grey)"),), f"{transfer:,}"))
     legend = tuple(LegendEntry(color, label) for label, color in colors)
     return BarChart(tuple(rows), caption, legend if len(legend) <= _MAX_IN_LEGEND else ())
 
@@ -135,7 +136,7 @@ def draw_stage_times(results: Sequence[SeedResult]) -> BarChart:
     return BarChart(tuple(rows), "Duration of each stage, averaged over seeds.")
 
 
-def _class_colors(labels: LabelSpace) -> list[str]:
+def class_colors(labels: LabelSpace) -> list[str]:
     """Use a sequential colormap for ordinal or numerous classes, and a qualitative one if not."""
     count = len(labels.names)
     points = labels.coordinates
