@@ -1,4 +1,4 @@
-"""Accuracy of unedited ``fedkd init`` scenarios on scikit-learn's tables, for docs/tables.md.
+"""Accuracy of ``fedkd init`` with public rows on scikit-learn's tables, for docs/tables.md.
 
 Run ``python -m benchmarks.tables DIRECTORY``. Finished runs in that directory are reused.
 """
@@ -23,8 +23,10 @@ def measure(name: str, teacher: str) -> dict[str, list[float]]:
     """Return the accuracy of each student, by seed."""
     data, scenario = Path(f"{name}.csv"), Path(f"{name}.toml")
     if not scenario.exists():
-        getattr(datasets, f"load_{name}")(as_frame=True).frame.to_csv(data, index=False)
-        init(data, label="target" if sys.stdin.isatty() else None)  # an option disables prompts
+        frame = getattr(datasets, f"load_{name}")(as_frame=True).frame
+        frame.to_csv(data, index=False)
+        label = "target" if sys.stdin.isatty() else None  # an option disables prompts
+        init(data, label=label, public_samples=len(frame) // 3)
     run = fedkd.run(scenario, overrides={"seeds": SEEDS, "teacher.model": teacher})
     scores = [json.loads(seed.result.read_text())["methods"] for seed in run.seeds]
     return {key: [round(s[key]["accuracy"], 4) for s in scores] for key in scores[0]}

@@ -23,6 +23,7 @@ from fedkd.app.experiment.profile import (
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.errors import FedkdError
 from tests.errors import raises
@@ -282,6 +283,8 @@ def test_init_requires_a_client_count_if_there_are_too_many_domains(tmp_path, ca
     rows = [(review(n)[0], review(n)[1], f"customer number {n % 100}") for n in range(150)]
     data = write_csv(tmp_path / "many.csv", ("text", "label", "who"), rows)
     with raises(FedkdError, key="clients.count", mentions="--clients"):
+        init_scenario(data, domain="who", public_samples=50)
+    with raises(FedkdError, code="empty_vocabulary", mentions="--clients"):
         init_scenario(data, domain="who")
     assert init_scenario(data, domain="who", clients=4).clients.count == 4
     (shown,) = (line for line in capsys.readouterr().out.splitlines() if line[:7] == "clients")
@@ -295,5 +298,34 @@ def test_init_requires_a_client_count_if_there_are_too_many_domains(tmp_path, ca
 def test_text_pairs_are_detected_in_order(tmp_path, columns, text):
     rows = [(review(index + 1)[0], *review(index)) for index in range(120)]
     file = write_csv(tmp_path / "pairs.csv", [*reversed(columns), "label"], rows)
-    data = init_scenario(file, text=text).data
+    data = init_scenario(file, text=text, public_samples=40).data
     assert (data.input_type, data.input_columns, data.label_column) == ("pair", columns, "label")
+
+
+def test_init_treats_no_sample_as_public_unless_asked_to(tmp_path):
+    data = write_csv(tmp_path / "a.csv", ("text", "label"), [*map(review, range(120))])
+    write_csv(tmp_path / "public.csv", ("text",), [review(n)[:1] for n in range(200, 250)])
+    cases = [({}, 120, 0), ({"public": "public.csv"}, 120, 0), ({"public_samples": 30}, 90, 30)]
+    for (options, num_private, num_disclosed), size in zip(cases, (8000, 50, 30), strict=True):
+        scenario = init_scenario(data, **options)
+        with chdir(tmp_path):
+            plan = make_plan(scenario)
+        assert sum(client.num_samples + client.num_test for client in plan.clients) == num_private
+        assert (plan.num_disclosed, plan.num_transfer) == (num_disclosed, size)
+        (tmp_path / "a.toml").unlink()
+    with raises(FedkdError, key="--public-samples"):
+        init_scenario(data, public="public.csv", public_samples=30)
+    with raises(FedkdError, key="--backbone"):
+        init_scenario(data, backbone="some/model")
+
+
+def test_init_asks_for_public_data_if_none_can_be_generated(tmp_path, monkeypatch):
+    rows = [(review(index + 1)[0], *review(index)) for index in range(120)]
+    data = write_csv(tmp_path / "pairs.csv", ("premise", "hypothesis", "label"), rows)
+    with raises(FedkdError, key="--public", code="no_public_data"):
+        init_scenario(data)
+    monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: "25")
+    for stream in (sys.stdin, sys.stdout):
+        monkeypatch.setattr(stream, "isatty", lambda: True, raising=False)
+    transfer = init_scenario(data, label="label").data.transfer
+    assert (transfer.from_, transfer.max_samples) == ("train", 25)

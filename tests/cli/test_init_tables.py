@@ -168,9 +168,9 @@ def test_unedited_scenario_uses_every_predictor(change, options):
 
 @pytest.mark.slow
 def test_drafted_schema_keeps_a_column_that_is_constant_in_the_public_rows():
-    init_table(patients(600))
     patients(200, 2).drop(columns="outcome").assign(smoker=0).to_csv("public.csv", index=False)
-    run = fedkd.run("a.toml", {"data.transfer": {"source": "public.csv"}})
+    init_table(patients(600), public="public.csv")
+    run = fedkd.run("a.toml")
     is_reported = any("smoker" in warning for warning in run.warnings)
     assert accuracy(run, patients(1000, 1)) > 0.87 or is_reported
 

@@ -210,7 +210,7 @@ def test_npz_splits_of_medmnist_and_keras(x, y, tmp_path):
     test = read(file).tables["test"]
     assert test.label == ("0", "1", "2") * 4
     assert (test.inputs.to_array((8, 8, 1))[..., 0] == stored(12, seed=1)).all()
-    run_cli("init", "data.npz", cwd=tmp_path)
+    run_cli("init", "data.npz", "--public-samples", "20", cwd=tmp_path)
     assert fedkd.plan(tmp_path / "data.toml").num_test == 12
     np.savez(file, **arrays | {y.format("train"): np.ones((60, 4))})
     with raises(DataError, code="bad_array", value=y.format("train")):
@@ -220,7 +220,7 @@ def test_npz_splits_of_medmnist_and_keras(x, y, tmp_path):
 def test_init_proposes_sites_and_the_pixel_range(tmp_path):
     for seed, site in enumerate(("north", "south")):
         write(tmp_path / "scans" / site, stored(60, 4095, seed=seed))
-    run_cli("init", "scans", cwd=tmp_path)
+    run_cli("init", "scans", "--public-samples", "40", cwd=tmp_path)
     plan = fedkd.plan(tmp_path / "scans.toml")
     assert (plan.class_names, [c.name for c in plan.clients]) == (CLASSES, ["north", "south"])
     drafted = DataSchema.read(tmp_path / "scans.schema.json")

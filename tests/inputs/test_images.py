@@ -28,6 +28,7 @@ from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure
 from tests.errors import raises, run_cli
+from tests.models.test_backbone import save_checkpoint
 
 CNN = {"model": "cnn", "channels": [4], "max_steps": 20}
 
@@ -146,10 +147,21 @@ def hub_dataset(root):
 def test_init_detects_images(source, tmp_path):
     hub_dataset(tmp_path / "folder").save_to_disk(tmp_path / "saved")
     np.savez(tmp_path / "arrays.npz", **dict(zip("xy", pictures(100), strict=True)))
-    run_cli("init", source, "s.toml", cwd=tmp_path)
+    with raises(DataError, key="--public", code="no_public_data"):
+        run_cli("init", source, "s.toml", cwd=tmp_path)
+    run_cli("init", source, "s.toml", "--public-samples", "30", cwd=tmp_path)
     assert tuple(fedkd.plan(tmp_path / "s.toml").class_names) == ("left", "top")
     with raises(ModelError, key="student.model", value="bow"):
         fedkd.plan(tmp_path / "s.toml", {"student.model": "bow"})
+
+
+@pytest.mark.slow
+def test_init_needs_no_public_images_with_a_frozen_backbone(tmp_path):
+    write_folder(tmp_path / "photos", 120)
+    save_checkpoint(tmp_path / "backbone")
+    run_cli("init", "photos", "--backbone", "backbone", cwd=tmp_path)
+    plan = fedkd.plan(tmp_path / "photos.toml")
+    assert sum(client.num_samples + client.num_test for client in plan.clients) == 120
 
 
 @pytest.mark.slow

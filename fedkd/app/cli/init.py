@@ -55,6 +55,15 @@ def init(
         str | None, typer.Option(help="Class order: 'low,medium,high', 'numeric' or 'none'.")
     ] = None,
     clients: Annotated[int | None, typer.Option(min=1, help="Number of clients.")] = None,
+    public: Annotated[
+        str | None, typer.Option(help="Unlabeled public data to use instead of synthetic samples.")
+    ] = None,
+    public_samples: Annotated[
+        int | None, typer.Option(min=1, help="Number of your own samples to treat as public.")
+    ] = None,
+    backbone: Annotated[
+        str | None, typer.Option(help="Frozen vision model, with which images need no public data.")
+    ] = None,
     teacher: Annotated[
         list[str] | None,
         typer.Option(help="Classifier or predictions file to distill without labels. Repeatable."),
@@ -65,7 +74,7 @@ def init(
     from fedkd.app.cli import interview
     from fedkd.app.experiment.profile import ColumnRoles, profile_sources, read_columns
     from fedkd.app.experiment.questions import NO_COLUMN, target_schema
-    from fedkd.app.experiment.scaffold import default_num_clients, scaffold_scenario
+    from fedkd.app.experiment.scaffold import TransferChoice, default_num_clients, scaffold_scenario
 
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
     interactive = can_ask and text is None and label is None
@@ -80,8 +89,10 @@ def init(
         group=interview.to_column(group),
     )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
+    transfer = TransferChoice(public, public_samples, backbone)
     if teacher:
-        if label or order or clients or bins or given.domain or given.group:
+        others = (label, order, clients, bins, given.domain, given.group)
+        if any(others) or transfer != TransferChoice():
             message = "$key cannot be combined with options other than --text."
             raise ScenarioError(message, key="--teacher")
         text = interview.choose_text(tables, given, can_ask=can_ask)
@@ -96,6 +107,7 @@ def init(
     with rescope_error_key("data.label_column", "--label"):
         profile = profile_sources(resolved, columns, roles, binning, label_schema)
     positions = {} if binning else interview.choose_order(profile, order, can_ask=can_ask)
+    transfer = interview.choose_transfer(profile, transfer, target.parent, can_ask=can_ask)
     left_out |= interview.explain_unused(tables, profile, skip=left_out)
     parts = list(tables.values())
     for index, source in enumerate(resolved):
@@ -106,7 +118,8 @@ def init(
             sources[index] = relative_path(source.files["train"][0], target.parent)
             left_out[source.origin("test")] = "a test file without labels"
     if interactive and clients is None and profile.domain is None and len(sources) == 1:
-        clients = typer.prompt("Number of clients", default=default_num_clients(profile), type=int)
+        default = default_num_clients(profile, transfer)
+        clients = typer.prompt("Number of clients", default=default, type=int)
     with _drafted_schema(profile, parts, target) as (schema_file, has_violations):
         draft = scaffold_scenario(
             name,
@@ -114,6 +127,7 @@ def init(
             profile,
             positions,
             clients,
+            transfer=transfer,
             data_schema=schema_file.name if schema_file else None,
             repair_cells=has_violations,
         )
@@ -217,6 +231,8 @@ def _plan_draft(draft: str, target: Path) -> Plan:
     except DataError as error:
         if (error.key or "").startswith("clients"):
             error.add_hint("To use fewer clients, pass `--clients N`.")
+        elif error.key == "data.transfer.from":
+            error.add_hint("Or pass `--public PATH`, `--public-samples N` or fewer `--clients`.")
         raise
 
 
@@ -259,9 +275,20 @@ def _print_summary(
     by_file = plan.scenario.clients.partition.by == "source"
     by = profile.domain or ("file" if by_file else "random split")
     print_text(f"clients   {len(clients)}, by {by}: {shown}")
-    print_text(
-        f"transfer  {plan.num_transfer:,} of your samples are treated as public, without their "
-        "labels. To keep them private, set `data.transfer.source`."
+    print_text(f"transfer  {_describe_transfer(plan)}")
+
+
+def _describe_transfer(plan: Plan) -> str:
+    from fedkd.federation.privacy.description import describe_disclosure
+
+    source = plan.scenario.data.transfer.source
+    if plan.num_disclosed:
+        return describe_disclosure(plan.num_disclosed)
+    if source:
+        return f"{plan.num_transfer:,} public samples from {Path(source).name}"
+    return (
+        f"{plan.num_transfer:,} synthetic samples from the clients' summed statistics. None of "
+        "your training samples is public. If you have public data, pass `--public`."
     )
 
 

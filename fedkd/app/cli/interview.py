@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from decimal import Decimal
+from pathlib import Path
 
 import typer
 
@@ -24,8 +25,9 @@ from fedkd.app.experiment.profile import (
     merge_columns,
 )
 from fedkd.app.experiment.questions import NO_COLUMN, Question
-from fedkd.app.experiment.scaffold import default_num_bins
+from fedkd.app.experiment.scaffold import TransferChoice, default_num_bins, suggest_num_public
 from fedkd.app.report.formatting import join_words
+from fedkd.app.scenario.paths import relative_path
 from fedkd.data.bins import Bins, quantile_bins
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names
 from fedkd.data.readers.conforming import similar_columns
@@ -200,6 +202,47 @@ def choose_order(profile: DataProfile, order: str | None, *, can_ask: bool) -> d
         message = f"$key is $value, but it must list each class once: {','.join(names)}."
         raise DataError(message, key="--order", value=order)
     return {name: Decimal(index) for index, name in enumerate(listed)}
+
+
+def choose_transfer(
+    profile: DataProfile, given: TransferChoice, folder: Path, *, can_ask: bool
+) -> TransferChoice:
+    """Check the transfer set options, and ask for public data if none can be generated.
+
+    Args:
+        profile: Columns, classes and size of the data.
+        given: The values of ``--public``, ``--public-samples`` and ``--backbone``.
+        folder: Directory of the scenario file, to which the result's paths are relative.
+        can_ask: Whether there is a terminal to prompt on.
+
+    Raises:
+        DataError: If the options conflict, or public data is needed and cannot be asked for.
+    """
+    has_images = profile.inputs.name == "image"
+    if given.source and given.num_disclosed:
+        raise DataError("$key cannot be combined with `--public`.", key="--public-samples")
+    if given.backbone and not has_images:
+        raise DataError("$key only applies to images.", key="--backbone", value=given.backbone)
+    if given.lacks_public_data(profile):
+        subject = f"Inputs of type {profile.inputs.name!r}"
+        subject = "Images without a frozen backbone" if has_images else subject
+        text = f"{subject} need some unlabeled public samples."
+        backbone = "`--backbone facebook/dinov2-small`, " if has_images else ""
+        hint = (
+            f"Pass {backbone}`--public PATH`, or `--public-samples {suggest_num_public(profile)}` "
+            "to treat that many of your own as public."
+        )
+        if not can_ask:
+            raise DataError(text, key="--public", code="no_public_data", hint=hint)
+        typer.echo(f"{text} {hint}")
+        answer = str(typer.prompt("Path of public data, or the number to treat as public"))
+        is_count = answer.isdecimal() and int(answer) > 0
+        given = TransferChoice(num_disclosed=int(answer)) if is_count else TransferChoice(answer)
+
+    def locate(name: str | None) -> str | None:
+        return relative_path(name, folder) if name and Path(name).exists() else name
+
+    return replace(given, source=locate(given.source), backbone=locate(given.backbone))
 
 
 def _ask(question: Question, names: Collection[str], *, can_ask: bool) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from decimal import Decimal
 
 from fedkd._utils.text import sanitize
@@ -16,13 +17,33 @@ from fedkd.data.readers.tables import SUFFIXES
 
 SCHEMA_FILE = "fedkd-schema.json"
 DEFAULT_NUM_CLIENTS = 4
-_MAX_TRANSFER = 2000
+_MAX_PUBLIC = 2000
 _SMALL_DATASET_SIZE = 1000
 _MAX_SHOWN = 10
 _MIN_SIZE_FOR_BINNED_MLP = 250  # samples per client
 _MIN_BINS = 3
 _MAX_BINS = 20
 _LINE_WIDTH = 100
+
+
+@dataclass(frozen=True)
+class TransferChoice:
+    """The origin of a new scenario's transfer set. By default, it is synthetic.
+
+    Attributes:
+        source: Real public data, as a name or a path relative to the scenario file.
+        num_disclosed: Number of training samples that the user declares public.
+        backbone: For images, the frozen model of teachers and student.
+    """
+
+    source: str | None = None
+    num_disclosed: int | None = None
+    backbone: str | None = None
+
+    def lacks_public_data(self, profile: DataProfile) -> bool:
+        """Return whether there is neither public data nor a generator for these inputs."""
+        has_generator = profile.inputs.name in ("text", "table") or self.backbone
+        return not (self.source or self.num_disclosed or has_generator)
 
 
 def scaffold_scenario(
@@ -32,6 +53,7 @@ def scaffold_scenario(
     order: Mapping[str, Decimal],
     num_clients: int | None,
     *,
+    transfer: TransferChoice,
     data_schema: str | None = None,
     repair_cells: bool = False,
 ) -> str:
@@ -43,12 +65,14 @@ def scaffold_scenario(
         profile: Columns, classes and size of the data.
         order: Position of each class if the classes are ordinal, and otherwise empty.
         num_clients: Number of clients, or None to derive it from the data.
+        transfer: Where the transfer set comes from.
         data_schema: Name of the drafted schema file beside the scenario, if there is one.
         repair_cells: Whether the data has cells that violate that schema.
     """
     by_source = len(sources) > 1 and not profile.domain and num_clients in (None, len(sources))
-    num_clients = len(sources) if by_source else num_clients or default_num_clients(profile)
-    client_size = (profile.num_samples - _transfer_size(profile)) / num_clients
+    num_clients = num_clients or default_num_clients(profile, transfer)
+    num_clients = len(sources) if by_source else num_clients
+    client_size = _num_private(profile, transfer) / num_clients
     is_binned_table = profile.bins is not None and profile.inputs.name == "table"
     return render_template(
         "scenario.toml.jinja",
@@ -66,7 +90,7 @@ def scaffold_scenario(
         order=sorted(order.items(), key=lambda item: item[1]),
         num_clients=num_clients,
         linear_teacher=is_binned_table and client_size < _MIN_SIZE_FOR_BINNED_MLP,
-        transfer_size=_transfer_size(profile),
+        transfer=transfer,
         quote=_quote,
         comment=_comment,
     )
@@ -103,9 +127,9 @@ def describe_labels(profile: DataProfile) -> str:
     return ", ".join([*shown, *more])
 
 
-def default_num_clients(profile: DataProfile) -> int:
+def default_num_clients(profile: DataProfile, transfer: TransferChoice) -> int:
     """Suggest a client count: one per data domain, or else two to four based on dataset size."""
-    private = profile.num_samples - _transfer_size(profile)
+    private = _num_private(profile, transfer)
     max_clients = max(2, private // (5 * len(profile.class_counts)))
     return len(profile.domain_counts) or min(DEFAULT_NUM_CLIENTS, max_clients)
 
@@ -115,9 +139,14 @@ def default_num_bins(num_samples: int) -> int:
     return min(max(round(math.cbrt(num_samples) * 2 / 3), _MIN_BINS), _MAX_BINS)
 
 
-def _transfer_size(profile: DataProfile) -> int:
+def suggest_num_public(profile: DataProfile) -> int:
+    """Suggest how many samples to treat as public, for a user who has no other public data."""
     # Clients lose every copy of a transfer sample.
-    return max(1, min(_MAX_TRANSFER, profile.num_records // 3))
+    return max(1, min(_MAX_PUBLIC, profile.num_records // 3))
+
+
+def _num_private(profile: DataProfile, transfer: TransferChoice) -> int:
+    return profile.num_samples - (transfer.num_disclosed or 0)
 
 
 def _comment(text: str) -> str:
