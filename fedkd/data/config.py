@@ -49,8 +49,10 @@ class TransferConfig(BaseConfig):
         "sample, up to 8,000, in one-shot runs with at most 100 bow, mlp or sklearn teachers "
         "and no DP or quotas.",
     )
-    use_as_teacher: bool = Field(
-        False, description="Add the classifier of a synthetic set's generator to the teachers."
+    use_as_teacher: bool | None = Field(
+        None,
+        description="Add the classifier of a synthetic set's generator to the teachers. By default, "
+        "it is added for tables, unless aggregation is robust or a setting rules it out.",
     )
 
     @property

@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
+from fedkd._utils.files import read_json_or_none
 from fedkd.aggregation.personalized import mean_agreement
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, check_variation, compute_agreement_scores
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.data.bins import Bins
 from fedkd.data.server_config import GENERATOR_BASELINE
@@ -179,9 +181,11 @@ class ClassificationServer:
     def _with_generator(
         self, predictions: TeacherPredictions, public: PublicSet
     ) -> TeacherPredictions:
-        """Add the generator's classifier to the teachers, if the scenario asks for it."""
-        is_wanted = self.has_teachers and self.context.scenario.data.transfer.use_as_teacher
-        if self.generator is None or not is_wanted:
+        """Add the generator's classifier to the teachers, if wanted and no client is excluded."""
+        context = self.context
+        is_wanted = self.has_teachers and uses_generator_teacher(context.scenario)
+        excluded = (read_json_or_none(context.folder.origin) or {}).get("excluded")
+        if self.generator is None or excluded or not is_wanted:
             return predictions
         return self.generator.add_predictions(predictions, public)
 

@@ -14,6 +14,7 @@ from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
+from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DataError, PolicyError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
@@ -179,11 +180,26 @@ def test_one_message_is_enough_without_teachers(tmp_path):
 
 
 @pytest.mark.slow
-def test_generator_can_join_the_teachers(finished, tmp_path):
-    result = run(hospitals(tmp_path, **{"data.transfer.use_as_teacher": True}))
+def test_generator_can_leave_the_teachers(finished, tmp_path):
+    result = run(hospitals(tmp_path, **{"data.transfer.use_as_teacher": False}))
     assert result.hashes["teacher_predictions"] == finished[1].hashes["teacher_predictions"]
     assert result.hashes["student"] != finished[1].hashes["student"]
     assert accuracy(result) > 0.83
+
+
+@pytest.mark.parametrize(
+    ("make", "changes", "expected"),
+    [
+        (hospitals, {}, True),
+        (hospitals, {"aggregation.robust": "median"}, False),
+        (hospitals, {"privacy.secure_aggregation": True}, False),
+        (hospitals, {"data.transfer.from": "schema"}, False),
+        (shops, {}, False),
+        (shops, {"data.transfer.use_as_teacher": True}, True),
+    ],
+)
+def test_generator_joins_the_teachers_of_tables_by_default(tmp_path, make, changes, expected):
+    assert uses_generator_teacher(make(tmp_path, **changes)) == expected
 
 
 def test_run_says_when_teachers_add_nothing(tmp_path):

@@ -50,6 +50,11 @@ def check_conflicts(scenario: Tables, *, deployed: bool = False) -> None:
         raise kind.from_errors(conflict.as_error(kind) for conflict in conflicts)
 
 
+def uses_feature(feature: Feature, scenario: Tables) -> bool:
+    """Return whether any setting of a simulated scenario uses ``feature``."""
+    return any(True for _ in Settings(scenario, deployed=False).uses(feature))
+
+
 def keys_ruling_out(feature: Feature, scenario: Tables) -> list[str]:
     """Return the keys that ``feature`` would conflict with, so that a default can avoid it."""
     settings = Settings(scenario, deployed=False)

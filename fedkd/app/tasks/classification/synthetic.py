@@ -12,6 +12,7 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.plan import PlanItem
+from fedkd.app.scenario.compatibility import features, keys_ruling_out, uses_feature
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.schema import uses_dp
 from fedkd.app.tasks.classification.unlabeled import check_classes, load_server_data
@@ -234,6 +235,22 @@ def _forecast_vocabulary(scenario: Scenario, data: Federation, query: Query) -> 
     return list(sketch.decode(total)[0])
 
 
+def uses_generator_teacher(scenario: Scenario) -> bool:
+    """Return whether the generator's classifier joins the clients' teachers.
+
+    It does by default for tables, where it pools the evidence that small or one-class sites cannot
+    learn from alone. Robust rules would give one client's false statistics half of the weight.
+    """
+    sampling = scenario.sampling
+    if sampling is None or sends_only_statistics(scenario.privacy):
+        return False
+    if scenario.data.transfer.use_as_teacher is not None:
+        return scenario.data.transfer.use_as_teacher
+    is_ruled_out = keys_ruling_out(features.GENERATOR_TEACHER, scenario)
+    is_robust = uses_feature(features.ROBUST, scenario)
+    return sampling.statistic == TABLE_STATISTICS and not (is_ruled_out or is_robust)
+
+
 def describe_samples(scenario: Scenario) -> str:
     """Say what the transfer samples are, as a plural noun phrase."""
     sampling = scenario.sampling
@@ -262,6 +279,9 @@ def describe_sampling(
             text = f"a generator of {format_bytes(size)} per client, and no samples"
         if scenario.privacy and get_mechanism(scenario.privacy).unit:
             yield "budget", Notice(kind.explain_budget(), code="budget_split")
+        if uses_generator_teacher(scenario):
+            note = "its classifier joins the teachers (`data.transfer.use_as_teacher`)"
+            yield "generator", Notice(note, code="generator_teacher")
         declining = [name for name, policy in policies.items() if not policy.generator_statistic]
         if declining:
             note = f"{format_truncated(declining)}: predictions, but no statistics"
