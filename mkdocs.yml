@@ -80,6 +80,7 @@ nav:
       - Glossary: glossary.md
   - Benchmarks:
       - Accuracy and communication: benchmark.md
+      - Without public data: evidence/synthetic.md
       - Byzantine robustness: evidence/adversaries.md
       - Privacy-utility trade-off: evidence/privacy.md
       - Attacks on statistics: evidence/statistics.md

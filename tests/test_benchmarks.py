@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from benchmarks import __main__ as command
-from benchmarks import problems
+from benchmarks import problems, synthetic
 from benchmarks.suite import comparison, plots, tables
 from benchmarks.suite.papers import paper_runs
 from benchmarks.suite.runs import RESULTS, load_records
@@ -51,6 +51,10 @@ def test_page_and_plots_match_the_committed_results():
     assert tables.PAGE.read_text("utf-8") == tables.render(), "Run `python -m benchmarks`."
     for name in ("benchmark.svg", "communication.svg"):
         assert plots.results_hash() in (tables.PAGE.parent / "assets" / name).read_text("utf-8")
+
+
+def test_page_without_public_data_matches_the_committed_results():
+    assert synthetic.PAGE.read_text("utf-8") == synthetic.render()
 
 
 def test_committed_results_are_exactly_those_of_the_benchmark():

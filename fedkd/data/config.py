@@ -51,8 +51,8 @@ class TransferConfig(BaseConfig):
     )
     use_as_teacher: bool | None = Field(
         None,
-        description="Add the classifier of a synthetic set's generator to the teachers. By default, "
-        "it is added for tables, unless aggregation is robust or a setting rules it out.",
+        description="Add the classifier of a synthetic set's generator to the teachers. By "
+        "default, it is added for tables, unless aggregation is robust or a setting rules it out.",
     )
 
     @property

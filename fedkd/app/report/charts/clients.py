@@ -116,9 +116,10 @@ def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
     transfer = result.num_transfer
     if transfer is None:
         caption += " The size of the transfer set was not recorded."
+    elif result.is_sampled:
+        caption += f" The transfer set has {transfer:,} synthetic samples."
     else:
-        name = f"transfer set ({'synthetic' if result.is_sampled else 'public'})"
-        rows.append((name, (Segment(transfer, "var(--grey)"),), f"{transfer:,}"))
+        rows.append(("transfer set (public)", (Segment(transfer, "var(--grey)"),), f"{transfer:,}"))
     legend = tuple(LegendEntry(color, label) for label, color in colors)
     return BarChart(tuple(rows), caption, legend if len(legend) <= _MAX_IN_LEGEND else ())
 

@@ -239,7 +239,7 @@ def uses_generator_teacher(scenario: Scenario) -> bool:
     """Return whether the generator's classifier joins the clients' teachers.
 
     It does by default for tables, where it pools the evidence that small or one-class sites cannot
-    learn from alone. Robust rules would give one client's false statistics half of the weight.
+    learn from alone. With robust rules it does not, since one client can falsify the statistics.
     """
     sampling = scenario.sampling
     if sampling is None or sends_only_statistics(scenario.privacy):
