@@ -54,7 +54,7 @@ def data_summary_section(result: SeedResult, labels: LabelSpace | None) -> str:
     return render_template(
         "sections/data_summary.html",
         seed=result.seed,
-        is_noisy=any(total["_stddev"] > 0 for total in totals),
+        is_noisy=any(float(total["_stddev"]) > 0 for total in totals),
         num_clients=min(len(total["_clients"]) for total in totals),
         num_samples=min(int(total["_num_samples"]) for total in totals),
         num_counted=round(generator.class_counts.sum()),
@@ -115,7 +115,7 @@ def draw_histogram(
 
     rows = tuple(
         (shorten(column.cells[cell], MAX_NAME_LENGTH), segments(cell), f"{fractions[cell]:.1%}")
-        for cell in shown
+        for cell in shown.tolist()
     )
     return Histogram(column.name, column.is_ordered, BarChart(rows, caption), column.missing_rate)
 
