@@ -19,6 +19,7 @@ from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DataError, PolicyError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import TableGenerator, load_generator
+from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.deploy.reviews import reviews, write_csv
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
@@ -179,9 +180,10 @@ def test_one_message_is_enough_without_teachers(tmp_path):
     assert accuracy(result) > 0.83
 
 
-@pytest.mark.slow
-def test_generator_can_leave_the_teachers(finished, tmp_path):
-    result = run(hospitals(tmp_path, **{"data.transfer.use_as_teacher": False}))
+def test_generator_can_leave_the_teachers_of_a_finished_run(finished):
+    folder = finished[1].folder
+    scenario = load_scenario(folder.scenario, ["data.transfer.use_as_teacher=false"])
+    result = read_result(redistill_run([folder], scenario, ()).seeds[0])
     assert result.hashes["teacher_predictions"] == finished[1].hashes["teacher_predictions"]
     assert result.hashes["student"] != finished[1].hashes["student"]
     assert accuracy(result) > 0.83
@@ -228,6 +230,14 @@ def test_secure_run_survives_synthetic_rows_that_equal_test_rows(tmp_path):
     result = run(scenario)
     assert all(set(e["arrays"]) <= {"masked"} for e in result.folder.records("ledger"))
     assert accuracy(result) > 0.85
+
+
+def test_models_scale_a_mostly_constant_column_by_its_range(tmp_path):
+    rows = patients(750)
+    rows["dose"] = np.where(rows.index % 5, 0, rows.glucose / 100)
+    quick = {"data.schema": None, "privacy.statistics_only": True, "student.epochs": 1}
+    transfer = run(hospitals(tmp_path, rows, **quick)).folder.public_inputs("transfer")
+    assert TableEncoder.fit(transfer).scale[transfer.numeric.index("dose")] < 20
 
 
 @pytest.mark.parametrize("secure", [False, True])

@@ -29,6 +29,7 @@ from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_r
 
 _SERVER_SIDE = re.compile(
     r"(name|seeds|plugins|student|method|aggregation|topics\.student"
+    r"|data\.transfer\.use_as_teacher"
     r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
 )
 # What the server had before it trained students, and the simulated clients' ledgers.
@@ -116,7 +117,7 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
     if new.needs_instance_weights and not old.needs_instance_weights:
         message = "$key must be 'none', because the clients released no instance weights."
         raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
-    if excluded and (sends_only_statistics(old.privacy) or old.data.transfer.use_as_teacher):
+    if excluded and (sends_only_statistics(old.privacy) or new.data.transfer.use_as_teacher):
         message = "$key cannot remove $value, because only the sum of the statistics is stored."
         raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
     if old.privacy is not None and old.privacy.secure_aggregation:

@@ -111,10 +111,28 @@ class Template:
         seed = derive_seed(run_seed, "", 0, "transfer set")
         samples = generator.sample(num_samples, seed)
         if isinstance(self.inputs, TableRows):
-            samples = replace(samples, data_schema=self.inputs.data_schema)
+            samples = replace(samples, data_schema=self._schema_for_models())
         elif not isinstance(samples, Inputs):
             samples = Embedded(samples, self.inputs.name, self.inputs.schema)
         return samples, generator.transfer_id(num_samples, seed)
+
+    def _schema_for_models(self) -> DataSchema:
+        """Return the rows' own schema with any drafted ranges, so that models scale by those.
+
+        The quartiles of synthetic rows would mislead: a frequent value is spread over its bin.
+        """
+        own = to_data_schema(self.inputs.schema)
+        if self.schema is None or self.schema == own:
+            return own
+        keys = ("constraints", "skewed", "typical_range")
+        fields = tuple(
+            column.model_copy(update={key: getattr(drafted, key) for key in keys})
+            if column.is_numeric
+            else column
+            for column, drafted in zip(own.fields, self.schema.fields, strict=True)
+        )
+        origin = "inferred" if own.origin == "inferred" else "drafted"
+        return own.model_copy(update={"fields": fields, "origin": origin})
 
 
 def encode_generator(data: bytes) -> dict[str, Scalar]:
