@@ -40,7 +40,7 @@ PUBLIC = reviews(99, "public")
 FIXED_NOISE = "mechanism = { name = 'dp-sgd', steps = 2, noise_multiplier = 9 }\n"
 NOISY_LABEL = "epsilon = 1\nmechanism = { name = 'noisy-label' }\n"
 SECURE = {"privacy": {"secure_aggregation": True}, "aggregation": {"prior_correction": "none"}}
-ROUNDS = {"data": {"source": "public.csv"}, "rounds": {"count": 3}}
+ROUNDS = {"data": {"source": "public.csv", "transfer": {"from": "train"}}, "rounds": {"count": 3}}
 
 
 def ask(client: Path, run: str, message_type: str, **fields: Any) -> RecordDict:
