@@ -179,7 +179,7 @@ def test_dp_sgd_ignores_sample_whose_gradient_norm_overflows():
     def train(*first: float) -> list[torch.Tensor]:
         teacher = model.build(2, seed=1, public_inputs=texts, fit_inputs=texts)
         inputs = teacher.featurize(texts)
-        inputs.values[0] = first
+        inputs.values[0, :3] = first  # the numbers, which precede their indicators
         data = inputs, LABEL, teacher.featurize(texts)
         fit_dp_sgd(teacher.as_dense(), *data, event=full_batch, max_grad_norm=1, key=KEY)
         return list(teacher.as_dense().layers.parameters())
