@@ -164,7 +164,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
     from fedkd.federation.protocol.predictions import TeacherPredictions
     from fedkd.methods.kd import KD
     from fedkd.methods.lelp import LELP
-    from fedkd.models.training import trainer
+    from fedkd.models.training import minibatches
     from fedkd.models.training.optimizer import Optimizer
 
     torch.set_num_threads(1)
@@ -198,7 +198,7 @@ def student_costs(model: Any, texts: list[str], steps: int) -> dict[str, float]:
         for key, (method, targets, student, inputs, optimizer) in runs.items():
             start = time.process_time()
             for batch in order:
-                trainer.training_step(
+                minibatches.training_step(
                     student,
                     inputs,
                     lambda logits, index, m=method, t=targets: m.loss(logits, t, index),

@@ -1,4 +1,4 @@
-"""Selection of the device and CPU threads that models use.
+"""Selection of the device, precision and CPU threads that models use.
 
 >>> from fedkd._utils.runtime import RuntimeConfig, default_device, use_runtime
 >>> with use_runtime(RuntimeConfig(device="cpu", deterministic=True)):
@@ -11,7 +11,8 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any
 
 import torch
 
@@ -21,6 +22,7 @@ from fedkd._utils.runtime import (
     current_runtime,
 )
 from fedkd.errors import FedkdError, ModelError
+from fedkd.models.base import Classifier, ClassifierWrapper
 
 MIN_PARALLEL_PARAMETERS = 1_000_000  # smaller models gain too little to pay for synchronization
 
@@ -89,3 +91,31 @@ def explain_out_of_memory(key: str) -> Iterator[None]:
         )
         message = "The model ran out of memory. Choose a smaller $key, or change `run.device`."
         raise ModelError(message, key=key, code="out_of_memory", hint=hint) from error
+
+
+def autocast(classifier: Classifier) -> AbstractContextManager[object]:
+    """Autocast to the model's precision, by default bfloat16 on GPUs that support it natively."""
+    device = module_device(classifier.module).type
+    precision = classifier_option(classifier, "precision")
+    if precision is None and device == "cuda" and not current_runtime().deterministic:
+        precision = "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else None
+    if precision in (None, "float32"):
+        return nullcontext()
+    return torch.autocast(device, getattr(torch, precision))
+
+
+def unwrap(classifier: Classifier) -> Classifier:
+    """Return the classifier inside any wrappers."""
+    while isinstance(classifier, ClassifierWrapper):
+        classifier = classifier.inner
+    return classifier
+
+
+def classifier_option(classifier: Classifier, name: str) -> Any:
+    """Return an attribute that the ``Classifier`` protocol does not require, or None."""
+    return getattr(unwrap(classifier), name, None)
+
+
+def module_device(module: torch.nn.Module) -> torch.device:
+    """Return the device of a module's parameters, or the CPU if it has none."""
+    return next(module.parameters(), torch.empty(0)).device

@@ -17,7 +17,7 @@ from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.teachers.frozen import FrozenTeacher
-from fedkd.models.training import trainer
+from fedkd.models.training import minibatches, trainer
 from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.inference import evaluate_likelihood
@@ -110,7 +110,7 @@ def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
     with raises(ModelError, code="out_of_memory", key="model.eval_batch_size"):
         train(tiny_bert, allocate)
     with monkeypatch.context() as patch, raises(QuorumError, mentions="teacher.batch_size"):
-        patch.setattr(trainer, "training_step", allocate)
+        patch.setattr(minibatches, "training_step", allocate)
         run(small(tmp_path))
 
 

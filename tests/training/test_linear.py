@@ -17,7 +17,7 @@ from fedkd.models import parse_model
 from fedkd.models.bow import ngrams
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.spec import ModelSpec
-from fedkd.models.training import linear, trainer
+from fedkd.models.training import linear, minibatches, trainer
 from fedkd.models.vision.cnn import CNN
 from tests.errors import raises
 from tests.models.conftest import make, sentences
@@ -100,8 +100,8 @@ def test_single_class_needs_no_training(hidden_size):
 @pytest.mark.parametrize(("scale", "offset"), [(1, 0), (1e-4, 0), (50, -70)])
 def test_early_stopping_ignores_negligible_gains(scale, offset):
     losses = np.array([1, 0.5, 0.1, 0.0999, 0.0998, 0.0997]) * scale + offset
-    assert trainer.last_gain(losses) == 2
-    assert trainer.last_gain([*losses, 0.09 * scale + offset]) == 6
+    assert minibatches.last_gain(losses) == 2
+    assert minibatches.last_gain([*losses, 0.09 * scale + offset]) == 6
 
 
 def test_student_trains_inside_the_callers_autocast():

@@ -13,7 +13,7 @@ from fedkd.models import classifier
 from fedkd.models.base import StepConfig
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.training import trainer
+from fedkd.models.training import minibatches, trainer
 from fedkd.models.training.optimizer import Optimizer
 from tests.models.conftest import LABELS, make, sentences
 
@@ -54,7 +54,7 @@ def test_gradient_accumulation_matches_full_batch_and_clipping_bounds_norm() -> 
         optimizer = Optimizer(classifier.module, model.learning_rate, model.weight_decay)
         loss, inputs = trainer.hard_label_loss(Y_TRUE), classifier.featurize(TEXTS)
         indices = np.arange(len(TEXTS))
-        trainer.training_step(
+        minibatches.training_step(
             classifier, inputs, loss, indices, optimizer, step_config=model.step_config
         )
         grads = [p.grad.flatten() for p in classifier.module.parameters() if p.grad is not None]

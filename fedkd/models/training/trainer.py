@@ -1,13 +1,12 @@
-"""Training and prediction loops shared by teachers and students."""
+"""Fitting, validation and prediction, shared by teachers and students."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -16,15 +15,13 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
-from fedkd._utils.progress import Progress, track
-from fedkd._utils.runtime import current_runtime
+from fedkd._utils.progress import track
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
 from fedkd.models.base import (
     Classifier,
     ClassifierWrapper,
     ShallowModel,
-    StepConfig,
     TrainableModel,
 )
 from fedkd.models.determinism import fork_rng
@@ -36,23 +33,19 @@ from fedkd.models.inputs import (
     eval_batches,
     prefetch,
     take_rows,
-    training_batches,
 )
 from fedkd.models.pipeline import collect_rows
-from fedkd.models.runtime import use_hardware
-from fedkd.models.training.checkpoints import Checkpoint, copy_weights
+from fedkd.models.runtime import autocast, classifier_option, module_device, use_hardware
 from fedkd.models.training.linear import fit_linear
-from fedkd.models.training.optimizer import Optimizer
+from fedkd.models.training.minibatches import MinibatchLoop
 
 LossFunction = Callable[["Tensor", "Tensor"], "Tensor"]
 """Maps float32 logits and the samples' dataset indices (int64, CPU) to the mean batch loss."""
 
 MIN_VALIDATION_SAMPLES = 8
 EVAL_BATCH_SIZE = 256
-DEFAULT_STEP_CONFIG = StepConfig()
 RETRY_LR_SCALES = (0.1, 0.01)
 PROBE_LEARNING_RATE = 0.003
-MIN_IMPROVEMENT = 0.002
 # Training has ended too early if its last epoch lowered the validation loss by more than both.
 RELATIVE_LOSS_TOLERANCE = 0.02
 ABSOLUTE_LOSS_TOLERANCE = 0.01
@@ -123,7 +116,7 @@ def fit(
     if np.array_equal(indices, val_indices):
         message = f"With only {len(indices)} samples, early stopping uses the training set."
         warnings = (Notice(message, code="no_validation_set"),)
-    device = _device(classifier.module)
+    device = module_device(classifier.module)
     dropout_seed = derive_seed(seed, "", 0, "dropout")
     with use_hardware(classifier.module, "model.batch_size"), fork_rng(dropout_seed, device):
         if isinstance(settings, ShallowModel) and settings.uses_lbfgs:
@@ -139,7 +132,7 @@ def fit(
             if settings.max_steps:  # Fall back to as many minibatch steps as the data needs.
                 settings = settings.with_sgd().without_validation(len(inputs))
         head_fitted = _fit_new_head(classifier, inputs, loss, settings, seed=seed, groups=groups)
-        loop = _TrainingLoop(classifier, inputs, loss, settings, indices)
+        loop = MinibatchLoop(classifier, inputs, loss, settings, indices)
         losses, best_epoch = loop.run(val_loss_fn, seed, progress)
         has_improved = best_epoch > 0 or head_fitted
         if retry and not has_improved:
@@ -155,18 +148,6 @@ def fit(
         message = "Training ended while the validation loss was still falling. Raise `epochs`."
         warnings += (Notice(message, code="still_improving"),)
     return History(tuple(losses), best_epoch, len(indices), len(val_indices), warnings, head_fitted)
-
-
-def last_gain(losses: Sequence[float]) -> int:
-    """Return the last epoch that lowered the loss by ``MIN_IMPROVEMENT`` of its total decrease.
-
-    Small gains add up until they count. The scale and offset of the loss do not matter.
-    """
-    last = 0
-    for epoch, loss in enumerate(losses):
-        if losses[last] - loss > MIN_IMPROVEMENT * (losses[0] - losses[last]):
-            last = epoch
-    return last
 
 
 def _is_still_improving(losses: Sequence[float], best_epoch: int) -> bool:
@@ -223,109 +204,6 @@ def layer_inputs(
     return vectors
 
 
-@dataclass
-class _TrainingLoop:
-    """The optimizer and schedule of one call to :func:`fit`, which trains on ``indices``."""
-
-    classifier: Classifier
-    inputs: ModelInputs
-    loss: LossFunction
-    settings: TrainableModel
-    indices: Int64Array
-
-    def __post_init__(self) -> None:
-        settings = self.settings
-        config = settings.step_config
-        module = self.classifier.module
-        precision = _option(self.classifier, "precision")
-        for weight in module.parameters():
-            if precision and weight.requires_grad:  # small updates vanish in half precision
-                weight.data = weight.data.float()
-        lr_scales = {}
-        if config.head_learning_rate:
-            head = output_layer(_unwrap(self.classifier).module)
-            if head is not None:
-                head_scale = config.head_learning_rate / settings.learning_rate
-                lr_scales = dict.fromkeys(head.parameters(), head_scale)
-        self.optimizer = Optimizer(
-            module,
-            settings.learning_rate,
-            settings.weight_decay,
-            scale_loss=precision == "float16",
-            lr_scales=lr_scales,
-        )
-        self.epoch_steps = math.ceil(len(self.indices) / settings.batch_size)
-        self.min_epochs = math.ceil(config.min_steps / self.epoch_steps)
-        self.steps = settings.max_steps or max(settings.epochs, self.min_epochs) * self.epoch_steps
-
-    def run(
-        self, evaluate: Callable[[], float], seed: int, title: str | None
-    ) -> tuple[list[float], int]:
-        """Train, and return the validation losses and the index of the kept weights' loss."""
-        settings = self.settings
-        module = self.classifier.module
-        losses = [evaluate()]
-        if not math.isfinite(losses[0]):
-            message = "The loss is $value before training. Check the targets for NaN or infinity."
-            raise ModelError(message, value=losses[0], code="non_finite_loss")
-        rng = make_rng(seed, "", 0, "batches")
-        lengths = self.inputs.lengths
-        checkpoint = Checkpoint((title, settings, seed, len(self.inputs)), module, self.optimizer)
-        step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
-            (0, losses, 0, copy_weights(module), rng.bit_generator.state)
-        )
-        with Progress(title, self.steps) as bar, self._replicate() as take_step:
-            bar.advance(step)
-            while step < self.steps:
-                last_allowed_epoch = max(last_gain(losses) + settings.patience, self.min_epochs)
-                if len(losses) > last_allowed_epoch:  # early stopping
-                    break
-                module.train()
-                status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
-                batches = training_batches(self.indices, lengths, settings.batch_size, rng)
-                for batch in prefetch(self.inputs, islice(batches, self.steps - step)):
-                    take_step(step, batch)
-                    step += 1
-                    bar.advance(postfix="" if settings.max_steps else status)
-                if not settings.max_steps or step == self.steps:
-                    losses.append(evaluate())
-                    if losses[-1] < losses[best] or settings.max_steps:
-                        best = len(losses) - 1
-                        weights = copy_weights(module)
-                    elif not math.isfinite(losses[-1]):
-                        break
-                checkpoint.save((step, losses, best, weights, rng.bit_generator.state))
-        module.load_state_dict(weights, strict=False)
-        torch.clear_autocast_cache()
-        return losses, best
-
-    def _replicate(self) -> AbstractContextManager[Callable[..., None]]:
-        num_devices = self.settings.step_config.num_devices
-        if num_devices == 1:
-            return nullcontext(self.step)
-        from fedkd.models.training.distributed import replicate  # noqa: PLC0415  # imports Accelerate
-
-        return replicate(self.step, self.classifier.module, num_devices)
-
-    def step(self, index: int, batch: Int64Array, accelerator: Any = None) -> None:
-        """Take the optimizer step ``index`` at its scheduled learning rate."""
-        settings = self.settings
-        config = settings.step_config
-        if config.warmup_ratio is not None and not settings.max_steps:
-            self.optimizer.scale_lr(config.lr_scale(index, self.steps))
-        training_step(
-            self.classifier,
-            self.inputs,
-            self.loss,
-            batch,
-            self.optimizer,
-            step_config=config,
-            accelerator=accelerator,
-        )
-        if settings.cosine_decay or settings.max_steps:
-            self.optimizer.cosine_anneal(index + 1, self.steps)
-
-
 def predict_proba(
     classifier: Classifier, samples: ModelInputs | Sequence[Any], batch_size: int | None = None
 ) -> Float64Array:
@@ -341,7 +219,7 @@ def predict_proba(
 @contextmanager
 def evaluating(classifier: Classifier) -> Iterator[int]:
     """Switch to evaluation mode without gradients, and yield the evaluation batch size."""
-    size = _option(classifier, "eval_batch_size")
+    size = classifier_option(classifier, "eval_batch_size")
     key = "model.eval_batch_size" if size else "model"
     with use_hardware(classifier.module.eval(), key), torch.no_grad():
         yield size or EVAL_BATCH_SIZE
@@ -439,67 +317,3 @@ def mean_loss(
                 logits = classifier.logits(inputs, batch)
             totals.append(loss(logits.float(), torch.from_numpy(batch)) * len(batch))
     return math.fsum(torch.stack(totals).cpu().tolist()) / len(indices)
-
-
-def training_step(
-    classifier: Classifier,
-    inputs: ModelInputs,
-    loss: LossFunction,
-    indices: Int64Array,
-    optimizer: Optimizer,
-    *,
-    step_config: StepConfig = DEFAULT_STEP_CONFIG,
-    accelerator: Any = None,
-) -> None:
-    """Take one optimizer step on a batch.
-
-    Args:
-        classifier: The classifier to update in place.
-        inputs: The featurized dataset.
-        loss: Maps logits and sample indices to the mean batch loss.
-        indices: The batch, as indices into ``inputs``, shape (batch_size,).
-        optimizer: The optimizer of the classifier's parameters.
-        step_config: Gradient accumulation, gradient clipping and the number of devices.
-        accelerator: An ``accelerate.Accelerator`` whose processes split the batch and sum their
-            gradients, or None for a single process.
-    """
-    optimizer.zero_grad()
-    own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
-    for micro in filter(len, np.array_split(own, step_config.num_microbatches)):
-        with autocast(classifier):
-            logits = classifier.logits(inputs, micro)
-        scaled_loss = loss(logits.float(), torch.from_numpy(micro)) * (len(micro) / len(indices))
-        torch.autograd.backward(optimizer.scaler.scale(scaled_loss))
-    if accelerator is not None:
-        optimizer.sum_gradients(accelerator)
-    if step_config.max_grad_norm is not None:
-        optimizer.clip_grad_norm(step_config.max_grad_norm)
-    optimizer.step()
-    torch.clear_autocast_cache()  # or a caller's autocast keeps using copies of the old weights
-
-
-def autocast(classifier: Classifier) -> AbstractContextManager[object]:
-    """Autocast to the model's precision, by default bfloat16 on GPUs that support it natively."""
-    device = _device(classifier.module).type
-    precision = _option(classifier, "precision")
-    if precision is None and device == "cuda" and not current_runtime().deterministic:
-        precision = "bfloat16" if torch.cuda.is_bf16_supported(including_emulation=False) else None
-    if precision in (None, "float32"):
-        return nullcontext()
-    return torch.autocast(device, getattr(torch, precision))
-
-
-def _unwrap(classifier: Classifier) -> Classifier:
-    """Return the classifier inside any wrappers."""
-    while isinstance(classifier, ClassifierWrapper):
-        classifier = classifier.inner
-    return classifier
-
-
-def _option(classifier: Classifier, name: str) -> Any:
-    """Return an attribute that the ``Classifier`` protocol does not require, or None."""
-    return getattr(_unwrap(classifier), name, None)
-
-
-def _device(module: torch.nn.Module) -> torch.device:
-    return next(module.parameters(), torch.empty(0)).device

@@ -26,7 +26,7 @@ from fedkd.federation._flower.serde import content_bytes
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.inputs import Subset, training_batches
-from fedkd.models.training import trainer
+from fedkd.models.training import minibatches, trainer
 from fedkd.models.training.optimizer import ProximalSGD
 
 LEARNING_RATES = (1e-5, 3e-5, 1e-4, 3e-4, 1e-3, 3e-3, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0)
@@ -148,7 +148,7 @@ class FedAvgTrainer:
             for _ in range(config.local_epochs):
                 for batch in training_batches(shard, self.inputs.lengths, settings.batch_size, rng):
                     arguments = self.model, self.inputs, loss, batch, optimizer
-                    trainer.training_step(*arguments, step_config=settings.step_config)
+                    minibatches.training_step(*arguments, step_config=settings.step_config)
             size = MetricRecord({"num-examples": len(shard)})
             content = RecordDict({"arrays": ArrayRecord(optimizer.weights), "metrics": size})
             return Message(content, reply_to=message)

@@ -1,0 +1,205 @@
+"""Minibatch training: the optimizer step, and the loop over epochs with early stopping."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.progress import Progress
+from fedkd._utils.seeds import make_rng
+from fedkd.errors import ModelError
+from fedkd.models.base import (
+    Classifier,
+    StepConfig,
+    TrainableModel,
+)
+from fedkd.models.head import output_layer
+from fedkd.models.inputs import (
+    ModelInputs,
+    prefetch,
+    training_batches,
+)
+from fedkd.models.runtime import autocast, classifier_option, unwrap
+from fedkd.models.training.checkpoints import Checkpoint, copy_weights
+from fedkd.models.training.optimizer import Optimizer
+
+DEFAULT_STEP_CONFIG = StepConfig()
+MIN_IMPROVEMENT = 0.002
+
+
+@dataclass
+class MinibatchLoop:
+    """The optimizer and learning rate schedule of one training run.
+
+    Attributes:
+        classifier: The classifier to train in place.
+        inputs: The featurized dataset.
+        loss: Maps logits and sample indices to the mean batch loss.
+        settings: Training hyperparameters. Setting ``max_steps`` disables early stopping.
+        indices: The samples to train on, shape (num_train,).
+    """
+
+    classifier: Classifier
+    inputs: ModelInputs
+    loss: Callable[[Tensor, Tensor], Tensor]
+    settings: TrainableModel
+    indices: Int64Array
+
+    def __post_init__(self) -> None:
+        settings = self.settings
+        config = settings.step_config
+        module = self.classifier.module
+        precision = classifier_option(self.classifier, "precision")
+        for weight in module.parameters():
+            if precision and weight.requires_grad:  # small updates vanish in half precision
+                weight.data = weight.data.float()
+        lr_scales = {}
+        if config.head_learning_rate:
+            head = output_layer(unwrap(self.classifier).module)
+            if head is not None:
+                head_scale = config.head_learning_rate / settings.learning_rate
+                lr_scales = dict.fromkeys(head.parameters(), head_scale)
+        self.optimizer = Optimizer(
+            module,
+            settings.learning_rate,
+            settings.weight_decay,
+            scale_loss=precision == "float16",
+            lr_scales=lr_scales,
+        )
+        self.epoch_steps = math.ceil(len(self.indices) / settings.batch_size)
+        self.min_epochs = math.ceil(config.min_steps / self.epoch_steps)
+        self.steps = settings.max_steps or max(settings.epochs, self.min_epochs) * self.epoch_steps
+
+    def run(
+        self, evaluate: Callable[[], float], seed: int, title: str | None
+    ) -> tuple[list[float], int]:
+        """Train, and return the validation losses and the index of the kept weights' loss.
+
+        Args:
+            evaluate: Computes the validation loss.
+            seed: Seed for shuffling.
+            title: Title of the progress bar, or None to hide it.
+
+        Raises:
+            ModelError: If the initial loss is not finite.
+        """
+        settings = self.settings
+        module = self.classifier.module
+        losses = [evaluate()]
+        if not math.isfinite(losses[0]):
+            message = "The loss is $value before training. Check the targets for NaN or infinity."
+            raise ModelError(message, value=losses[0], code="non_finite_loss")
+        rng = make_rng(seed, "", 0, "batches")
+        lengths = self.inputs.lengths
+        checkpoint = Checkpoint((title, settings, seed, len(self.inputs)), module, self.optimizer)
+        step, losses, best, weights, rng.bit_generator.state = checkpoint.restore(
+            (0, losses, 0, copy_weights(module), rng.bit_generator.state)
+        )
+        with Progress(title, self.steps) as bar, self._replicate() as take_step:
+            bar.advance(step)
+            while step < self.steps:
+                last_allowed_epoch = max(last_gain(losses) + settings.patience, self.min_epochs)
+                if len(losses) > last_allowed_epoch:  # early stopping
+                    break
+                module.train()
+                status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
+                batches = training_batches(self.indices, lengths, settings.batch_size, rng)
+                for batch in prefetch(self.inputs, islice(batches, self.steps - step)):
+                    take_step(step, batch)
+                    step += 1
+                    bar.advance(postfix="" if settings.max_steps else status)
+                if not settings.max_steps or step == self.steps:
+                    losses.append(evaluate())
+                    if losses[-1] < losses[best] or settings.max_steps:
+                        best = len(losses) - 1
+                        weights = copy_weights(module)
+                    elif not math.isfinite(losses[-1]):
+                        break
+                checkpoint.save((step, losses, best, weights, rng.bit_generator.state))
+        module.load_state_dict(weights, strict=False)
+        torch.clear_autocast_cache()
+        return losses, best
+
+    def _replicate(self) -> AbstractContextManager[Callable[..., None]]:
+        num_devices = self.settings.step_config.num_devices
+        if num_devices == 1:
+            return nullcontext(self.step)
+        from fedkd.models.training.distributed import replicate  # noqa: PLC0415  # imports Accelerate
+
+        return replicate(self.step, self.classifier.module, num_devices)
+
+    def step(self, index: int, batch: Int64Array, accelerator: Any = None) -> None:
+        """Take the optimizer step ``index`` at its scheduled learning rate."""
+        settings = self.settings
+        config = settings.step_config
+        if config.warmup_ratio is not None and not settings.max_steps:
+            self.optimizer.scale_lr(config.lr_scale(index, self.steps))
+        training_step(
+            self.classifier,
+            self.inputs,
+            self.loss,
+            batch,
+            self.optimizer,
+            step_config=config,
+            accelerator=accelerator,
+        )
+        if settings.cosine_decay or settings.max_steps:
+            self.optimizer.cosine_anneal(index + 1, self.steps)
+
+
+def last_gain(losses: Sequence[float]) -> int:
+    """Return the last epoch that lowered the loss by ``MIN_IMPROVEMENT`` of its total decrease.
+
+    Small gains add up until they count. The scale and offset of the loss do not matter.
+    """
+    last = 0
+    for epoch, loss in enumerate(losses):
+        if losses[last] - loss > MIN_IMPROVEMENT * (losses[0] - losses[last]):
+            last = epoch
+    return last
+
+
+def training_step(
+    classifier: Classifier,
+    inputs: ModelInputs,
+    loss: Callable[[Tensor, Tensor], Tensor],
+    indices: Int64Array,
+    optimizer: Optimizer,
+    *,
+    step_config: StepConfig = DEFAULT_STEP_CONFIG,
+    accelerator: Any = None,
+) -> None:
+    """Take one optimizer step on a batch.
+
+    Args:
+        classifier: The classifier to update in place.
+        inputs: The featurized dataset.
+        loss: Maps logits and sample indices to the mean batch loss.
+        indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        optimizer: The optimizer of the classifier's parameters.
+        step_config: Gradient accumulation, gradient clipping and the number of devices.
+        accelerator: An ``accelerate.Accelerator`` whose processes split the batch and sum their
+            gradients, or None for a single process.
+    """
+    optimizer.zero_grad()
+    own = indices[accelerator.process_index :: step_config.num_devices] if accelerator else indices
+    for micro in filter(len, np.array_split(own, step_config.num_microbatches)):
+        with autocast(classifier):
+            logits = classifier.logits(inputs, micro)
+        scaled_loss = loss(logits.float(), torch.from_numpy(micro)) * (len(micro) / len(indices))
+        torch.autograd.backward(optimizer.scaler.scale(scaled_loss))
+    if accelerator is not None:
+        optimizer.sum_gradients(accelerator)
+    if step_config.max_grad_norm is not None:
+        optimizer.clip_grad_norm(step_config.max_grad_norm)
+    optimizer.step()
+    torch.clear_autocast_cache()  # or a caller's autocast keeps using copies of the old weights
