@@ -36,6 +36,9 @@ class ClassificationStore(ReleaseStore):
         self, path: Path, values: GenericArray, row_range: RowRange, missing: float = 0
     ) -> None:
         """Write a chunk to an .npy file, which is first created with all values ``missing``."""
+        if len(values) == len(self.public):
+            write_array(path, np.ascontiguousarray(values))
+            return
         if not path.is_file():
             shape = (len(self.public), *values.shape[1:])
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -70,10 +73,7 @@ class PredictionStore(ClassificationStore):
         """Write a chunk of probabilities and update the abstention mask."""
         path = self.folder / client / "probs.npy"
         probs = to_storage_format(release.arrays)
-        if len(probs) == len(self.public):
-            write_array(path, np.ascontiguousarray(probs))
-        else:
-            self._write_rows(path, probs, row_range)
+        self._write_rows(path, probs, row_range)
         mask = prediction_mask(probs)
         mask_file = path.with_name(MASK_FILE)
         if not mask.all() or mask_file.is_file():

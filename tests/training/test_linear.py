@@ -44,6 +44,23 @@ def test_lbfgs_matches_scikit_learn(chunk_logits, monkeypatch):
     np.testing.assert_allclose(fitted(model)[0], oracle.predict_proba(features), atol=2e-3)
 
 
+@pytest.mark.parametrize("initial_std", [0, 0.3])
+def test_merging_rare_features_does_not_change_the_weights(initial_std, monkeypatch):
+    texts = [f"{text} {i}a {i}b {i}b" for i, text in enumerate(TEXTS)]
+    model = BagOfWords(max_steps=8)
+
+    def weights():
+        built = make(model, texts)
+        built.module.weight.normal_(0, initial_std, generator=torch.Generator().manual_seed(0))
+        trainer.fit(built, texts, LOSS, model, seed=0)
+        return built.module.state_dict()
+
+    monkeypatch.setattr(linear, "MAX_CHUNK_LOGITS", 100)
+    merged = weights()
+    monkeypatch.setattr(linear, "_as_matrix", torch.Tensor.to_dense)
+    torch.testing.assert_close(merged, weights(), atol=1e-2, rtol=0)
+
+
 def test_history_ends_at_the_validation_loss_of_the_returned_weights():
     probs, history = fitted(BagOfWords())
     held_out = trainer.validation_indices(len(TEXTS), BagOfWords(), 0)
@@ -130,5 +147,7 @@ assert "torch._dynamo" not in sys.modules
 def test_sharing_public_ngrams_does_not_change_the_counts():
     mixed = [TEXTS[3], "a private text", TEXTS[0], "", TEXTS[3]]
     expected = [ngrams.count_ngrams([text], 101).toarray()[0] for text in mixed]
+    words = ngrams.word_buckets(mixed, 101)
     ngrams.share_ngrams(TEXTS, 101)
+    np.testing.assert_array_equal(ngrams.word_buckets(mixed, 101), words)
     np.testing.assert_array_equal(ngrams.count_ngrams(mixed, 101).toarray(), expected)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import compress, pairwise, repeat
 from pathlib import Path
@@ -12,7 +13,7 @@ import numpy as np
 import regex
 import scipy
 
-from fedkd._utils.arrays import Float32Array, Int32Array
+from fedkd._utils.arrays import Float32Array, Int32Array, Int64Array
 from fedkd._utils.imports import import_optional
 from fedkd._utils.text import TOKEN, tokenize
 from fedkd.data.types.text import TextPairs
@@ -22,8 +23,23 @@ PREFIX_LENGTH = 4  # a language-independent stem, shared by "declined" and "decl
 CACHE_SIZE = 4
 MAX_CACHED_TEXTS = 100_000
 MAX_SHARED_TEXTS = 10_000
-# By number of buckets, the row of each public text and the counts of all rows.
-_SHARED: dict[int, tuple[dict[str, int], scipy.sparse.csr_matrix]] = {}
+
+
+@dataclass(frozen=True)
+class _PublicCounts:
+    """The row of each public text, and each row's counts with and without bigrams."""
+
+    rows: dict[str, int]
+    ngrams: scipy.sparse.csr_matrix
+    words: scipy.sparse.csr_matrix
+
+    def find(self, texts: Sequence[str]) -> tuple[Int64Array, tuple[str, ...]]:
+        """Return the row of each text, or -1 if it is not public, and the texts that are not."""
+        rows = np.array([self.rows.get(text, -1) for text in texts], np.int64)
+        return rows, tuple(compress(texts, rows < 0))
+
+
+_SHARED: dict[int, _PublicCounts] = {}  # by number of buckets
 
 
 def compare_pair(first: list[str], second: list[str]) -> str:
@@ -52,21 +68,38 @@ def count_ngrams(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_mat
 
 
 def share_ngrams(public: Sequence[str], num_buckets: int) -> None:
-    """Let :func:`count_ngrams` reuse the counts of public texts wherever these occur.
+    """Let :func:`count_ngrams` and :func:`word_buckets` reuse the counts of public texts.
 
     The training set of every client's open-set model contains much of the transfer set.
     """
     if len(public) <= MAX_SHARED_TEXTS and not isinstance(public, TextPairs):
-        texts = tuple(public)
-        rows = {text: row for row, text in enumerate(texts)}
         _SHARED.clear()
-        _SHARED[num_buckets] = rows, _count_few(texts, num_buckets)
+        _SHARED[num_buckets] = _count_public(tuple(public), num_buckets)
 
 
 def word_buckets(texts: Sequence[str], num_buckets: int) -> Int32Array:
     """Return the sorted hash buckets of the tokens and prefixes in ``texts``, ignoring bigrams."""
+    shared = _SHARED.get(num_buckets)
+    if shared is None:
+        return _hash_words(tuple(texts), num_buckets)
+    rows, new = shared.find(texts)
+    is_word = np.zeros(num_buckets, bool)
+    is_word[shared.words[rows[rows >= 0]].indices] = True
+    is_word[_hash_words(new, num_buckets)] = True
+    return np.flatnonzero(is_word).astype(np.int32)
+
+
+@lru_cache(maxsize=1)  # A client's teacher and open-set model have the same private texts.
+def _hash_words(texts: Sequence[str], num_buckets: int) -> Int32Array:
     distinct = {token for text in texts for token in text.split()}
     return _count([" ".join(distinct)], num_buckets, bigrams=False).indices
+
+
+@lru_cache(maxsize=1)
+def _count_public(texts: Sequence[str], num_buckets: int) -> _PublicCounts:
+    rows = {text: row for row, text in enumerate(texts)}
+    words = _count(texts, num_buckets, bigrams=False)
+    return _PublicCounts(rows, _count_few(texts, num_buckets), words)
 
 
 def _ngrams(text: str, bigrams: bool) -> list[str]:
@@ -88,14 +121,16 @@ def _count(texts: Sequence[str], num_buckets: int, bigrams: bool = True) -> scip
 
 @lru_cache(maxsize=CACHE_SIZE)
 def _count_few(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_matrix:
-    known, shared = _SHARED.get(num_buckets, ({}, None))
-    rows = np.array([known.get(text, -1) for text in texts], np.int64)
-    is_new = rows < 0
-    if shared is None or is_new.all():
+    shared = _SHARED.get(num_buckets)
+    if shared is None:
         return _count(texts, num_buckets)
-    new = _count(list(compress(texts, is_new)), num_buckets).astype(shared.dtype)
-    rows[is_new] = shared.shape[0] + np.arange(new.shape[0])
-    counts: scipy.sparse.csr_matrix = scipy.sparse.vstack([shared, new], format="csr")[rows]
+    rows, new = shared.find(texts)
+    if len(new) == len(texts):
+        return _count(texts, num_buckets)
+    # The new texts may be cached, since the teacher has been trained on them alone.
+    parts = [shared.ngrams, _count_few(new, num_buckets).astype(shared.ngrams.dtype)]
+    rows[rows < 0] = shared.ngrams.shape[0] + np.arange(len(new))
+    counts: scipy.sparse.csr_matrix = scipy.sparse.vstack(parts, format="csr")[rows]
     return counts
 
 

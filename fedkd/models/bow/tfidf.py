@@ -84,15 +84,15 @@ class TfIdf:
         learns slowly. Bigram weights are halved so that they do not dominate the norm.
         """
         texts = as_documents(texts)
-        frequency = np.bincount(count_ngrams(texts, num_features).indices, minlength=num_features)
-        is_word = np.zeros(num_features, bool)
-        is_word[word_buckets(texts, num_features)] = True
-        buckets = np.flatnonzero(frequency)
-        buckets = buckets[is_word[buckets] | (frequency[buckets] >= 2)]
-        if not len(buckets):
-            buckets = np.zeros(1, np.int64)
-        idf = (np.log((1 + len(texts)) / (1 + frequency[buckets])) + 1) ** IDF_POWER
-        idf[~is_word[buckets]] *= BIGRAM_WEIGHT
+        seen, frequency = np.unique(count_ngrams(texts, num_features).indices, return_counts=True)
+        if not len(seen):
+            seen = frequency = np.zeros(1, np.int64)
+        is_word = np.isin(seen, word_buckets(texts, num_features), kind="table")
+        idf = (np.log((1 + len(texts)) / (1 + frequency)) + 1) ** IDF_POWER
+        idf[~is_word] *= BIGRAM_WEIGHT
+        keep = is_word | (frequency != 1)  # A frequency of 0 is the placeholder for empty texts.
+        buckets = seen[keep]
+        idf = idf[keep]
         return cls(num_features, buckets.astype(np.int32), idf.astype(np.float32))
 
     def transform(self, texts: Sequence[str]) -> SparseInputs:

@@ -185,14 +185,22 @@ class _Solver:
         self._initial_weight = self._weight.clone(memory_format=torch.contiguous_format)
         self._initial_bias = self._bias.clone()
         num_chunks = math.ceil(len(indices) * layer.out_features / MAX_CHUNK_LOGITS)
-        self._chunks = [
-            (torch.from_numpy(rows), _as_matrix(network.features(inputs, rows)))
-            for rows in np.array_split(indices, min(num_chunks, len(indices)))
-        ]
-        self._mean, self._scale = _mean_and_scale([matrix for _, matrix in self._chunks])
+        self._rows = torch.from_numpy(indices).tensor_split(min(num_chunks, len(indices)))
+        matrices = [_as_matrix(network.features(inputs, rows.numpy())) for rows in self._rows]
+        self._initial_logits = [self._initial_bias] * len(matrices)
+        if self._initial_weight.any():
+            self._initial_logits = [
+                _multiply(matrix, self._initial_weight) + self._bias for matrix in matrices
+            ]
+        self._basis = None
+        if sparse.issparse(matrices[0]):
+            self._basis = _update_basis(sparse.vstack(matrices, format="coo"))
+            matrices = [matrix @ self._basis for matrix in matrices]
+        self._matrices = [(matrix, matrix.T) for matrix in matrices]
+        self._mean, self._scale = _mean_and_scale(matrices)
         self._penalty = l2_strength / layer.out_features / len(indices)
         # The change of the weights on standardized features. The last row is that of the bias.
-        self._update = torch.zeros(layer.in_features + 1, layer.out_features)
+        self._update = torch.zeros(len(self._mean) + 1, layer.out_features)
         self._optimizer = _LBFGS(
             [self._update], history_size=HISTORY_SIZE, line_search_fn="strong_wolfe"
         )
@@ -208,6 +216,14 @@ class _Solver:
         self._optimizer.param_groups[0].update(limits)
         self._optimizer.step(self._closure)  # type: ignore[no-untyped-call]
         self.objective = self._closure()
+        change = self._update[:-1]
+        if self._basis is not None:
+            change = _multiply(self._basis, change)
+        self._weight.copy_(torch.add(self._initial_weight, change, alpha=1 / self._scale))
+        self._bias.copy_(self._initial_bias + self._bias_change())
+
+    def _bias_change(self) -> Tensor:
+        return BIAS_FEATURE * self._update[-1] - self._mean @ self._update[:-1] / self._scale
 
     def _closure(self) -> float:
         # Each `step` starts with the point at which the previous one has ended.
@@ -217,26 +233,45 @@ class _Solver:
         return objective
 
     def _evaluate(self) -> tuple[float, Tensor]:
-        """Apply the update to the layer, and return the objective and its gradient."""
+        """Return the objective at the current update, and its gradient."""
         update = self._update
-        weight = torch.add(self._initial_weight, update[:-1], alpha=1 / self._scale)
-        shift = BIAS_FEATURE * update[-1] - self._mean @ update[:-1] / self._scale
-        self._weight.copy_(weight)
-        self._bias.copy_(self._initial_bias + shift)
+        shift = self._bias_change()
         gradient = self._penalty * update
         objective = float(gradient.flatten() @ update.flatten()) / 2
+        weight_gradient = gradient[:-1]
         bias_gradient = torch.zeros_like(shift)
-        for rows, matrix in self._chunks:
-            logits = _multiply(matrix, weight).add_(self._bias).requires_grad_()
+        chunks = zip(self._rows, self._matrices, self._initial_logits, strict=True)
+        for rows, (matrix, transposed), initial in chunks:
+            change = _multiply(matrix, update[:-1])
+            logits = torch.add(initial + shift, change, alpha=1 / self._scale).requires_grad_()
             with torch.enable_grad():
                 loss = self._loss(logits, rows) * (len(rows) / self._num_samples)
             (errors,) = torch.autograd.grad(loss, logits)
             objective += float(loss.detach())
-            gradient[:-1].add_(_multiply(matrix.T, errors), alpha=1 / self._scale)
+            weight_gradient.add_(_multiply(transposed, errors), alpha=1 / self._scale)
             bias_gradient += errors.sum(dim=0)
-        gradient[:-1].addr_(self._mean, bias_gradient, alpha=-1 / self._scale)
+        weight_gradient.addmm_(self._mean[:, None], bias_gradient[None], alpha=-1 / self._scale)
         gradient[-1].add_(bias_gradient, alpha=BIAS_FEATURE)
         return objective, gradient
+
+
+def _update_basis(features: sparse.coo_array) -> sparse.csr_array:
+    """Return orthonormal columns that span all rows of ``features``, shape (num_features, dim).
+
+    Every gradient is a combination of the rows, so L-BFGS takes the same steps in this basis. The
+    features that occur in only one sample, which most words do, share one column per sample.
+    """
+    counts = np.bincount(features.col, minlength=features.shape[1])
+    common = np.flatnonzero(counts > 1)
+    is_rare = (counts[features.col] == 1) & (features.data != 0)
+    owners, owner = np.unique(features.row[is_rare], return_inverse=True)
+    rare = features.data[is_rare].astype(np.float64)
+    rare /= np.sqrt(np.bincount(owner, rare * rare))[owner]
+    values = np.concatenate([np.ones(len(common)), rare]).astype(features.dtype)
+    rows = np.concatenate([common, features.col[is_rare]])
+    columns = np.concatenate([np.arange(len(common)), len(common) + owner])
+    shape = features.shape[1], len(common) + len(owners)
+    return sparse.csr_array((values, (rows, columns)), shape=shape)
 
 
 def _as_matrix(features: Tensor) -> Any:
