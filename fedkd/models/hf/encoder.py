@@ -40,6 +40,10 @@ from fedkd.models.serialization import read_metadata, read_weights, save_classif
 
 MODULES_DIR = "sentence_modules"  # a final student's own copy of its encoder
 
+# Chosen on held-out training samples of banking77 and clinc150.
+OPEN_SET_L2_STRENGTH = 2.5
+OPEN_SET_ITERATIONS = 20
+
 
 class EncoderModel(ShallowModel):
     """A classification head trained on the embeddings of a frozen sentence encoder."""
@@ -89,7 +93,13 @@ class EncoderModel(ShallowModel):
     def open_set_model(self) -> EncoderModel:
         """Return a linear head on the same encoder."""
         encoder = self.model_dump(include={"name", "max_length", "dtype", "eval_batch_tokens"})
-        return EncoderModel(**encoder, l2_strength=1.0)
+        return EncoderModel(**encoder, l2_strength=OPEN_SET_L2_STRENGTH)
+
+    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
+        """Return the length of an open-set model's schedule, long enough to learn rare classes."""
+        if self.uses_lbfgs:
+            return OPEN_SET_ITERATIONS
+        return super().open_set_steps(num_samples, num_classes)
 
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if the encoder cannot be loaded."""
