@@ -86,7 +86,8 @@ class TfIdf:
         texts = as_documents(texts)
         seen, frequency = np.unique(count_ngrams(texts, num_features).indices, return_counts=True)
         if not len(seen):
-            seen = frequency = np.zeros(1, np.int64)
+            seen = np.zeros(1, np.int32)
+            frequency = np.zeros(1, np.intp)
         is_word = np.isin(seen, word_buckets(texts, num_features), kind="table")
         idf = (np.log((1 + len(texts)) / (1 + frequency)) + 1) ** IDF_POWER
         idf[~is_word] *= BIGRAM_WEIGHT
