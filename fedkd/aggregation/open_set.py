@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.label_sets import split_groups
@@ -24,11 +24,14 @@ MIN_WEIGHT = 1e-4
 MAX_WEIGHT = 256.0
 MIN_CLASS_SCALE = 1e-3  # for classes that a client lacks; zero would break logit averaging
 MAX_MEAN_WEIGHT = 2.0  # relative to the median teacher, including augmented samples
+MAX_AUGMENTED_ODDS = 2.0  # mean odds of the augmented samples, relative to the original ones
 
 
 def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
     """Fit the class scales s on the original transfer samples, and apply them."""
     assert predictions.odds is not None
+    if _augmented_are_more_typical(predictions.odds, predictions.num_augmented):
+        predictions = replace(predictions, num_augmented=0)
     mass = np.zeros((predictions.num_teachers, predictions.num_classes))
     counts = np.zeros((predictions.num_teachers, 1))
     original = replace(predictions, num_samples=predictions.num_samples - predictions.num_augmented)
@@ -42,6 +45,19 @@ def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
     priors = reported_priors(predictions)
     ratios = np.where(priors.any(axis=1, keepdims=True), priors * total / mass, 1.0)
     return apply_class_scales(predictions, np.maximum(ratios, MIN_CLASS_SCALE) / total)
+
+
+def _augmented_are_more_typical(odds: AnyArray, num_augmented: int) -> bool:
+    """Return whether most teachers find the augmented samples far more like their own data.
+
+    This happens if augmentation fills in a column that the public rows lack. Class frequencies
+    estimated from those rows alone would be biased.
+    """
+    if not 0 < num_augmented < odds.shape[1]:
+        return False
+    original = odds[:, :-num_augmented].mean(axis=1)
+    augmented = odds[:, -num_augmented:].mean(axis=1)
+    return bool((augmented > MAX_AUGMENTED_ODDS * original).mean() > 0.5)
 
 
 def known_samples(predictions: Ensemble) -> BoolArray:
