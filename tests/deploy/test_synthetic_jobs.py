@@ -86,7 +86,9 @@ def test_job_has_no_rows_and_a_hospital_may_keep_its_statistics(tmp_path):
     assert make_plan(remote).num_transfer == 400
     job = submit(root)
     assert not (job.public[0].transfer or job.public[0].test)
-    assert {"table_statistics", "sampled_queries"} <= review_codes(root / "clients/a", job)
+    codes = review_codes(root / "clients/a", job)
+    assert {"table_statistics", "sampled_queries"} <= codes
+    assert "coverage_failed" not in codes
     assert "table_statistics" not in review_codes(root / "clients/d", job)
     run = run_job(root, job)
     assert releases(run, "a") == {"table_statistics", "probabilities"}

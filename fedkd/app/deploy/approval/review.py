@@ -98,6 +98,10 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
     public, data = plan.job.public[plan.scenario.seeds[0]], plan.settings.data
     try:
         transfer = public.transfer[: len(public.transfer) - public.num_augmented]
+        if plan.scenario.sampling:  # The job has no samples, so the data is its own reference.
+            transfer = plan.private.inputs
+            if not transfer:
+                return []
         with chdir(plan.folder):
             teacher = parse_teacher(plan.settings.teacher, "teacher")
             notices = check_coverage(
