@@ -170,6 +170,8 @@ def test_synthetic_is_the_default_only_if_nothing_else_is_asked_for(tmp_path):
 def test_rows_from_the_schema_need_nothing_but_predictions(tmp_path):
     result = run(hospitals(tmp_path, **{"data.transfer.from": "schema"}))
     assert releases(result) == {"probabilities"}
+    stored = tmp_path.rglob("teacher_predictions/*/*.npy")
+    assert {file.name for file in stored} == {"probs.npy"}
     assert accuracy(result) > 0.8
     assert GENERATOR not in result.baselines
 

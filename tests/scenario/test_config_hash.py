@@ -35,7 +35,8 @@ def test_config_hash_survives_saving_and_loading(name):
     [
         ({}, {"seeds": [1, 2], "run": {"output_dir": "elsewhere", "num_workers": 2}}),
         ({}, {"sweep": {"grid": {"student.epochs": [1, 2]}}}),
-        ({}, {"release": {"encoding": "float16"}, "student": {"epochs": BagOfWords().epochs}}),
+        ({}, {"release": {"encoding": "float16"}, "student": {"solver": BagOfWords().solver}}),
+        ({}, {"student": {"num_features": BagOfWords().num_features}}),
         ({"teacher": {"epochs": 2, "patience": 1}}, {"teacher": {"patience": 1, "epochs": 2}}),
         ({"teacher": {"learning_rate": 1}}, {"teacher": {"learning_rate": 1.0}}),
         (
@@ -51,6 +52,7 @@ def test_equivalent_configurations_have_the_same_hash(first, second):
 def test_settings_that_change_results_change_the_hash():
     changes = [
         {},
+        {"student": {"epochs": BagOfWords().epochs}},  # selects minibatch training
         {"run": {"chunk_size": 7}},
         {"student": {"epochs": 2}},
         {"teacher": {"epochs": 2}},

@@ -132,6 +132,19 @@ class Scenario(BaseConfig):
                     values = values | {role: {"model": kind.default_model} | table}
         return values
 
+    @model_validator(mode="before")
+    @classmethod
+    def _default_to_predictions_only_for_schema_rows(cls, values: Any) -> Any:
+        """Sites choose ``from = "schema"`` to send no statistics, so also omit class counts."""
+        data = _given_keys(values.get("data")) if isinstance(values, dict) else None
+        transfer = _given_keys((data or {}).get("transfer")) or {}
+        if transfer.get("from") != "schema":
+            return values
+        aggregation = _given_keys(values.get("aggregation", {}))
+        if aggregation is None:
+            return values
+        return values | {"aggregation": {"instance_weights": "none"} | aggregation}
+
     @model_validator(mode="after")
     def _check_seeds(self) -> Self:
         if len(set(self.seeds)) != len(self.seeds):
