@@ -71,6 +71,10 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "topics.centralized": {"clients.count": 1},
     "privacy.mechanism.name": {"privacy.mechanism": None, "privacy.epsilon": None},
     "*.normalize_weights": {"method.0.objective": "sum"},
+    "teacher.l2_strength": {"teacher.epochs": None},
+    "student.l2_strength": {"student.epochs": None},
+    "teacher.solver": {"teacher.epochs": None},
+    "student.solver": {"student.epochs": None},
     "*.word_loss": {"method.0.latent_weight": 0.1},
     "adversary.*": {"adversary": [{"kind": "farthest", "clients": [0]}]},
 }

@@ -10,6 +10,7 @@ from clients.classification.secure_aggregation import release_masked
 from clients.faults import ClientCrashError
 from fedkd.app.deploy.demo import run_demo
 from fedkd.app.tasks.classification.prototypes import expected_snr
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
@@ -107,9 +108,10 @@ def test_client_refuses_noise_that_it_cannot_vouch_for(tmp_path, mechanism, nois
     client = deploy(root := tmp_path / "d", "epsilon = 3")
     approve(client, job := submit(root, *JOB, f"privacy.mechanism.name='{mechanism}'"))
     fields = {"statistic": "class_sums"} if mechanism == "gaussian" else {}
-    session = f"{fields.get('statistic', 'transfer')}-{'0' * 12}"
+    transfer_id = fingerprint(job.public[0].transfer)
+    session = f"{fields.get('statistic', 'transfer')}-{transfer_id[:12]}"
     terms = make_terms("abc", session=session, settings={"noise_multiplier": noise})
-    fields |= {"terms": terms.model_dump_json(), "transfer_id": "0" * 12}
+    fields |= {"terms": terms.model_dump_json(), "transfer_id": transfer_id}
     reply = ask(client, job.runs[0], "query.secagg_masked", **fields)
     assert_refused(reply, PolicyError, **error)
     assert not charges(client)

@@ -14,6 +14,7 @@ from sklearn.linear_model import LogisticRegression
 from torch import nn
 
 import fedkd
+from fedkd._utils.files import read_rows
 from fedkd.errors import ArgumentError, QuorumError
 from fedkd.flower import DistillationStrategy, reply_with_predictions
 from server.classification import distill as server
@@ -69,10 +70,12 @@ def test_flower_strategy_soft_labels_match_distill_and_scenario_run(options, tmp
 
     monkeypatch.setattr(server, "train_student", record)
     clients = {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}}
-    run(small(tmp_path, method=[{"name": "cross-entropy"}], clients=clients, aggregation=options))
+    method = [{"name": "cross-entropy"}]
+    folder = run(small(tmp_path, method=method, clients=clients, aggregation=options))
     [(_, stored, space, setup, trained)] = calls
     probs = [stored.read(k, slice(0, stored.num_samples)) for k in range(3)]
-    sizes = stored.client_sizes.astype(int)
+    # The stored sizes are already capped, and so no longer whole numbers.
+    sizes = [len(read_rows(folder.client(k) / "private.jsonl")["label"]) for k in range(3)]
     task = {"transfer": setup.transfer, "class_names": space.names}
 
     strategy = DistillationStrategy(**task, **options, epochs=1)

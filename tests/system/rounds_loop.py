@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -69,13 +70,15 @@ def fit(
     epochs: int,
     lr: float,
 ) -> None:
-    """Train with AdamW. ``seeds`` determine the validation split and the batch order."""
+    """Train with AdamW and cosine decay. ``seeds`` set the validation split and the batch order."""
     count = len(vectors)
     order = make_rng(seeds[0], "", 0, "held-out rows").permutation(count)
     size = max(round(0.12 * count), 8)
     validation, train = np.sort(order[:size]), np.sort(order[size:])
     batches = make_rng(seeds[1], "", 0, "batches")
     optimizer = torch.optim.AdamW(network.parameters(), lr=lr, weight_decay=0.01)
+    steps = epochs * math.ceil(len(train) / 64)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
     validation_loss: Callable[[], float] = lambda: float(  # noqa: E731
         F.cross_entropy(network(vectors[validation]), targets[validation]).detach()
     )
@@ -87,6 +90,7 @@ def fit(
             optimizer.zero_grad()
             F.cross_entropy(network(vectors[batch]), targets[batch]).backward()
             optimizer.step()
+            schedule.step()
         if validation_loss() < best:
             best, best_state = validation_loss(), clone_state(network)
     network.load_state_dict(best_state)

@@ -146,6 +146,7 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
 
     monkeypatch.setattr("clients.classification.client.train_on_consensus", record_consensus)
     settings = {"model": "mlp", "hidden_sizes": [8], "epochs": 3}
+    settings |= {"batch_size": 64, "learning_rate": 0.005}
     scenario = small(
         tmp_path,
         data={"source": "generated:digits", "transfer": {"from": "transfer"}},
