@@ -29,8 +29,9 @@ MAX_AUGMENTED_ODDS = 2.0  # mean odds of the augmented samples, relative to the 
 
 def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
     """Fit the class scales s on the original transfer samples, and apply them."""
-    assert predictions.odds is not None
-    if _augmented_are_more_typical(predictions.odds, predictions.num_augmented):
+    odds = predictions.odds
+    assert odds is not None
+    if _augmented_are_more_typical(odds, predictions.num_augmented):
         predictions = replace(predictions, num_augmented=0)
     mass = np.zeros((predictions.num_teachers, predictions.num_classes))
     counts = np.zeros((predictions.num_teachers, 1))
@@ -39,7 +40,7 @@ def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
         mask = predictions.read_mask(rows).astype(np.float64)
         counts += mask.sum(axis=1, keepdims=True)
         for index, probs in enumerate(read_teachers(predictions, rows)):
-            mass[index] += (mask[index] * predictions.odds[index, rows]) @ probs
+            mass[index] += (mask[index] * odds[index, rows]) @ probs
     mass = np.where(counts > 0, mass / np.maximum(counts, 1), 1.0)
     total = mass.sum(axis=1, keepdims=True)
     priors = reported_priors(predictions)
