@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 import fedkd
 from fedkd.app.report.results import load_results
 from fedkd.app.report.summary import summarize
-from fedkd.app.report.summary_text import OVERVIEW_HEADER, overview_rows
+from fedkd.app.report.summary_text import overview_header, overview_rows
 from fedkd.app.report.terminal.table import format_table
 
 RESULT = Path(__file__).with_name("results") / "quickstart.txt"
@@ -16,5 +16,6 @@ RESULT = Path(__file__).with_name("results") / "quickstart.txt"
 if __name__ == "__main__":
     with TemporaryDirectory() as folder:
         results = load_results(fedkd.run("quickstart", {"run.output_dir": folder}).folder)
-        table = format_table(OVERVIEW_HEADER, overview_rows(results, summarize(results)))
+        summary = summarize(results)
+        table = format_table(overview_header(summary), overview_rows(results, summary))
     RESULT.write_text(f"{table}\n", encoding="utf-8")
