@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -108,32 +109,42 @@ class TextKind(GeneratorKind):
 
     def encode(self, texts: Sequence[str]) -> scipy.sparse.csr_array:
         """Mark the words that count in each text, shape (num_samples, vocabulary_size)."""
+        return self._mark([row[: self.max_words] for row in self._find_words(texts)])
+
+    def _find_words(self, texts: Sequence[str]) -> list[list[int]]:
+        """Return the indices of each text's distinct vocabulary words, in the text's order."""
         index = {word: column for column, word in enumerate(self.vocabulary)}
-        rows = [
-            [index[word] for word in dict.fromkeys(tokenize(text)) if word in index][
-                : self.max_words
-            ]
-            for text in texts
-        ]
+        return [[index[w] for w in dict.fromkeys(tokenize(text)) if w in index] for text in texts]
+
+    def _mark(self, rows: Sequence[Sequence[int]]) -> scipy.sparse.csr_array:
         columns = np.array([column for row in rows for column in row], np.int64)
         starts = np.cumsum([0, *map(len, rows)])
         ones = np.ones(len(columns), np.int64)
-        return scipy.sparse.csr_array((ones, columns, starts), (len(rows), len(index)))
+        return scipy.sparse.csr_array((ones, columns, starts), (len(rows), len(self.vocabulary)))
+
+    def _count_people(self, rows: Sequence[Sequence[int]], people: Int64Array) -> Int64Array:
+        """Return how many of ``people``, one per row, use each word, shape (vocabulary_size,)."""
+        size = len(self.vocabulary)
+        texts, words = self._mark(rows).nonzero()
+        return np.bincount(np.unique(people[texts] * size + words) % size, minlength=size)
 
     def _compute(
         self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
     ) -> dict[str, Int64Array]:
         keep = suppression.common_classes(labels, people) if suppression else labels >= 0
         labels = labels[keep]
-        rows, words = self.encode(inputs)[np.flatnonzero(keep)].nonzero()
+        found = list(compress(self._find_words(inputs), keep))
+        if suppression:
+            # If a rare word counted toward `max_words`, the word that it displaces would reveal it.
+            is_common = self._count_people(found, people[keep]) >= suppression.min_word_count
+            found = [[word for word in row if is_common[word]] for row in found]
+        found = [row[: self.max_words] for row in found]
+        rows, words = self._mark(found).nonzero()
         counts = np.zeros(self.shapes["counts"], np.int64)
         np.add.at(counts[:, 0], labels, self.unit)
         np.add.at(counts, (labels[rows], 1 + words), self.unit)
         if suppression:
-            size = len(self.vocabulary)
-            uses = np.unique(people[keep][rows] * size + words)
-            num_people = np.bincount(uses % size, minlength=size)
-            counts[:, 1:] *= num_people >= suppression.min_word_count
+            counts[:, 1:] *= self._count_people(found, people[keep]) >= suppression.min_word_count
         return {"counts": counts}
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:

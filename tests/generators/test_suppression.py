@@ -36,6 +36,14 @@ def test_word_of_two_people_is_withheld_even_if_the_server_asks_for_it():
     assert (arrays["counts"] / kind.unit).tolist() == [[12, 12, 0]]
 
 
+def test_withheld_word_leaves_no_trace_in_the_counts_of_other_words():
+    texts = [f"patient name{index} was admitted" for index in range(40)]
+    labels = np.arange(40) % 2
+    for word in ("name7", "nobody"):
+        kind = TextKind(2, (word, "admitted"), max_words=1)
+        assert (kind.compute(texts, labels)["counts"] // kind.unit).tolist() == [[20, 0, 20]] * 2
+
+
 @pytest.mark.parametrize("cell", [(0, 0), (0, 1), (1, 0), (1, 1)])
 def test_second_moments_hide_a_rare_pair_of_values(cell):
     schema = DataSchema.from_dict({"fields": [bounded(f"x{i}", "integer", 0, 1) for i in range(2)]})
