@@ -1,7 +1,7 @@
 """The statistics from which the server fits a generator of synthetic transfer samples.
 
 A request carries only a generator's plan, such as its number of bins. The sensitivity holds for
-any plan, and what a client suppresses depends on its own policy alone.
+any plan, and no plan changes the thresholds of suppression. Only a masked sum relaxes one of them.
 """
 
 from __future__ import annotations
