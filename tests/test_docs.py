@@ -106,8 +106,9 @@ def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
 def test_standalone_api_examples_print_documented_output(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (snippet,) = re.findall(r"^```python\n(.*?)^```", page_text(name), re.S | re.M)
-    run_python(snippet, capsys)
+    snippets = re.findall(r"^```python\n(.*?)^```", page_text(name), re.S | re.M)
+    assert snippets
+    run_python("\n".join(snippets), capsys)
 
 
 @pytest.mark.slow
