@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 import numpy as np
 from scipy.sparse import csr_array
-from sklearn.feature_extraction.text import CountVectorizer
 
 from fedkd.data.types.storage import fingerprint
 
@@ -28,5 +27,7 @@ class Vocabulary:
 
         Texts are split on whitespace, and out-of-vocabulary words are ignored.
         """
+        from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
+
         vectorizer = CountVectorizer(analyzer=str.split, vocabulary=self.words, dtype=np.float32)
         return csr_array(vectorizer.transform(texts))
