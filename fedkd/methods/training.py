@@ -18,6 +18,7 @@ from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json_or_none
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.ensemble import Ensemble
+from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.samples import Samples
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
@@ -133,6 +134,7 @@ class TrainedStudent:
         targets: The targets that the student was trained on.
         history: Validation losses and the kept epoch.
         tuning_scores: Validation loss of each tuning candidate, or () if there was no choice.
+        rule: The parameters of its decision rules.
     """
 
     classifier: Classifier
@@ -140,6 +142,7 @@ class TrainedStudent:
     targets: Targets
     history: History
     tuning_scores: tuple[float, ...]
+    rule: DecisionRule
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -185,7 +188,8 @@ def train_student(
     tuned = candidates[int(np.argmin(scores)) if scores else 0]
     targets = checked_targets(tuned, predictions, space)
     student, history = fit_student(tuned, targets, predictions, space, setup)
-    return TrainedStudent(student, tuned, targets, history, scores)
+    rule = DecisionRule.fit(targets.probs.numpy(), space.cost)
+    return TrainedStudent(student, tuned, targets, history, scores, rule)
 
 
 @single_thread()

@@ -172,6 +172,7 @@ class StudentTrainer:
             student, temperature = self._calibrate(method, trained.classifier)
             probs = predict_proba(student, setup.featurize(student, "test", self.test))
         student.save(folder, self.class_names)
+        trained.rule.save(folder)
         InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
         if self.bins is not None:
             self.bins.save(folder)

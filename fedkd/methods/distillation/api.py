@@ -108,6 +108,7 @@ class DistillResult:
             trained.spec.save(folder)
             save_reference(folder, trained.reference or {})
             make_standalone(folder)
+        trained.rule.save(folder)
 
 
 def distill(
@@ -259,7 +260,9 @@ def distill(
         )
         with rescope_error_key("model", "student"):
             trained = train_student(method, ensemble, space, setup)
-    model = TrainedClassifier(trained.classifier, classes, spec, reference=reference)
+    model = TrainedClassifier(
+        trained.classifier, classes, spec, reference=reference, rule=trained.rule
+    )
     _warn([*trained.warnings, *_check_trained(trained, model, samples)])
     result = trained.classifier.module if isinstance(config, ModuleConfig) else model
     labels = trained.targets.probs.numpy()[: len(inputs) - added.num_augmented]

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.registry import parse_config
+from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.bins import Bins
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.types.base import Inputs
@@ -66,6 +67,7 @@ class TrainedClassifier:
         spec: The input type, columns and schema.
         bins: The bins of a continuous target, or None for classes.
         reference: The summary of the transfer set for the coverage check, or None to skip it.
+        rule: The decision rule that turns probabilities into labels.
     """
 
     model: Classifier
@@ -73,6 +75,7 @@ class TrainedClassifier:
     spec: InputSpec = field(default_factory=InputSpec)
     bins: Bins | None = None
     reference: Summary | None = field(default=None, repr=False)
+    rule: DecisionRule = field(default_factory=DecisionRule, repr=False)
 
     def check_coverage(self, datasets: Mapping[str, Inputs]) -> list[Notice]:
         """Return warnings about what the model cannot see in named inputs, or has never seen."""
@@ -96,7 +99,8 @@ class TrainedClassifier:
                 warnings.warn(notice, RuntimeWarning, stacklevel=2)
         with single_thread():
             probs = predict_proba(self.model, inputs)
-        return Prediction(self.class_names, probs, self.bins.values if self.bins else None)
+        values = self.bins.values if self.bins else None
+        return Prediction(self.class_names, probs, values, self.rule)
 
 
 def forward(module: nn.Module, batch: Any, key: str) -> Tensor:

@@ -25,6 +25,7 @@ from fedkd.app.tasks.classification.plan import plan
 from fedkd.app.tasks.classification.prepare import input_hashes, prepare
 from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
 from fedkd.app.tasks.classification.unlabeled import check_classes
+from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.bins import Bins
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
@@ -83,6 +84,7 @@ class ClassificationTask:
             InputSpec.load(folder),
             Bins.load(folder),
             load_reference(folder),
+            DecisionRule.load(folder),
         )
 
     def format_predictions(
@@ -95,8 +97,10 @@ class ClassificationTask:
         model = self.load_student(student)
         prediction = replace(model, reference=None).predict(inputs)
         width = max(map(cell_len, prediction.labels))
-        rows = zip(prediction.labels, prediction.probabilities, inputs.display_names(), strict=True)
-        lines = [f"{pad(label, width)}  {p.max():.3f}  {sanitize(text)}" for label, p, text in rows]
+        probs = prediction.probabilities
+        chosen = probs[range(len(probs)), prediction.rule.decide(probs)]
+        rows = zip(prediction.labels, chosen, inputs.display_names(), strict=True)
+        lines = [f"{pad(label, width)}  {p:.3f}  {sanitize(text)}" for label, p, text in rows]
         if (expected := prediction.expected_values) is not None:
             lines = [f"{value:<11.6g}  {line}" for value, line in zip(expected, lines, strict=True)]
         return [*lines, *model.check_coverage(parts)]

@@ -1,0 +1,248 @@
+"""Decision rules, which turn calibrated probabilities into classes without changing them.
+
+The best rule depends on the metric (Elkan, IJCAI 2001; Koyejo et al., NeurIPS 2014): ``argmax`` for
+accuracy, ``balanced`` for macro-F1, ``threshold`` for a given risk, and ``min-cost`` for the mean
+ground cost. A :class:`DecisionRule` is saved beside the model as ``decision_rule.json``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from fedkd._utils.array_checks import as_array, as_non_negative, check_literal
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.files import read_json, write_json
+from fedkd.errors import ArgumentError, ModelError
+
+RuleName = Literal["argmax", "balanced", "threshold", "min-cost"]
+RULE_FILE = "decision_rule.json"
+EXPONENTS = np.linspace(0, 1, 21)  # candidates for the balanced rule
+MIN_FREQUENCY = 1e-6  # keeps the weight of a class that is never predicted finite
+
+
+def balanced_decisions(probs: FloatArray, class_weights: ArrayLike) -> Int64Array:
+    """Return the class with the highest weighted probability, shape (num_samples,).
+
+    Args:
+        probs: Class probabilities, shape (num_samples, num_classes).
+        class_weights: Shape (num_classes,), for example from :func:`fit_class_weights`.
+
+    Example:
+        >>> balanced_decisions(np.array([[0.7, 0.3], [0.9, 0.1]]), [1, 4]).tolist()
+        [1, 0]
+    """
+    weights = as_non_negative("class_weights", class_weights, probs.shape[1:])
+    return np.asarray((probs * weights).argmax(axis=1), np.int64)
+
+
+def threshold_decisions(probs: FloatArray, threshold: float) -> Int64Array:
+    """Return 1 where the second class has a probability of at least ``threshold``, and else 0.
+
+    Args:
+        probs: Class probabilities, shape (num_samples, 2).
+        threshold: A probability.
+
+    Example:
+        >>> threshold_decisions(np.array([[0.8, 0.2], [0.95, 0.05]]), 0.1).tolist()
+        [1, 0]
+    """
+    if probs.shape[1] != 2:
+        message = f"$key needs two classes, but there are {probs.shape[1]}."
+        hint = "Use the 'balanced' or 'min-cost' rule."
+        raise ArgumentError(message, key="threshold", value=threshold, hint=hint)
+    return (probs[:, 1] >= threshold).astype(np.int64)
+
+
+def min_cost_decisions(probs: FloatArray, cost: ArrayLike) -> Int64Array:
+    """Return the class with the lowest expected cost, shape (num_samples,).
+
+    Args:
+        probs: Class probabilities, shape (num_samples, num_classes).
+        cost: The cost of predicting the column's class if the row's is true, shape
+            (num_classes, num_classes). It need not be symmetric.
+
+    Example:
+        >>> ordinal = [[0, 1, 2], [1, 0, 1], [2, 1, 0]]
+        >>> min_cost_decisions(np.array([[0.4, 0.25, 0.35]]), ordinal).tolist()  # the median
+        [1]
+    """
+    matrix = as_non_negative("cost", cost, probs.shape[1:] * 2)
+    return np.asarray((probs @ matrix).argmin(axis=1), np.int64)
+
+
+def fit_class_weights(probs: FloatArray, sample_weight: FloatArray | None = None) -> Float64Array:
+    """Find the class weights of the balanced rule, without labels.
+
+    The weights are π^−s for the class frequencies π (logit adjustment, Menon et al., ICLR 2021).
+    s = 0 is best for accuracy and s = 1 for balanced accuracy. This picks the s in between with the
+    highest macro-F1, if the labels are distributed as ``probs`` says.
+
+    Args:
+        probs: Calibrated probabilities of representative samples, shape (num_samples, num_classes).
+        sample_weight: Optional weights that make the samples representative, shape (num_samples,).
+
+    Returns:
+        Weights of shape (num_classes,), of which the most frequent class has 1.
+    """
+    num_samples, num_classes = probs.shape
+    mass = np.ones(num_samples) if sample_weight is None else sample_weight
+    support = np.maximum(mass @ probs, MIN_FREQUENCY * mass.sum())
+
+    def expected_macro_f1(weights: Float64Array) -> float:
+        predicted = balanced_decisions(probs, weights)
+        hits = np.bincount(predicted, mass * probs[np.arange(num_samples), predicted], num_classes)
+        return float(np.mean(2 * hits / (support + np.bincount(predicted, mass, num_classes))))
+
+    candidates = [np.asarray((support.max() / support) ** s, np.float64) for s in EXPONENTS]
+    return max(candidates, key=expected_macro_f1)
+
+
+@dataclass(frozen=True)
+class DecisionRule:
+    """The rule that picks a class, with the parameters of all rules that a model supports.
+
+    Attributes:
+        name: The selected rule.
+        class_weights: The weights of ``balanced``, one per class, if known.
+        threshold: The probability of the second class from which ``threshold`` predicts it.
+        cost: The matrix of ``min-cost``, indexed by the true and then the predicted class, if any.
+
+    Raises:
+        ValueError: If the rule is unknown, or its parameter is missing or out of range.
+
+    Example:
+        >>> probs = np.array([[0.8, 0.2]])
+        >>> rule = DecisionRule()
+        >>> rule.decide(probs).tolist(), rule.select(threshold=0.1).decide(probs).tolist()
+        ([0], [1])
+    """
+
+    name: RuleName = "argmax"
+    class_weights: tuple[float, ...] | None = None
+    threshold: float = 0.5
+    cost: tuple[tuple[float, ...], ...] | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        check_literal("rule", self.name, RuleName)
+        if not 0 <= self.threshold <= 1:
+            message = "$key must be a probability from 0 to 1, got $value."
+            raise ArgumentError(message, key="threshold", value=self.threshold)
+        if self.name == "balanced" and self.class_weights is None:
+            message = "$key is $value, but the model has no class weights."
+            hint = "Train it again, or run `fedkd calibrate`."
+            raise ArgumentError(message, key="rule", value=self.name, hint=hint)
+        if self.name == "min-cost" and self.cost is None:
+            message = "$key is $value, but the model has no ground cost."
+            hint = "Pass `cost`, or use 'argmax', which is best if all errors cost the same."
+            raise ArgumentError(message, key="rule", value=self.name, hint=hint)
+
+    @classmethod
+    def fit(
+        cls,
+        probs: FloatArray,
+        cost: Float64Array | None = None,
+        sample_weight: FloatArray | None = None,
+    ) -> DecisionRule:
+        """Return ``argmax``, with the parameters that the other rules need.
+
+        Args:
+            probs: Calibrated probabilities of unlabeled samples, shape (num_samples, num_classes).
+            cost: The ground cost, shape (num_classes, num_classes). A uniform one is not kept.
+            sample_weight: Weights that make the samples representative, shape (num_samples,).
+        """
+        weights = tuple(fit_class_weights(probs, sample_weight).tolist())
+        if cost is None or is_uniform_cost(cost):
+            return cls(class_weights=weights)
+        return cls(class_weights=weights, cost=_as_rows(cost))
+
+    def select(
+        self,
+        name: RuleName | None = None,
+        *,
+        threshold: float | None = None,
+        cost: ArrayLike | None = None,
+    ) -> DecisionRule:
+        """Return a copy with another rule selected. Without arguments, nothing changes.
+
+        Args:
+            name: The rule. ``threshold`` and ``cost`` imply it.
+            threshold: A new threshold on the probability of the second class.
+            cost: A new cost matrix, shape (num_classes, num_classes); see the attribute.
+
+        Raises:
+            ValueError: If an argument does not apply to the selected rule.
+        """
+        rule = self
+        if threshold is not None:
+            name = _check_applies("threshold", "threshold", name)
+            rule = replace(rule, threshold=float(threshold))
+        if cost is not None:
+            name = _check_applies("cost", "min-cost", name)
+            rule = replace(rule, cost=_as_rows(cost))
+        return replace(rule, name=name or self.name)
+
+    def decide(self, probs: FloatArray) -> Int64Array:
+        """Return class indices, shape (num_samples,), for probabilities (num_samples, num_classes).
+
+        Raises:
+            ValueError: If the rule's parameter does not fit the number of classes.
+        """
+        if self.name == "balanced":
+            return balanced_decisions(probs, np.array(self.class_weights))
+        if self.name == "threshold":
+            return threshold_decisions(probs, self.threshold)
+        if self.name == "min-cost":
+            return min_cost_decisions(probs, np.array(self.cost))
+        return np.asarray(probs.argmax(axis=1), np.int64)
+
+    def save(self, folder: Path) -> None:
+        """Write ``decision_rule.json`` to a model's directory."""
+        write_json(folder / RULE_FILE, asdict(self))
+
+    @classmethod
+    def load(cls, folder: Path) -> DecisionRule:
+        """Read the rule of a saved model, which is ``argmax`` if it has none.
+
+        Raises:
+            ModelError: If the file is corrupt.
+        """
+        file = folder / RULE_FILE
+        if not file.is_file():
+            return cls()
+        try:
+            content = read_json(file)
+            weights = content["class_weights"]
+            return cls(
+                content["name"],
+                None if weights is None else tuple(map(float, weights)),
+                float(content["threshold"]),
+                None if content["cost"] is None else _as_rows(content["cost"]),
+            )
+        except (ValueError, KeyError, TypeError) as error:
+            message = f"Cannot read the decision rule in $value: {error}"
+            hint = "Restore the file, or delete it to predict the most probable class."
+            raise ModelError(message, key=RULE_FILE, value=str(file), hint=hint) from error
+
+
+def is_uniform_cost(cost: Float64Array) -> bool:
+    """Return whether all errors cost the same, for a matrix of shape (num_classes, num_classes)."""
+    errors = cost[~np.eye(len(cost), dtype=bool)]
+    return bool(np.allclose(errors, errors.max(initial=0)))
+
+
+def _as_rows(cost: ArrayLike) -> tuple[tuple[float, ...], ...]:
+    matrix = as_array("cost", cost)
+    size = len(np.atleast_1d(matrix))
+    return tuple(map(tuple, as_non_negative("cost", matrix, (size, size)).tolist()))
+
+
+def _check_applies(key: str, owner: RuleName, name: RuleName | None) -> RuleName:
+    if name not in (None, owner):
+        message = f"$key only applies to the rule {owner!r}, but the rule is {name!r}."
+        raise ArgumentError(message, key=key, hint="Omit one of the two.")
+    return owner
