@@ -12,6 +12,7 @@ import scipy
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.calibration import NUM_BINS, PROB_FLOOR
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL, NORMAL_QUANTILE
+from fedkd.metrics.risk import replicate_risk_scores
 from fedkd.metrics.scores import expected_values, get_baseline_method
 
 NUM_RESAMPLES = 200
@@ -83,7 +84,7 @@ class BayesianBootstrap:
             errors = expected_values(probs, self.coordinates[:, 0]) - self.target
             replicates["mae"] = self._sums(one_group, np.abs(errors))[0] / total
             replicates["rmse"] = np.sqrt(self._sums(one_group, np.square(errors))[0] / total)
-        return replicates
+        return replicates | replicate_risk_scores(probs, y_true, self.weights)
 
     def _sums(self, group: Int64Array, values: Float64Array | None = None) -> Float64Array:
         """Return the weighted sum of ``values`` per group, shape (num_groups, num_resamples)."""
@@ -157,7 +158,8 @@ def compute_bootstrap_errors(
 
 def paired_bootstrap_errors(values: Replicates, baseline: Replicates) -> dict[str, float]:
     """Return the 95% interval half-width of each metric's paired difference from a baseline."""
-    return {metric: _half_width(values[metric] - baseline[metric]) for metric in values}
+    shared = [metric for metric in values if metric in baseline]
+    return {metric: _half_width(values[metric] - baseline[metric]) for metric in shared}
 
 
 def _unpaired_errors(replicates: Replicates, num_samples: int) -> dict[str, float]:

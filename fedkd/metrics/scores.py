@@ -11,6 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, Int64Array
 from fedkd.metrics.calibration import expected_calibration_error, negative_log_likelihood
 from fedkd.metrics.checks import check_predictions
+from fedkd.metrics.risk import compute_risk_scores, positive_class
 from fedkd.metrics.semantics import semantic_distance, wasserstein_error
 
 
@@ -119,7 +120,9 @@ def score_by_client(
     coordinates: Float64Array | None,
     target: Float64Array | None = None,
 ) -> dict[str, Any]:
-    """Apply :func:`compute_scores` to all samples and, under the key "clients", to each client's.
+    """Score all samples and, under the key "clients", each client's.
+
+    The metrics are those of :class:`Scores` and :class:`~fedkd.metrics.risk.RiskScores`.
 
     Args:
         probs: Predicted probabilities, shape (num_samples, num_classes).
@@ -134,9 +137,11 @@ def score_by_client(
     Raises:
         DataError: If there are no samples, a label is out of range, or the shapes do not match.
     """
+    positive = positive_class(np.bincount(y_true.clip(min=0), minlength=2))
 
     def score(rows: BoolArray | slice) -> dict[str, Any]:
         scores = asdict(compute_scores(probs[rows], y_true[rows], cost, coordinates))
+        scores |= asdict(compute_risk_scores(probs[rows], y_true[rows], positive))
         if target is not None and coordinates is not None:
             scores |= regression_scores(probs[rows], target[rows], coordinates[:, 0])
         return scores

@@ -14,6 +14,7 @@ from fedkd.metrics.bootstrap import (
     compute_bootstrap_errors,
     make_bootstrap,
 )
+from fedkd.metrics.risk import compute_risk_scores
 from fedkd.metrics.scores import compute_scores
 
 RNG = np.random.default_rng(0)
@@ -26,7 +27,9 @@ COST = np.linalg.norm(POINTS[:, None] - POINTS, axis=2)
 def test_uniform_bootstrap_weights_reproduce_the_metrics() -> None:
     bootstrap = BayesianBootstrap(np.full((1500, 2), 0.5, np.float32), TRUTH, COST, POINTS)
     result = {name: values[1] for name, values in bootstrap.replicate(PROBS).items()}
-    assert result == pytest.approx(asdict(compute_scores(PROBS, TRUTH, COST, POINTS)))
+    risk = compute_risk_scores(PROBS, TRUTH)
+    expected = {"balanced_accuracy": risk.balanced_accuracy, "brier": risk.brier}
+    assert result == pytest.approx(asdict(compute_scores(PROBS, TRUTH, COST, POINTS)) | expected)
     assert "semantic_distance" not in make_bootstrap(TRUTH, COST, None).replicate(PROBS)
 
 

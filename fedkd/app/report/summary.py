@@ -30,6 +30,14 @@ METRIC_SPECS = {
     "accuracy_gap": Metric("Accuracy gap", False, "acc gap", "accuracy"),
     "macro_f1_gap": Metric("Macro-F1 gap", False, "F1 gap", "macro-F1"),
 }
+RISK_SPECS = {  # A summary has those that apply to its number of classes.
+    "auroc": Metric("AUROC", True, "AUROC", "AUROC"),
+    "average_precision": Metric("Average precision", True, "AP", "average precision"),
+    "brier": Metric("Brier score", False, "Brier", "Brier score", decimals=4),
+    "balanced_accuracy": Metric("Balanced accuracy", True, "bal acc", "balanced accuracy"),
+    "calibration_slope": Metric("Calibration slope", None, "slope", "calibration slope", 2),
+    "predicted_observed": Metric("Predicted / observed", None, "P/O", "predicted over observed", 2),
+}
 REGRESSION_SPECS = {  # for a continuous target, in its unit
     "mae": Metric("MAE", False, "MAE", "mean absolute error"),
     "rmse": Metric("RMSE", False, "RMSE", "root mean squared error"),
@@ -146,7 +154,13 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
         return summarize_metrics(results, AGREEMENT_SPECS, baseline, "agreement")
     if any("mae" in scores for scores in results[0].methods.values()):
         return summarize_metrics(results, REGRESSION_SPECS | METRIC_SPECS, baseline, "mae")
-    return summarize_metrics(results, METRIC_SPECS, baseline, "accuracy")
+    students = [scores for result in results for scores in result.methods.values()]
+    risk = {
+        name: metric
+        for name, metric in RISK_SPECS.items()
+        if any(scores.get(name) is not None for scores in students)
+    }
+    return summarize_metrics(results, METRIC_SPECS | risk, baseline, "accuracy")
 
 
 def summarize_metrics(

@@ -5,7 +5,7 @@ They need data that a real server never sees, so they are only computed in simul
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 from statistics import fmean
 
 import numpy as np
@@ -24,10 +24,8 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.training import student_seed
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import (
-    compute_scores,
     get_baseline_method,
     per_class_scores,
-    regression_scores,
     score_by_client,
 )
 from fedkd.models import parse_model
@@ -106,12 +104,19 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     scores = dict(result.baselines)
     per_class = dict(result.per_class)
     if local:  # the mean of the clients' scores, not the score of their ensemble
-        rows = []
-        for probs in (read_arrays(files[key])["test"].astype(np.float64) for key in local):
-            rows.append(asdict(compute_scores(probs, y_true, cost, coordinates)))
-            if target is not None and coordinates is not None:
-                rows[-1] |= regression_scores(probs, target, coordinates[:, 0])
-        names = [name for name, value in rows[0].items() if value is not None]
+        rows = [
+            score_by_client(
+                read_arrays(files[key])["test"].astype(np.float64),
+                y_true,
+                owner,
+                (),
+                cost=cost,
+                coordinates=coordinates,
+                target=target,
+            )
+            for key in local
+        ]
+        names = [name for name in rows[0] if all(isinstance(row[name], float) for row in rows)]
         scores[LOCAL_BASELINE] = {name: fmean(row[name] for row in rows) for name in names}
     for key, probs in baselines.items():
         metrics = score_by_client(
