@@ -60,7 +60,7 @@ def run(name: str, seed: int, *, calibrate: bool) -> dict[str, float]:
         run_folder: RunDirectory = fedkd.run(scenario).seeds[0]
         (scores,) = read_json(run_folder.result)["methods"].values()
         texts = read_rows(run_folder.public / "test.jsonl")["text"]
-        probs = fedkd.load_student(run_folder.root).predict(texts).probabilities
+        probs = fedkd.load_student(run_folder.root).predict_proba(texts)
     confidence = float(probs.max(axis=1).mean())
     return {"accuracy": scores["accuracy"], "confidence": confidence, "nll": scores["nll"]}
 

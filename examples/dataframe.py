@@ -33,5 +33,5 @@ result = fedkd.run(scenario, {"student.epochs": 20})
 print(result.metrics[["accuracy", "macro_f1"]])
 
 new = reviews("chair", 5)
-new["predicted"] = result.student.predict(new).labels
+new["predicted"] = result.student.predict(new)
 print(new)

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from fedkd.methods.base import Method, Requirements
     from fedkd.methods.distillation.api import DistillResult, distill, open_set_odds
     from fedkd.methods.distillation.augmentation import augment
-    from fedkd.models.student import Prediction, Student
+    from fedkd.methods.distillation.classifier import TrainedClassifier
+    from fedkd.models.student import Student
 
 __version__ = "0.2.0"
 __all__ = [
@@ -29,11 +30,11 @@ __all__ = [
     "Mechanism",
     "Method",
     "Plan",
-    "Prediction",
     "Requirements",
     "RunResults",
     "Scenario",
     "Student",
+    "TrainedClassifier",
     "__version__",
     "augment",
     "distill",
@@ -57,7 +58,8 @@ __getattr__, __dir__, _ = lazy_loader.attach(
         "app.report.terminal.plan": ["Plan"],
         "app.scenario.load": ["load_scenario"],
         "app.scenario.config": ["Scenario"],
-        "models.student": ["Prediction", "Student"],
+        "methods.distillation.classifier": ["TrainedClassifier"],
+        "models.student": ["Student"],
     },
 )
 

@@ -43,12 +43,12 @@ def test_plan_lists_all_clients():
 
 
 def test_loaded_student_predicts_labels_and_probabilities(completed_run: RunDirectory):
-    prediction = fedkd.load_student(completed_run.root).predict(["so glad", "so sad"])
-    assert prediction.probabilities.shape == (2, len(prediction.classes))
-    np.testing.assert_allclose(prediction.probabilities.sum(axis=1), 1)
-    assert set(prediction.labels) <= set(prediction.classes)
-    generator = (text for text in ["so glad", "so sad"])
-    assert fedkd.load_student(completed_run.root).predict(generator).labels == prediction.labels
+    student = fedkd.load_student(completed_run.root)
+    texts = ["so glad", "so sad"]
+    assert student.predict_proba(texts).shape == (2, len(student.classes_))
+    np.testing.assert_allclose(student.predict_proba(texts).sum(axis=1), 1)
+    assert set(student.predict(texts)) <= set(student.classes_)
+    assert list(student.predict(text for text in texts)) == list(student.predict(texts))
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_loading_a_custom_student_requires_its_plugin(completed_run: RunDirector
         "    model: Literal['mine'] = 'mine'\n"
     )
     student = fedkd.load_student(folder, plugins=[tmp_path / "mine.py"])
-    assert len(student.predict(["so glad"]).labels) == 1
+    assert len(student.predict(["so glad"])) == 1
 
 
 def test_python_api_rejects_the_remote_backend(tmp_path: Path):

@@ -98,8 +98,8 @@ def test_table_columns_are_selected_by_name(tmp_path):
     result = fedkd.distill(teacher, table, input_column=table.columns, epochs=10)
     result.save(tmp_path)
     assert result.class_names == ("0", "5", "10")
-    labels = fedkd.load_student(tmp_path).predict(table.iloc[:, ::-1]).labels
-    assert (np.array(labels, int) == Y * 5).mean() > 0.95
+    labels = fedkd.load_student(tmp_path).predict(table.iloc[:, ::-1])
+    assert (labels == Y * 5).mean() > 0.95
 
 
 def test_module_teacher_is_evaluated_and_keeps_its_mode():
@@ -118,21 +118,21 @@ def test_transformers_directory_as_student_and_teacher(tmp_path):
     result = fedkd.distill(FRAME, TEXTS, student, epochs=1, device="cpu")
     result.save(tmp_path / "tuned")
     (tmp_path / "tuned" / "fedkd.json").unlink()
-    assert uncorrected(tmp_path / "tuned", TEXTS) == result.predict(TEXTS).probabilities
+    assert uncorrected(tmp_path / "tuned", TEXTS) == result.output_probabilities(TEXTS)
     classifier = pipeline("text-classification", str(tmp_path / "tuned"))
-    assert uncorrected(classifier, TEXTS) == result.predict(TEXTS).probabilities
+    assert uncorrected(classifier, TEXTS) == result.output_probabilities(TEXTS)
 
 
 def test_student_uses_only_the_text_column_of_a_dataframe_row():
     student = fedkd.distill(FRAME, TEXTS).student
     row = pd.Series({"shop": "low", "text": "a high price"})
-    assert student.predict(row).labels == ("high",)
+    assert tuple(student.predict(row)) == ("high",)
 
 
 def test_default_student_learns_from_three_dimensional_arrays():
     images = np.kron(np.eye(3, 8)[Y].reshape(-1, 2, 4), np.full((4, 2), 255)).astype(np.uint8)
     result = fedkd.distill([FRAME, FRAME], images, epochs=20)
-    assert (NAMES[Y] == result.predict(images).labels).mean() > 0.95
+    assert (NAMES[Y] == result.predict(images)).mean() > 0.95
 
 
 @pytest.mark.parametrize("method", ["knot", "cross-entropy", "kd", "lelp"])
@@ -140,18 +140,17 @@ def test_default_student_learns_from_three_dimensional_arrays():
 def test_student_learns_and_can_be_reloaded_as_a_teacher(method, inputs, tmp_path):
     extra = {"embeddings": [X, -X], "head_weights": [np.eye(3, 8)] * 2} if method == "lelp" else {}
     result = fedkd.distill([FRAME, FRAME], inputs, method=method, epochs=20, **extra)
-    prediction = result.predict(inputs)
-    assert (NAMES[Y] == prediction.labels).mean() > 0.95
+    assert (NAMES[Y] == result.predict(inputs)).mean() > 0.95
     result.save(tmp_path)
     teachers = [result, result.student, fedkd.load_student(tmp_path), tmp_path]
-    assert uncorrected(teachers, inputs) == prediction.probabilities
+    assert uncorrected(teachers, inputs) == result.output_probabilities(inputs)
 
 
 @pytest.mark.parametrize("values", [TEXTS, X.tolist()], ids=["texts", "vectors"])
 def test_transfer_set_formats_give_the_same_student(values):
     table = pd.DataFrame({"text": "decoy", "x": values}, index=range(120, 0, -1))
     first, *others = (
-        fedkd.distill(PROBS, data, input_column="x", epochs=2).predict(data).probabilities
+        fedkd.distill(PROBS, data, input_column="x", epochs=2).predict_proba(data)
         for data in (values, np.array(values), table, table["x"], Dataset.from_pandas(table))
     )
     assert all(np.array_equal(first, other) for other in others)
@@ -174,10 +173,10 @@ def test_module_student_is_trained_in_place_and_seeded(tmp_path):
 @pytest.mark.parametrize("hidden_sizes", [[], [16]])
 def test_mlp_is_invariant_to_feature_units(hidden_sizes):
     first, second = (
-        fedkd.distill(PROBS, x, {"hidden_sizes": hidden_sizes}, method="kd", epochs=5).predict(x)
+        fedkd.distill(PROBS, x, {"hidden_sizes": hidden_sizes}, method="kd", epochs=5)(x)
         for x in (np.c_[X, 0 * Y], np.c_[X * np.logspace(-3, 4, 8), 0 * Y + 7])
     )
-    assert first.probabilities == pytest.approx(second.probabilities, abs=1e-4)
+    assert first == pytest.approx(second, abs=1e-4)
 
 
 def test_early_stopping_waits_for_batch_norm_statistics_on_small_tables():
@@ -185,7 +184,7 @@ def test_early_stopping_waits_for_batch_norm_statistics_on_small_tables():
     torch.manual_seed(0)
     student = nn.Sequential(nn.BatchNorm1d(13), nn.Linear(13, 32), nn.ReLU(), nn.Linear(32, 3))
     result = fedkd.distill(np.eye(3)[y[::3]], x[::3], student)
-    assert (result.predict(x).probabilities.argmax(axis=1) == y).mean() > 0.9
+    assert (result.predict_proba(x).argmax(axis=1) == y).mean() > 0.9
 
 
 def test_warns_if_student_predictions_are_constant():
@@ -198,7 +197,7 @@ def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
     cost = pd.DataFrame([[0, 1, 2], [1, 0, 1], [2, 1, 0]], NAMES, NAMES).iloc[[1, 2, 0], [2, 0, 1]]
     student = {"model": network(), "max_steps": 2}
     result = fedkd.distill(FRAME, X, student, class_names=NAMES, cost=cost, ce_weight=0)
-    gaps = (result.predict(X).probabilities - result.soft_labels).cumsum(axis=1)
+    gaps = (result.output_probabilities(X) - result.soft_labels).cumsum(axis=1)
     assert result.history.val_loss[-1] == pytest.approx(abs(gaps).sum(axis=1).mean() / 2, abs=1e-5)
 
 
@@ -219,7 +218,7 @@ def test_method_is_a_name_class_or_instance_with_options(arguments):
 def test_plugin_method_trains_a_module(name, options, monkeypatch):
     monkeypatch.setattr(registry, "_plugins", {})
     result = fedkd.distill(PROBS, X, network(), method=name, plugins=[PLUGIN], epochs=30, **options)
-    assert (result.predict(X).probabilities.argmax(axis=1) == Y).mean() > 0.95
+    assert (result.predict_proba(X).argmax(axis=1) == Y).mean() > 0.95
 
 
 def test_tuning_leaves_a_module_as_if_the_choice_had_been_given():
@@ -231,7 +230,7 @@ def test_tuning_leaves_a_module_as_if_the_choice_had_been_given():
 
 def test_lelp_trains_a_module_with_one_output_per_subclass():
     result = fedkd.distill(PROBS, X, network(3 * 5), method="lelp", embeddings=X, epochs=30)
-    assert (result.predict(X).probabilities.argmax(axis=1) == Y).mean() > 0.95
+    assert (result.predict_proba(X).argmax(axis=1) == Y).mean() > 0.95
 
 
 @pytest.mark.parametrize("cost", [None, cost_matrix([0, 1, 2])])

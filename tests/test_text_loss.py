@@ -57,7 +57,7 @@ def test_bag_of_words_learns_other_scripts(tmp_path, classes, separator):
     fedkd.run(scenario(tmp_path, classes, separator))
     student = fedkd.load_student(next(tmp_path.glob("a/*/0/students/cross-entropy")))
     for label, words in enumerate(classes):
-        assert set(student.predict(words).labels) == {str(label)}
+        assert set(student.predict(words)) == {label}
 
 
 def test_check_names_the_key_of_a_teacher_that_cannot_be_loaded(tmp_path):

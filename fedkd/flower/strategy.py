@@ -147,7 +147,7 @@ class DistillationStrategy(Strategy):
         if isinstance(self._model, nn.Module) and not self._needs.one_output_per_class:
             message = f"$key must be built in for {method.name}, which has outputs for each reply."
             raise ArgumentError(message, key="student", hint="Use a model type such as 'mlp'.")
-        options |= {"class_names": classes, "input_column": input_column}
+        options |= {"class_names": list(class_names), "input_column": input_column}
         self._distill = partial(distill, student=student, **options)
         # A short trial rejects invalid options before any client trains its teacher.
         sample = inputs[:TRIAL_SAMPLES]
@@ -243,7 +243,7 @@ class DistillationStrategy(Strategy):
             arguments["follow_up"] = partial(self._follow_up, [reply.node_id for reply in valid])
         self.distilled = self._distill(transfer=self._transfer, **arguments)
         metrics = MetricRecord({"num-teachers": len(valid), "num-failures": len(self.failures)})
-        return _weights(self.distilled._classifier.model.module), metrics
+        return _weights(self.distilled.model.module), metrics
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid

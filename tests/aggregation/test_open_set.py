@@ -66,7 +66,7 @@ def test_student_does_not_learn_the_labels_of_unknown_samples():
     probs, odds = np.repeat(np.eye(2)[[1, 0, 1]], counts, 0), np.repeat([[0], [1], [1]], counts, 0)
     for options, expected in (({}, [1, 0, 1]), ({"odds": odds}, [0, 0, 1])):
         student = fedkd.distill([probs], np.repeat(texts, counts).tolist(), **options)
-        assert student.predict(texts).probabilities.argmax(axis=1).tolist() == expected
+        assert student.predict_proba(texts).argmax(axis=1).tolist() == expected
 
 
 def test_total_and_per_sample_weights_are_bounded():
@@ -104,7 +104,7 @@ def test_clients_with_five_samples_of_one_class_teach_a_student():
     private = [rng.normal(center, 0.1, (5, 3)) for center in np.eye(3)]
     odds = np.column_stack([fedkd.open_set_odds(x, ["a"] * 5, transfer) for x in private])
     result = fedkd.distill(np.tile(np.eye(3), (90, 1, 1)), transfer, odds=odds, epochs=30)
-    np.testing.assert_array_equal(result.predict(transfer).probabilities.argmax(axis=1), label)
+    np.testing.assert_array_equal(result.predict_proba(transfer).argmax(axis=1), label)
 
 
 def test_secure_aggregation_matches_plain_instance_weights(tmp_path):

@@ -78,7 +78,7 @@ def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformer
     shutil.rmtree(name)
     shutil.rmtree(tmp_path / "runs" / ".cache")
     logits = SentenceTransformer(str(folder.parent)).encode(TEXTS, convert_to_tensor=True)
-    expected = fedkd.load_student(folder.parent).predict(TEXTS).probabilities
+    expected = fedkd.load_student(folder.parent).output_probabilities(TEXTS)
     np.testing.assert_allclose(logits.softmax(1), expected, atol=1e-5)
 
 

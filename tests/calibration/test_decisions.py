@@ -68,10 +68,11 @@ def test_saved_rule_changes_labels_but_not_probabilities(tmp_path):
     cost = np.array([[0.0, 1.0], [4.0, 0.0]])
     result = fedkd.distill([probs], x, class_names=["no", "yes"], method="kd", epochs=5)
     result.save(tmp_path)
-    before = fedkd.load_student(tmp_path).predict(x)
-    assert before.rule == result.predict(x).rule
+    before = fedkd.load_student(tmp_path)
+    assert before.rule == result.rule
     before.rule.select(cost=cost).save(tmp_path)
-    after = fedkd.load_student(tmp_path).predict(x)
-    np.testing.assert_array_equal(after.probabilities, before.probabilities)
-    assert after.labels == tuple(np.where(before.probabilities[:, 1] > 0.2, "yes", "no"))
-    assert after.labels == before.with_rule(threshold=0.2).labels
+    after = fedkd.load_student(tmp_path)
+    np.testing.assert_array_equal(after.predict_proba(x), before.predict_proba(x))
+    expected = np.where(before.predict_proba(x)[:, 1] > 0.2, "yes", "no")
+    assert list(after.predict(x)) == list(expected)
+    assert list(before.with_rule(threshold=0.2).predict(x)) == list(expected)

@@ -97,7 +97,7 @@ def test_all_rows_stay_private_and_the_student_learns(finished):
     assert min(accuracy(result), result.baselines[GENERATOR]["accuracy"]) > 0.83
     assert "centralized" in result.baselines
     assert "student-transfer-labels" not in result.baselines
-    assert fedkd.load_student(result.folder.root / "student").predict(patients(5, 1)).labels
+    assert len(fedkd.load_student(result.folder.root / "student").predict(patients(5, 1))) == 5
 
 
 def test_saved_statistics_describe_the_private_data(finished):
@@ -328,7 +328,7 @@ def test_heads_on_one_encoder_read_synthetic_embeddings(tmp_path, changes):
     result = run(shops(tmp_path, teacher=teacher, student=encoder, **changes))
     assert "embedding_statistics" in releases(result)
     assert not [e for e in result.folder.records("events") if e["event"] == "unusable reply"]
-    predicted = fedkd.load_student(result.folder.root / "student").predict(list(texts)).labels
+    predicted = fedkd.load_student(result.folder.root / "student").predict(list(texts))
     assert np.mean(np.array(predicted) == labels) > 0.7
 
 
@@ -345,4 +345,4 @@ def test_heads_on_one_backbone_read_synthetic_embeddings(tmp_path):
     result = run(build(tmp_path, teacher=backbone, student=backbone, **source))
     assert "embedding_statistics" in releases(result)
     assert accuracy(result) > 0.9
-    assert len(fedkd.load_student(result.folder.root / "student").predict(pixels[:2]).labels) == 2
+    assert len(fedkd.load_student(result.folder.root / "student").predict(pixels[:2])) == 2

@@ -46,7 +46,7 @@ def run(tmp_path_factory):
 def test_metrics_match_the_saved_student_on_held_out_texts(run):
     held_out = list(run.seeds[0].public_inputs("transfer"))[80:]
     teacher = pd.DataFrame(teach(held_out)).to_numpy()
-    student = run.student.predict(held_out).probabilities
+    student = run.student.output_probabilities(held_out)
     expected = {
         "agreement": np.mean(teacher.argmax(1) == student.argmax(1)),
         "kl": entropy(teacher, student, axis=1).mean(),

@@ -60,15 +60,17 @@ def test_calibration_matches_confidence_to_accuracy_and_keeps_predictions(studen
     copy = student.with_name("student-calibrated")
     assert str(copy) in output and "200" in output.split()
     texts, targets = sentences(400, seed=2)
-    original, calibrated = (fedkd.load_student(folder).predict(texts) for folder in (student, copy))
-    assert original.labels == calibrated.labels
+    original, calibrated = (fedkd.load_student(folder) for folder in (student, copy))
+    assert list(original.predict(texts)) == list(calibrated.predict(texts))
     accuracy = np.mean(
         [
             LABELS[label] == predicted
-            for label, predicted in zip(targets, calibrated.labels, strict=True)
+            for label, predicted in zip(targets, calibrated.predict(texts), strict=True)
         ]
     )
-    gaps = [abs(p.probabilities.max(axis=1).mean() - accuracy) for p in (original, calibrated)]
+    gaps = [
+        abs(p.predict_proba(texts).max(axis=1).mean() - accuracy) for p in (original, calibrated)
+    ]
     assert gaps[1] < 0.05 < gaps[0]
     assert "## Calibration" in (copy / "README.md").read_text()
     calibrate(student, write_rows(tmp_path / "rows.csv", 100))  # Overwrites the first copy.

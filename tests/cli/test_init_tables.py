@@ -147,7 +147,7 @@ def with_dates_and_percentages(frame):
 
 
 def accuracy(run, rows):
-    return np.mean(np.array(run.student.predict(rows).labels) == rows.outcome)
+    return np.mean(np.array(run.student.predict(rows)) == rows.outcome)
 
 
 @pytest.mark.slow

@@ -76,9 +76,8 @@ def test_run_scores_the_expected_value_against_the_unbinned_target(tmp_path):
     settings = {"data": data, "clients": {"count": 2}, "teacher": model, "student": model}
     settings["labels"] = {"bins": [-2, 4, 7, 13], "values": [3, 5.5, 8]}
     run = fedkd.run(settings, {"run.output_dir": str(tmp_path)})
-    prediction = run.student.predict(test)
-    expected = prediction.probabilities @ [3, 5.5, 8]
-    np.testing.assert_allclose(prediction.expected_values, expected, rtol=1e-5)
+    expected = run.student.output_probabilities(test) @ [3, 5.5, 8]
+    np.testing.assert_allclose(run.student.predict_expected(test), expected, rtol=1e-5)
     scores = run.metrics.iloc[0]
     assert scores.mae == pytest.approx(mean_absolute_error(test.target, expected), rel=1e-4)
     assert scores.rmse == pytest.approx(root_mean_squared_error(test.target, expected), rel=1e-4)

@@ -65,7 +65,7 @@ def deploy(root, policy=CONSENT, port=8443):
 
 def accuracy(run):
     test = patients(300, 99)
-    labels = fedkd.load_student(run.root / "student").predict(test).labels
+    labels = fedkd.load_student(run.root / "student").predict(test)
     return np.mean(test.outcome == list(labels))
 
 

@@ -85,7 +85,7 @@ def test_results_are_reused_only_for_equal_data(capsys):
     assert f"{nll[1]:.3f}" in again._repr_html_()
     assert resolve(BASE, {"data.source": FRAME.assign(label=LABELS[::-1])}).folder() != first.folder
     for table in (FRAME.assign(text="bad"), FRAME.review, Dataset.from_pandas(FRAME[["review"]])):
-        assert list(first.student.predict(table).labels) == LABELS
+        assert list(first.student.predict(table)) == LABELS
     with raises(ValueError, key="inputs"):
         first.student.predict(FRAME[["label"]])
 
@@ -139,7 +139,7 @@ def test_student_is_retrained_after_teacher_is_refitted_in_place(by_name, monkey
     for labels in (LABELS, LABELS[::-1]):
         model.fit(FRAME.review, labels)
         result = fedkd.run(BASE, {"teacher": teacher if by_name else model})
-        assert list(result.student.predict(FRAME).labels) == labels
+        assert list(result.student.predict(FRAME)) == labels
 
 
 def test_plugin_edited_after_import_is_refused():

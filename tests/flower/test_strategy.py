@@ -119,10 +119,8 @@ def test_strategy_reads_all_columns_of_a_table_by_default():
     table = pd.DataFrame(FEATURES, columns=list("abcd")).assign(sex=["f", "m"] * 20)
     strategy = make_strategy(transfer=table, student="mlp")
     strategy.start(make_grid([client(probs, transfer=table) for probs in PROBS]))
-    predict = strategy.distilled.predict
-    np.testing.assert_array_equal(
-        predict(table).probabilities, predict(table.iloc[:, ::-1]).probabilities
-    )
+    predict = strategy.distilled.predict_proba
+    np.testing.assert_array_equal(predict(table), predict(table.iloc[:, ::-1]))
     assert not strategy.failures
 
 
@@ -255,7 +253,7 @@ def test_built_in_student_learns_from_a_dataframe(tmp_path):
     result = strategy.start(make_grid(clients), evaluate_fn=lambda *_: MetricRecord({"calls": 1}))
     assert list(result.evaluate_metrics_serverapp) == [1]
     strategy.distilled.save(tmp_path)
-    assert list(fedkd.load_student(tmp_path).predict(frame[-3:]).labels) == CLASSES
+    assert list(fedkd.load_student(tmp_path).predict(frame[-3:])) == CLASSES
 
 
 @pytest.mark.parametrize(

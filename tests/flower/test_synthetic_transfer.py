@@ -76,7 +76,7 @@ def test_student_learns_a_table_without_public_rows(transfer, tmp_path):
     assert not strategy.failures
     strategy.distilled.save(tmp_path)
     test = patients(400, seed=9)
-    predicted = fedkd.load_student(tmp_path).predict(test.drop(columns="outcome")).labels
+    predicted = fedkd.load_student(tmp_path).predict(test.drop(columns="outcome"))
     assert np.mean(predicted == test.outcome.to_numpy()) > 0.85
     expected = class_sizes(SITES) if transfer is KIND else [0, 0]
     np.testing.assert_allclose(strategy.generator.class_counts, expected, rtol=1e-5)
@@ -94,7 +94,7 @@ def test_module_student_learns_from_synthetic_embeddings():
     sites = embedding_sites()
     grid = federation(kind, sites, LogisticRegression)
     strategy = run(grid, kind, nn.Linear(4, 2), epochs=30, learning_rate=0.05)
-    assert np.mean(strategy.distilled.predict(sites[0][0]).labels == sites[0][1]) > 0.9
+    assert np.mean(strategy.distilled.predict(sites[0][0]) == sites[0][1]) > 0.9
 
 
 def test_pseudo_texts_omit_rare_words():
@@ -103,7 +103,7 @@ def test_pseudo_texts_omit_rare_words():
     sites = [(texts, np.array([*CLASSES * 10, "ill"]))] * 2
     grid = federation(kind, sites, lambda: make_pipeline(CountVectorizer(), LogisticRegression()))
     strategy = run(grid, kind, "bow", epochs=20)
-    assert strategy.distilled.predict(["fever", "fine"]).labels == ("ill", "well")
+    assert tuple(strategy.distilled.predict(["fever", "fine"])) == ("ill", "well")
     assert set(" ".join(strategy.generator.sample(500, 0)).split()) == {"fine", "fever", "today"}
 
 

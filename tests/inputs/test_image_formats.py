@@ -152,7 +152,7 @@ def test_student_learns_from_deep_private_and_8_bit_public_images(black, white, 
     saved = InputSpec.load(find_student_dir(run.folder, None))
     assert saved.schema == {"pixelRange": [black, white]}
     new = write(tmp_path / "new", stored(30, white, black, seed=2))
-    assert np.mean([run.student.predict([p]).labels == (p.parent.name,) for p in new]) > 0.85
+    assert np.mean([tuple(run.student.predict([p])) == (p.parent.name,) for p in new]) > 0.85
     dark = write(tmp_path / "dark", stored(3, black + (white - black) // 20, black))
     assert codes(predict_arguments(run.folder, list(map(str, dark)))[3:]) == ["low_contrast"]
 

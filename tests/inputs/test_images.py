@@ -168,7 +168,7 @@ def test_init_needs_no_public_images_with_a_frozen_backbone(tmp_path):
 def test_run_predict_audit_and_export(tmp_path):
     data, (pixels, labels) = hub_dataset(tmp_path / "data"), pictures(6, 1)
     run = fedkd.run(scenario(data, tmp_path), {"method.0.name": "lelp"})
-    assert run.student.predict(pixels).labels == run.student.predict(data[:6]).labels == labels
+    assert tuple(run.student.predict(pixels)) == tuple(run.student.predict(data[:6])) == labels
     files = list(map(str, write_folder(tmp_path / "new", 6, 1)))
     assert tuple(line.split()[0] for line in predict_arguments(run.folder, files)) == labels
     with raises(DataError, mentions="missing.png"):
@@ -179,7 +179,7 @@ def test_run_predict_audit_and_export(tmp_path):
     export = export_onnx(find_student_dir(run.folder, None), tmp_path / "model.onnx")
     exec(export.snippet.replace("image.png", files[1]), scope := {"np": np})
     session = pytest.importorskip("onnxruntime").InferenceSession(export.file)
-    expected = run.student.predict(files[1:2]).probabilities
+    expected = run.student.predict_proba(files[1:2])
     np.testing.assert_allclose(session.run(None, scope["inputs"])[0], expected, atol=1e-5)
 
 
@@ -189,7 +189,7 @@ def test_cnn_learns_with_differential_privacy(mechanism, tmp_path):
     np.savez(file := tmp_path / "data.npz", **dict(zip("xy", pictures(300), strict=True)))
     privacy, (pixels, labels) = {"epsilon": 8.0, "mechanism": {"name": mechanism}}, pictures(6, 1)
     run = fedkd.run(scenario(str(file), tmp_path), {"privacy": privacy, "run.baselines": False})
-    assert run.student.predict(pixels).labels == labels
+    assert tuple(run.student.predict(pixels)) == labels
 
 
 @pytest.mark.slow
@@ -202,7 +202,7 @@ def test_deployed_clients_read_image_folders(tmp_path):
         files = write_folder(client / "photos", 30, seed)
         configure(client, data={"path": "photos"}, teacher=CNN)
     student = fedkd.load_student(run_job(tmp_path, submit(tmp_path)).root / "student")
-    assert student.predict(files).labels == pictures(30)[1]
+    assert tuple(student.predict(files)) == pictures(30)[1]
     files[0].rename(client / "photos/top/relabeled.jpg")
     with raises(DataError, code="inputs_changed"):
         approve(client)

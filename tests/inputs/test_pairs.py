@@ -58,7 +58,7 @@ def test_deployed_clients_read_their_own_columns(tmp_path):
             approve(client, job)
         (client / "client.toml").write_text(text + 'input_type = "pair"\n')
     student, new = run_job(tmp_path, job).student("kd"), pairs(10, 3)
-    assert fedkd.load_student(student).predict(new.iloc[:, ::-1]).labels == tuple(new.label)
+    assert tuple(fedkd.load_student(student).predict(new.iloc[:, ::-1])) == tuple(new.label)
     lines = predict_arguments(student, list(new[COLUMNS].to_numpy().flat))
     assert [line.split()[0] for line in lines] == list(new.label)
     with raises(DataError, key="INPUTS"):
@@ -102,5 +102,5 @@ def test_onnx_example_reproduces_the_student(tmp_path, monkeypatch, model):
     task_from_student(folder).export_student(folder, tmp_path / "model.onnx")
     scope = {}
     exec(re.search(r"```python(.*?)```", (tmp_path / "model.md").read_text(), re.S)[1], scope)
-    expected = result.predict([("a text", "its pair")]).probabilities
+    expected = result.predict_proba([("a text", "its pair")])
     np.testing.assert_allclose(scope["probabilities"], expected, atol=1e-5)

@@ -51,7 +51,7 @@ def test_run_predict_calibrate_and_audit(scenario, tmp_path):
     student = find_student_dir(run.folder, None)
     result, _ = calibrate_student(student, file, tmp_path / "calibrated", "text", "label")
     assert result.accuracy == 1
-    assert fedkd.load_student(tmp_path / "calibrated").predict(new.wave).labels == tuple(new.label)
+    assert tuple(fedkd.load_student(tmp_path / "calibrated").predict(new.wave)) == tuple(new.label)
     audit_run(run.folder, max_samples=10, log=print)
     with np.load(run.seeds[0].root / "audit/probes.npz") as probes:
         assert len(probes["member/client-0"])
@@ -70,7 +70,7 @@ def test_run_predict_calibrate_and_audit(scenario, tmp_path):
 @pytest.mark.slow
 def test_features_do_not_depend_on_the_input_type(scenario, overrides):
     new = signals(20, 1)
-    assert fedkd.run(scenario, overrides).student.predict(new.wave).labels == tuple(new.label)
+    assert tuple(fedkd.run(scenario, overrides).student.predict(new.wave)) == tuple(new.label)
 
 
 @pytest.mark.parametrize(

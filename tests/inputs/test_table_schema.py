@@ -87,7 +87,7 @@ def scenario(tmp_path, private, public, schema=None):
 
 
 def accuracy(student, new):
-    return (np.array(student.predict(new).labels) == new.label).mean()
+    return (np.array(student.predict(new)) == new.label).mean()
 
 
 def codes(warnings):
@@ -134,12 +134,11 @@ def test_schema_is_saved_with_the_student_and_its_export(tmp_path):
     assert accuracy(run.student, new) > USES_ALL_COLUMNS - 0.02
     new = new[new.age.str[:2] < "13"].head(20)  # Alone, these dates could have the month first.
     new.to_csv(file := tmp_path / "new.csv")
-    expected = run.student.predict(new)
     lines = predict_arguments(run.folder, [str(file)])
-    assert tuple(line.split()[0] for line in lines) == expected.labels
+    assert tuple(line.split()[0] for line in lines) == tuple(run.student.predict(new))
     export_onnx(find_student_dir(run.folder, None), tmp_path / "a.onnx")
     _, probs = FrozenTeacher(name=str(tmp_path / "a.onnx")).predict_raw(new)
-    np.testing.assert_allclose(probs, expected.probabilities, atol=1e-5)
+    np.testing.assert_allclose(probs, run.student.output_probabilities(new), atol=1e-5)
     with raises(DataError, value="glucose"):
         run.student.predict(new.assign(glucose="5 €"))
 
@@ -221,7 +220,7 @@ def test_frame_types_are_read(tmp_path, change, num_numeric):
     private, public = change(patients(60, 0)), change(patients(40, 1)[FEATURES])
     fedkd.plan(scenario(tmp_path, private, public))
     student = fedkd.distill(np.eye(2)[np.arange(40) % 2], public, epochs=1)
-    assert len(student.predict(private).labels) == 60
+    assert len(student.predict(private)) == 60
     student.save(tmp_path / "student")
     categorical = InputSpec.load(tmp_path / "student").schema["categorical"]
     assert len(categorical) == len(FEATURES) - num_numeric

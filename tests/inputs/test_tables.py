@@ -55,7 +55,7 @@ def rows(frame, columns=FEATURES):
 
 def accuracy(student):
     new = customers(100, 9)
-    return (student.predict(new.iloc[:, ::-1]).labels == new.label.to_numpy()).mean()
+    return (student.predict(new.iloc[:, ::-1]) == new.label.to_numpy()).mean()
 
 
 @pytest.fixture
@@ -214,14 +214,14 @@ def test_init_run_predict_audit_and_export(tmp_path):
     overrides = {"teacher": teacher, "student": SHORT, "run.output_dir": str(tmp_path)}
     run, new = fedkd.run(tmp_path / "a.toml", overrides), customers(20, 1).replace("prö", "unseen")
     new.iloc[:, ::-1].to_csv(file := tmp_path / "new.csv")
-    expected, lines = run.student.predict(new), predict_arguments(run.folder, [str(file)])
+    lines = predict_arguments(run.folder, [str(file)])
     assert accuracy(run.student) > 0.95
-    assert tuple(line.split()[0] for line in lines[:-1]) == expected.labels
+    assert tuple(line.split()[0] for line in lines[:-1]) == tuple(run.student.predict(new))
     assert [finding["column"] for finding in lines[-1].details["findings"]] == ["plan"]
     audit_run(run.folder, max_samples=10, log=print)
     export_onnx(find_student_dir(run.folder, None), tmp_path / "a.onnx")
     _, probs = FrozenTeacher(name=str(tmp_path / "a.onnx")).predict_raw(rows(new))
-    np.testing.assert_allclose(probs, expected.probabilities, atol=1e-5)
+    np.testing.assert_allclose(probs, run.student.output_probabilities(new), atol=1e-5)
 
 
 @pytest.mark.slow

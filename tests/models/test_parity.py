@@ -223,7 +223,7 @@ def test_encoder_and_its_saved_copy_match_sentence_transformers(case, tmp_path):
     original, copy = (load_sentence_encoder(str(f)) for f in (folder, student / "sentence_modules"))
     np.testing.assert_allclose(copy.encode(TEXTS), original.encode(TEXTS), atol=1e-5)
     logits = SentenceTransformer(str(student)).encode(TEXTS[:11], convert_to_tensor=True)
-    actual = fedkd.load_student(student).predict(TEXTS[:11]).probabilities
+    actual = fedkd.load_student(student).output_probabilities(TEXTS[:11])
     np.testing.assert_allclose(actual, logits.softmax(1), atol=1e-4)
 
 

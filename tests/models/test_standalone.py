@@ -94,7 +94,7 @@ def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_be
     codes = json.dumps([example(folder) for folder in folders])
     output = subprocess.check_output([sys.executable, "-c", RUNNER], input=codes, text=True)
     for folder, actual in zip(folders, json.loads(output.splitlines()[-1]), strict=True):
-        expected = fedkd.load_student(folder).predict(PROBES).probabilities
+        expected = fedkd.load_student(folder).output_probabilities(PROBES)
         np.testing.assert_allclose(actual, expected, atol=1e-4, err_msg=folder.name)
 
 
@@ -105,7 +105,7 @@ def test_sentence_transformers_config_is_omitted_if_predictions_differ(
     monkeypatch.setattr(standalone, "nn", wrong)
     save_random(tmp_path, EncoderModel(name=tiny_bert, hidden_size=64))
     assert not (tmp_path / "modules.json").exists()
-    assert fedkd.load_student(tmp_path).predict(PROBES).labels
+    assert len(fedkd.load_student(tmp_path).predict(PROBES)) == len(PROBES)
 
 
 def test_student_does_not_need_the_original_encoder(tiny_bert, tmp_path):
@@ -113,11 +113,11 @@ def test_student_does_not_need_the_original_encoder(tiny_bert, tmp_path):
     for encoder in (shutil.copytree(tiny_bert, tmp_path / "bert"), static):
         model, folder = EncoderModel(name=str(encoder), max_length=16), tmp_path / "student"
         model.build(3, seed=0, public_inputs=TEXTS, fit_inputs=TEXTS).save(folder, LABELS)
-        expected = fedkd.load_student(folder).predict(PROBES).probabilities
+        expected = fedkd.load_student(folder).output_probabilities(PROBES)
         standalone.make_standalone(folder)
         shutil.rmtree(encoder)
         standalone.make_standalone(folder)  # as calibration does
-        actual = fedkd.load_student(folder).predict(PROBES).probabilities
+        actual = fedkd.load_student(folder).output_probabilities(PROBES)
         np.testing.assert_array_equal(actual, expected)
         assert not any(str(tmp_path) in file.read_text() for file in folder.rglob("*.json"))
 

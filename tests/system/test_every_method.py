@@ -41,7 +41,7 @@ class Run:
         return [client[key] for client in self.clients.values()]
 
     def accuracy(self, result: fedkd.DistillResult) -> float:
-        probs = result.predict(self.folder.public_inputs("test")).probabilities
+        probs = result.output_probabilities(self.folder.public_inputs("test"))
         return (probs.argmax(axis=1) == read_arrays(self.folder.test_labels)["test"]).mean()
 
 

@@ -31,9 +31,7 @@ def test_results_are_uploaded_without_client_data(tmp_path, monkeypatch):
     assert (copy / "report.html").read_bytes() == results.report.read_bytes()
     assert list(results.folder.rglob("private.jsonl")) and not list(copy.rglob("private.jsonl"))
     students = fedkd.load_student(copy), results.student
-    np.testing.assert_array_equal(
-        *(student.predict(["so happy"]).probabilities for student in students)
-    )
+    np.testing.assert_array_equal(*(student.predict_proba(["so happy"]) for student in students))
 
 
 @pytest.mark.parametrize("start", [make_plan, run_scenario])

@@ -54,20 +54,21 @@ def student(tmp_path_factory) -> Path:
 
 
 def test_top_words_of_a_topic_are_assigned_to_that_topic(student):
-    words = load_predictor(student).predict([""]).classes
-    prediction = load_predictor(student).predict([row.upper() + ", indeed." for row in words])
-    assert (prediction.probabilities.argmax(axis=1) == np.arange(NUM_TOPICS)).sum() >= 8
-    np.testing.assert_allclose(prediction.probabilities.sum(axis=1), 1)
-    assert (prediction.probabilities > 0).all() and all(prediction.labels)
+    words = load_predictor(student).classes_
+    texts = [row.upper() + ", indeed." for row in words]
+    proportions = load_predictor(student).predict_proba(texts)
+    assert (proportions.argmax(axis=1) == np.arange(NUM_TOPICS)).sum() >= 8
+    np.testing.assert_allclose(proportions.sum(axis=1), 1)
+    assert (proportions > 0).all() and all(load_predictor(student).predict(texts))
 
 
 def test_prediction_is_independent_of_batch(student):
-    texts = load_predictor(student).predict([""]).classes
-    batched = load_predictor(student).predict(texts).probabilities
+    texts = load_predictor(student).classes_
+    batched = load_predictor(student).predict_proba(texts)
     for text, proportions in zip(texts, batched, strict=True):
-        single = load_predictor(student).predict(["zzz", text])
-        np.testing.assert_allclose(single.probabilities[1], proportions, atol=1e-5)
-        assert not single.labels[0] and np.isnan(single.probabilities[0]).all()
+        single = load_predictor(student).predict_proba(["zzz", text])
+        np.testing.assert_allclose(single[1], proportions, atol=1e-5)
+        assert not load_predictor(student).predict(["zzz", text])[0] and np.isnan(single[0]).all()
 
 
 def test_lsa_inference_matches_sklearn(student: Path):
@@ -84,30 +85,30 @@ def test_model_card_example_runs(student):
     code = (student / "README.md").read_text(encoding="utf-8").split("```")[1]
     names: dict[str, Any] = {}
     exec(code.removeprefix("python").replace("path/to/student", str(student)), names)
-    assert names["prediction"].probabilities.shape == (1, NUM_TOPICS)
+    assert names["proportions"].shape == (1, NUM_TOPICS)
 
 
 def test_load_student_matches_predictor(student):
-    expected = load_predictor(student).predict(["rocket orbit", "…"])
-    prediction = fedkd.load_student(student).predict(["rocket orbit", "…"])
-    np.testing.assert_array_equal(prediction.probabilities, expected.probabilities)
-    assert prediction.classes == expected.classes
-    assert prediction.labels[1] == "", "the text has no in-vocabulary words"
+    expected, loaded = load_predictor(student), fedkd.load_student(student)
+    texts = ["rocket orbit", "…"]
+    np.testing.assert_array_equal(loaded.predict_proba(texts), expected.predict_proba(texts))
+    assert list(loaded.classes_) == list(expected.classes_)
+    assert loaded.predict(texts)[1] == "", "the text has no in-vocabulary words"
 
 
 def test_topics_are_named_by_their_highest_scoring_words(student):
     predictor = load_predictor(student)
     scores = topic_word_scores(predictor.network)
-    for name, row in zip(predictor.predict([""]).classes, scores, strict=True):
+    for name, row in zip(predictor.classes_, scores, strict=True):
         ranked = sorted(zip(-row, predictor.vocabulary, strict=True))
         words = name.split()
         assert len(words) >= 3 and words == [word for _, word in ranked[: len(words)]]
 
 
 def test_out_of_vocabulary_texts_have_nan_proportions(student):
-    prediction = load_predictor(student).predict(["", "42 !!"])
-    assert not any(prediction.labels) and np.isnan(prediction.probabilities).all()
-    assert load_predictor(student).predict([]).probabilities.shape == (0, NUM_TOPICS)
+    model, texts = load_predictor(student), ["", "42 !!"]
+    assert not any(model.predict(texts)) and np.isnan(model.predict_proba(texts)).all()
+    assert load_predictor(student).predict_proba([]).shape == (0, NUM_TOPICS)
     (line,) = predict_arguments(student, ["xyzzy"])
     assert line.split()[0] == "–" and line.endswith("| xyzzy")
 
@@ -160,12 +161,10 @@ def test_mismatched_sentence_encoder_is_rejected(tmp_path):
     network = build_network(make_architecture(embedding_dim=32), 0).eval()
     save_topic_model(network, student, vocabulary, fit_text_encoder(str(bert), []))
     text = ["Word3 word7 unseen"]
-    prediction = load_predictor(student).predict(text)
-    assert all(prediction.labels)
+    proportions = load_predictor(student).predict_proba(text)
+    assert all(load_predictor(student).predict(text))
     shutil.move(bert, student / "encoder")
-    np.testing.assert_array_equal(
-        load_predictor(student).predict(text).probabilities, prediction.probabilities
-    )
+    np.testing.assert_array_equal(load_predictor(student).predict_proba(text), proportions)
     shutil.rmtree(student / "encoder")
     write_tiny_bert(student / "encoder", ["other texts", "than before"])
     with raises(ModelError, key="encoder"):

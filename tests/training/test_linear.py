@@ -129,7 +129,7 @@ def test_student_trains_inside_the_callers_autocast():
     student = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 4))
     with torch.autocast("cpu", torch.bfloat16):
         result = fedkd.distill([np.eye(4)[label]], inputs, student, epochs=15, learning_rate=0.03)
-        assert (result.predict(inputs).probabilities.argmax(axis=1) == label).mean() > 0.97
+        assert (result.predict_proba(inputs).argmax(axis=1) == label).mean() > 0.97
 
 
 @pytest.mark.slow

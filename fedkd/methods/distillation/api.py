@@ -21,6 +21,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
 from fedkd.data.coverage.findings import Summary
+from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
@@ -34,6 +35,7 @@ from fedkd.methods.distillation.augmentation import (
     try_augment,
     unwrap,
 )
+from fedkd.methods.distillation.classifier import TrainedClassifier
 from fedkd.methods.distillation.inputs import (
     default_columns,
     read_declared,
@@ -44,7 +46,6 @@ from fedkd.methods.distillation.options import FollowUp, label_space, local_foll
 from fedkd.methods.distillation.students import (
     ModuleClassifier,
     ModuleConfig,
-    TrainedClassifier,
     parse_student,
 )
 from fedkd.methods.distillation.teachers import (
@@ -55,6 +56,7 @@ from fedkd.methods.distillation.teachers import (
     by_teacher,
     check_columns,
     check_numbering,
+    find_label_type,
     infer_classes,
     predict_teacher,
 )
@@ -65,7 +67,6 @@ from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage, save_reference
 from fedkd.models.determinism import fork_rng
 from fedkd.models.standalone import make_standalone
-from fedkd.models.student import Prediction
 from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
 from fedkd.models.training.trainer import History
@@ -73,42 +74,39 @@ from fedkd.models.training.trainer import History
 MAX_CHECKED_SAMPLES = 256
 
 
-@dataclass(frozen=True, eq=False)
-class DistillResult:
-    """The result of :func:`distill`.
+@dataclass(frozen=True, eq=False, kw_only=True)
+class DistillResult(TrainedClassifier):
+    """The result of :func:`distill`: a :class:`TrainedClassifier` with the record of its training.
 
     Attributes:
-        student: Your trained module in evaluation mode, or a ``Student`` of a built-in type.
-        soft_labels: The method's class targets for ``transfer``, shape (num_samples, num_classes).
-        class_names: Class names, in column order.
+        soft_labels: The method's class targets for ``transfer``, in the order of ``class_names``,
+            shape (num_samples, num_classes).
         history: The ``val_loss`` before training and after each epoch, and the ``best_epoch``.
         method: The distillation method, with the hyperparameters that tuning selected.
     """
 
-    student: Any = field(repr=False)
     soft_labels: Float32Array = field(repr=False)
-    class_names: tuple[str, ...]
     history: History = field(repr=False)
     method: Method = field(repr=False)
-    _classifier: TrainedClassifier = field(repr=False)
 
-    def predict(self, inputs: Any) -> Prediction:
-        """Predict ``labels`` and ``probabilities`` for inputs like the transfer set."""
-        return self._classifier.predict(inputs)
+    @property
+    def student(self) -> Any:
+        """Your trained module in evaluation mode, or this classifier if the student is built in."""
+        return self.model.module if self._takes_raw_inputs else self
 
     def save(self, folder: str | Path) -> None:
         """Save a built-in student for ``load_student``, or your module's weights as safetensors."""
         folder = Path(folder)
-        trained = self._classifier
         (folder / LAYOUT_FILE).unlink(missing_ok=True)  # of an earlier LELP student
-        if isinstance(self.student, nn.Module):
+        if self._takes_raw_inputs:
             ModuleClassifier(len(self.class_names), self.student).save(folder, self.class_names)
         else:
-            trained.model.save(folder, self.class_names)
-            trained.spec.save(folder)
-            save_reference(folder, trained.reference or {})
+            self.model.save(folder, self.class_names)
+            self.spec.save(folder)
+            self.labels.save(folder)
+            save_reference(folder, self.reference or {})
             make_standalone(folder)
-        trained.rule.save(folder)
+        self.rule.save(folder)
 
 
 def distill(
@@ -156,6 +154,7 @@ def distill(
         plugins: Python files that define further methods.
         class_names: Classes in the order of the student's outputs, ``cost`` and unnamed teacher
             columns. By default, they are inferred from the teachers if that is unambiguous.
+            Predicted labels have the same type.
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         schema: For a table and a built-in student, the data schema or its JSON file. It sets the
             column types, the preprocessing and the default input columns.
@@ -192,8 +191,8 @@ def distill(
 
     Example:
         >>> texts, probs = ["great film", "awful film"] * 20, np.tile(np.eye(2), (20, 1))
-        >>> distill([probs], texts, class_names=["good", "bad"]).predict(["awful"]).labels
-        ('bad',)
+        >>> distill([probs], texts, class_names=["good", "bad"]).predict(["awful"])
+        array(['bad'], dtype=object)
     """
     method, aggregation = parse_method(
         method, options, plugins=plugins, other_names=getfullargspec(distill).kwonlyargs
@@ -260,13 +259,19 @@ def distill(
         )
         with rescope_error_key("model", "student"):
             trained = train_student(method, ensemble, space, setup)
-    model = TrainedClassifier(
-        trained.classifier, classes, spec, reference=reference, rule=trained.rule
+    result = DistillResult(
+        trained.classifier,
+        classes,
+        spec,
+        reference=reference,
+        rule=trained.rule,
+        labels=LabelSpec(type=find_label_type(class_names, teachers.values())),
+        soft_labels=trained.targets.probs.numpy()[: len(inputs) - added.num_augmented],
+        history=trained.history,
+        method=trained.method,
     )
-    _warn([*trained.warnings, *_check_trained(trained, model, samples)])
-    result = trained.classifier.module if isinstance(config, ModuleConfig) else model
-    labels = trained.targets.probs.numpy()[: len(inputs) - added.num_augmented]
-    return DistillResult(result, labels, classes, trained.history, trained.method, model)
+    _warn([*trained.warnings, *_check_trained(trained, result, samples)])
+    return result
 
 
 def open_set_odds(
@@ -394,8 +399,7 @@ def _query(
     outputs = {}
     for name, teacher in track(teachers.items(), "teachers"):
         key = f"teachers[{name!r}]"
-        model = teacher._classifier if isinstance(teacher, DistillResult) else teacher
-        outputs[key] = predict_teacher(model, inputs, transfer, key)
+        outputs[key] = predict_teacher(teacher, inputs, transfer, key)
     relabeled = {f"teachers[{name!r}]" for name in label_sets}
     _warn(check_numbering({k: v for k, v in outputs.items() if k not in relabeled}), stacklevel=4)
     classes = classes or infer_classes(outputs, order_matters=order_matters)
@@ -425,7 +429,8 @@ def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:
 def _check_trained(trained: TrainedStudent, model: TrainedClassifier, inputs: Any) -> list[str]:
     """Return a warning if the student did not learn."""
     rows = slice(None, None, 1 + len(inputs) // MAX_CHECKED_SAMPLES)
-    is_constant = len(set(replace(model, reference=None).predict(inputs[rows]).labels)) == 1
+    probs = replace(model, reference=None).output_probabilities(inputs[rows])
+    is_constant = np.ptp(probs.argmax(axis=1)) == 0
     has_several_classes = np.ptp(trained.targets.probs.numpy()[rows].argmax(axis=1)) > 0
     if trained.improved and not (is_constant and has_several_classes):
         return []

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -16,25 +15,15 @@ from torch import Tensor, nn
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.registry import parse_config
-from fedkd.calibration.decisions import DecisionRule
-from fedkd.data.bins import Bins
-from fedkd.data.coverage.findings import Summary
-from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
-from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError, Notice
+from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
 from fedkd.methods.distillation.inputs import read_inputs, read_typed
 from fedkd.methods.training import min_epochs
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
-from fedkd.models.classifier import find_tokenizer
-from fedkd.models.coverage import TextUse, check_coverage
-from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
-from fedkd.models.student import Prediction
-from fedkd.models.subclass_head import MarginalizedClassifier
-from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
-from fedkd.models.training.trainer import EVAL_BATCH_SIZE, predict_proba
+from fedkd.models.training.trainer import EVAL_BATCH_SIZE
 
 
 @dataclass(frozen=True)
@@ -55,52 +44,6 @@ class RawInputs:
         """
         values = self.values
         return [values[i] for i in indices] if isinstance(values, list) else values[indices]
-
-
-@dataclass(frozen=True)
-class TrainedClassifier:
-    """A distilled classifier, ready for inference.
-
-    Attributes:
-        model: The trained model.
-        class_names: Class names, in output order.
-        spec: The input type, columns and schema.
-        bins: The bins of a continuous target, or None for classes.
-        reference: The summary of the transfer set for the coverage check, or None to skip it.
-        rule: The decision rule that turns probabilities into labels.
-    """
-
-    model: Classifier
-    class_names: tuple[str, ...]
-    spec: InputSpec = field(default_factory=InputSpec)
-    bins: Bins | None = None
-    reference: Summary | None = field(default=None, repr=False)
-    rule: DecisionRule = field(default_factory=DecisionRule, repr=False)
-
-    def check_coverage(self, datasets: Mapping[str, Inputs]) -> list[Notice]:
-        """Return warnings about what the model cannot see in named inputs, or has never seen."""
-        if self.reference is None:
-            return []
-        texts = [text for inputs in datasets.values() for text in inputs.as_text()]
-        uses = [TextUse("student", self.model, other=texts)] if find_tokenizer(self.model) else []
-        notices = check_coverage(self.reference, {}, others=datasets, texts=uses)
-        return [notice for notice in notices if notice.code]
-
-    def predict(self, inputs: Any) -> Prediction:
-        """Return the class probabilities of each sample, and warn if the inputs are unfamiliar."""
-        model = self.model
-        if isinstance(model, FeatureDistillationWrapper | MarginalizedClassifier):
-            model = model.inner
-        if isinstance(model, ModuleClassifier):
-            inputs = read_inputs(inputs, self.spec.columns, "inputs")
-        else:
-            inputs = self.spec.read(inputs, "inputs")
-            for notice in self.check_coverage({"inputs": inputs}):
-                warnings.warn(notice, RuntimeWarning, stacklevel=2)
-        with single_thread():
-            probs = predict_proba(self.model, inputs)
-        values = self.bins.values if self.bins else None
-        return Prediction(self.class_names, probs, values, self.rule)
 
 
 def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
@@ -227,7 +170,7 @@ def parse_student(
         if "patience" not in table:  # Batch normalization statistics take many steps to settle.
             patience = max(module.patience, min_epochs(len(inputs), module.batch_size))
             module = module.model_copy(update={"patience": patience})
-        return module, inputs, InputSpec(columns=columns)
+        return module, inputs, _raw_spec(inputs, columns)
     inputs, spec = read_typed(data, columns, "transfer")
     model = table.setdefault("model", inputs.default_model)
     config = MODELS.parse(table, "student") if isinstance(model, str) else None
@@ -240,3 +183,10 @@ def parse_student(
         raise ArgumentError.from_errors([error]) from None
     config.check_files()
     return config, inputs, spec
+
+
+def _raw_spec(inputs: Any, columns: list[str]) -> InputSpec:
+    """Describe the inputs of a user's module, numbering an array's columns if they lack names."""
+    if getattr(inputs, "ndim", 1) != 2 or inputs.shape[1] == len(columns):
+        return InputSpec(columns=columns)
+    return InputSpec(columns=columns, schema={"columns": [f"x{i}" for i in range(inputs.shape[1])]})

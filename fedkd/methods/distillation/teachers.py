@@ -20,13 +20,14 @@ from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd._utils.registry import parse_config
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.label_sets import LabelSetConfig
+from fedkd.data.labels import LabelType, label_type
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.text import is_pair
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
-from fedkd.methods.distillation.students import TrainedClassifier, eval_logits
+from fedkd.methods.distillation.classifier import TrainedClassifier
+from fedkd.methods.distillation.students import eval_logits
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.models.student import Prediction
 from fedkd.models.teachers.base import parse_predictions
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.transport.ground_cost import LabelSpace
@@ -61,6 +62,17 @@ def as_names(classes: Iterable[Any], key: str) -> Names:
     return names
 
 
+def find_label_type(class_names: Any, teachers: Iterable[Any]) -> LabelType:
+    """Return the type of ``class_names`` or, if that is None, of the teachers' own classes."""
+    if class_names is not None:
+        return label_type(class_names)
+    labels: list[Any] = []
+    for teacher in map(_unwrap, teachers):
+        is_frame = isinstance(teacher, pd.DataFrame)
+        labels.extend(teacher.columns if is_frame else getattr(teacher, "classes_", ()))
+    return label_type(labels)
+
+
 def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> NamedProbs:
     """Return a teacher's class names, if any, and probabilities, shape (num_samples, num_outputs).
 
@@ -87,14 +99,15 @@ def predict_teacher(teacher: Any, inputs: Any, transfer: Any, key: str) -> Named
         labels = getattr(config, "id2label", None)
         if labels:
             names = [labels[index] for index in range(len(labels))]
+    elif isinstance(teacher, TrainedClassifier):
+        by_name = isinstance(transfer, pd.DataFrame) and len(teacher.spec.columns) > 1
+        names = teacher.class_names
+        probs = teacher.output_probabilities(transfer if by_name else inputs)
     elif hasattr(teacher, "predict_proba"):
         by_name = isinstance(transfer, pd.DataFrame) and hasattr(teacher, "feature_names_in_")
         features = _select_features(transfer, teacher.feature_names_in_, key) if by_name else inputs
         names, probs = _parse(teacher.predict_proba(features), key)
         names = names or getattr(teacher, "classes_", None)
-    elif isinstance(teacher, TrainedClassifier):
-        by_name = isinstance(transfer, pd.DataFrame) and len(teacher.spec.columns) > 1
-        names, probs = _parse(teacher.predict(transfer if by_name else inputs), key)
     elif callable(teacher):
         copy = transfer.clone() if isinstance(transfer, Tensor) else inputs.copy()
         with torch.no_grad():
@@ -187,8 +200,6 @@ def _predict_pipeline(pipeline: Any, texts: list[str]) -> Any:
 
 
 def _parse(output: Any, key: str) -> NamedProbs:
-    if isinstance(output, Prediction):
-        return output.classes, output.probabilities
     if isinstance(output, pd.DataFrame) and not _is_positional(output.columns):
         return as_names(output.columns, key), as_array(key, output)
     try:

@@ -28,9 +28,9 @@ _CARD_TEXT = """Texts are embedded with the encoder `{encoder}`.{fitted}
 Run `fedkd predict` on this directory to infer the topics of new texts."""
 _CARD_EXAMPLE = """import fedkd
 
-prediction = fedkd.load_student("path/to/student").predict(["a text"])
-prediction.classes  # top words of each topic
-prediction.probabilities  # topic proportions, shape (num_texts, num_topics)"""
+student = fedkd.load_student("path/to/student")
+student.classes_  # top words of each topic
+proportions = student.predict_proba(["a text"])  # shape (num_texts, num_topics)"""
 _LSA_NOTE = " It was fitted on the public documents and is included in this directory."
 
 

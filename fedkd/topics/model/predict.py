@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.files import read_json
 from fedkd._utils.text import alphabetic_words, sanitize
 from fedkd.data.types.spec import InputSpec
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import METADATA_FILE
-from fedkd.models.student import Prediction, find_text_column
+from fedkd.models.student import find_text_column
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.files import load_topic_model
@@ -40,11 +40,22 @@ class TopicPredictor:
     encoder: TextEncoder | None
     text_column: str = "text"
 
-    def predict(self, texts: Iterable[Any]) -> Prediction:
-        """Infer the topic proportions of raw texts, independently for each text.
+    @property
+    def classes_(self) -> AnyArray:
+        """The top words of each topic, separated by spaces, shape (num_topics,)."""
+        top = top_words(topic_word_scores(self.network), TOP_WORDS)
+        return np.array([" ".join(self.vocabulary[word] for word in row) for row in top], object)
 
-        Texts are tokenized by :func:`filter_to_vocabulary`. Raises ``ModelError`` if the model's
-        sentence encoder is unavailable.
+    def predict(self, texts: Iterable[Any]) -> AnyArray:
+        """Return each text's largest topic, or "" if it has no known word, shape (num_texts,)."""
+        proportions = self.predict_proba(texts)
+        return np.where(np.isnan(proportions[:, 0]), "", self.classes_[proportions.argmax(axis=1)])
+
+    def predict_proba(self, texts: Iterable[Any]) -> Float64Array:
+        """Infer each text's topic proportions independently, shape (num_texts, num_topics).
+
+        A text without a known word gets NaN. Texts are tokenized by :func:`filter_to_vocabulary`.
+        Raises ``ModelError`` if the model's sentence encoder is unavailable.
         """
         tokens = filter_to_vocabulary(
             InputSpec(columns=[self.text_column]).read(texts, "inputs"), self.input_vocabulary()
@@ -54,9 +65,7 @@ class TopicPredictor:
         if has_words.any():
             with single_thread():
                 proportions[has_words] = self._proportions([" ".join(row) for row in tokens if row])
-        top = top_words(topic_word_scores(self.network), TOP_WORDS)
-        names = tuple(" ".join(self.vocabulary[word] for word in topic) for topic in top)
-        return Prediction(names, proportions)
+        return proportions
 
     def _proportions(self, documents: Sequence[str]) -> Float64Array:
         vectors = None if self.encoder is None else self.encoder.embed(documents)
@@ -95,19 +104,20 @@ def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> li
     ]
 
 
-def format_predictions(prediction: Prediction, texts: Sequence[str]) -> list[str]:
+def format_predictions(model: TopicPredictor, texts: Sequence[str]) -> list[str]:
     """Format each text's three largest topics for the terminal, numbering topics from 1."""
     lines = []
-    digits = len(str(len(prediction.classes)))
-    width = max(map(len, prediction.classes))
-    for proportions, full_text in zip(prediction.probabilities, texts, strict=True):
+    topics = model.classes_
+    digits = len(str(len(topics)))
+    width = max(map(len, topics))
+    for proportions, full_text in zip(model.predict_proba(texts), texts, strict=True):
         text = sanitize(shorten(full_text, MAX_PREVIEW_CHARS, placeholder=" …"))
         if np.isnan(proportions).any():
             reason = "no in-vocabulary words"
             lines.append(f"   –  {reason:<{width + digits + 8}}  | {text}")
             continue
         for topic in np.argsort(-proportions, kind="stable")[:SHOWN_TOPICS]:
-            words = prediction.classes[topic]
+            words = topics[topic]
             lines.append(
                 f"{proportions[topic]:.2f}  topic {topic + 1:<{digits}}  {words:<{width}}  | {text}"
             )

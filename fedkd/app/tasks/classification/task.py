@@ -25,14 +25,10 @@ from fedkd.app.tasks.classification.plan import plan
 from fedkd.app.tasks.classification.prepare import input_hashes, prepare
 from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
 from fedkd.app.tasks.classification.unlabeled import check_classes
-from fedkd.calibration.decisions import DecisionRule
-from fedkd.data.bins import Bins
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.spec import InputSpec
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods.distillation.students import TrainedClassifier
-from fedkd.models import check_model_specs, classifier
-from fedkd.models.coverage import load_reference
+from fedkd.methods.distillation.classifier import TrainedClassifier
+from fedkd.models import check_model_specs
 
 
 class ClassificationTask:
@@ -78,14 +74,7 @@ class ClassificationTask:
 
     def load_student(self, folder: Path) -> TrainedClassifier:
         """Load a saved classifier and its class names."""
-        return TrainedClassifier(
-            classifier.load_classifier(folder),
-            classifier.load_class_names(folder),
-            InputSpec.load(folder),
-            Bins.load(folder),
-            load_reference(folder),
-            DecisionRule.load(folder),
-        )
+        return TrainedClassifier.load(folder)
 
     def format_predictions(
         self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs]
@@ -95,13 +84,15 @@ class ClassificationTask:
         For a continuous target, each line starts with the expected value.
         """
         model = self.load_student(student)
-        prediction = replace(model, reference=None).predict(inputs)
-        width = max(map(cell_len, prediction.labels))
-        probs = prediction.probabilities
-        chosen = probs[range(len(probs)), prediction.rule.decide(probs)]
-        rows = zip(prediction.labels, chosen, inputs.display_names(), strict=True)
-        lines = [f"{pad(label, width)}  {p:.3f}  {sanitize(text)}" for label, p, text in rows]
-        if (expected := prediction.expected_values) is not None:
+        probs = replace(model, reference=None).output_probabilities(inputs)
+        chosen = model.rule.decide(probs)
+        width = max(cell_len(model.class_names[index]) for index in chosen)
+        lines = [
+            f"{pad(model.class_names[index], width)}  {row[index]:.3f}  {sanitize(text)}"
+            for index, row, text in zip(chosen, probs, inputs.display_names(), strict=True)
+        ]
+        if model.bins is not None:
+            expected = probs @ model.bins.values
             lines = [f"{value:<11.6g}  {line}" for value, line in zip(expected, lines, strict=True)]
         return [*lines, *model.check_coverage(parts)]
 

@@ -76,15 +76,15 @@ def export_topic_model(student: Path, file: Path) -> ExportResult:
         encoder = load_sentence_encoder(model.encoder.name)
         inputs["embeddings"] = model.encoder.embed(texts).astype(np.float32)
     snippet = render_template("topic_inputs.py.jinja", text=text, encoder=encoder)
-    expected = model.predict(texts)
+    expected = model.predict_proba(texts)
     description = f"word {' and text '.join(inputs)}"
-    names = expected.classes
+    names = tuple(model.classes_)
     examples = {name: torch.from_numpy(value) for name, value in inputs.items()}
     spec = ExportSpec(TopicGraph(model, words), examples, description, snippet)
     metadata = {CLASS_NAMES_KEY: json.dumps(names), "vocabulary": json.dumps(words)}
     graph = build_graph(spec, DEFAULT_LAYOUT, metadata)
     (actual,) = import_optional("onnxruntime", "export").InferenceSession(graph).run(None, inputs)
-    error = check_outputs(actual, expected.probabilities, TOLERANCE)
+    error = check_outputs(actual, expected, TOLERANCE)
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_bytes(graph)
     return ExportResult(file, len(texts), error, names, description, snippet)

@@ -55,7 +55,7 @@ class TopicTask:
 
     def format_predictions(self, student: Path, texts: Sequence[str], _: object) -> list[str]:
         """Format the largest topics of each text for the terminal."""
-        return predict.format_predictions(predict.load_predictor(student).predict(texts), texts)
+        return predict.format_predictions(predict.load_predictor(student), texts)
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a topic model as an ONNX graph that outputs topic proportions."""

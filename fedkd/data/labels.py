@@ -1,0 +1,77 @@
+"""The original type of class labels, which fedkd otherwise handles as names."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray
+from fedkd._utils.files import read_json_or_none, write_json
+
+LABELS_FILE = "label_spec.json"
+LabelType = Literal["auto", "bool", "int", "float", "str"]
+_DTYPES = {"bool": np.bool_, "int": np.int64, "float": np.float64}
+
+
+@dataclass(frozen=True)
+class LabelSpec:
+    """Where a student's labels came from, and their type.
+
+    Attributes:
+        column: Name of the label column in the training data.
+        type: The labels' type. With "auto", as for a CSV file, the class names decide.
+
+    Example:
+        >>> LabelSpec().decode(["0", "1"]), LabelSpec().decode(["007", "1"])
+        (array([0, 1]), array(['007', '1'], dtype=object))
+    """
+
+    column: str = "label"
+    type: LabelType = "auto"
+
+    def decode(self, class_names: Sequence[str]) -> AnyArray:
+        """Convert class names to labels, shape (num_classes,). Names that do not fit stay text."""
+        for kind in _DTYPES if self.type == "auto" else _DTYPES.keys() & {self.type}:
+            values = [_parse(name, kind) for name in class_names]
+            if None not in values and len(set(values)) == len(values):
+                return np.array(values, _DTYPES[kind])
+        return np.array(class_names, object)
+
+    def save(self, folder: Path) -> None:
+        """Write the specification to a student's directory."""
+        write_json(folder / LABELS_FILE, asdict(self))
+
+    @classmethod
+    def load(cls, folder: Path) -> LabelSpec:
+        """Read the specification of a saved student, or return the default if it has none."""
+        return cls(**read_json_or_none(folder / LABELS_FILE) or {})
+
+
+def label_type(labels: Iterable[Any]) -> LabelType:
+    """Return the type that all labels share, ignoring None, or "auto" if there is none.
+
+    Example:
+        >>> label_type([0, 1]), label_type(["0", "1"]), label_type([0, 0.5]), label_type([0, "a"])
+        ('int', 'str', 'float', 'auto')
+    """
+    kinds = {np.dtype(kind).kind for kind in set(map(type, labels)) - {type(None)}}
+    types: dict[str, LabelType] = {"b": "bool", "iu": "int", "iuf": "float", "U": "str"}
+    return next((name for codes, name in types.items() if kinds and kinds <= set(codes)), "auto")
+
+
+def _parse(name: str, kind: str) -> bool | int | float | None:
+    """Return the value that a class name spells, or None, also for a code such as "007"."""
+    if kind == "bool":
+        return {"true": True, "false": False}.get(name.lower())
+    try:
+        value = int(name) if kind == "int" else float(name)
+    except ValueError:
+        return None
+    limit = 2**63 if kind == "int" else math.inf
+    is_canonical = name in (str(value), str(value).removesuffix(".0"))
+    return value if is_canonical and abs(value) < limit else None

@@ -1,0 +1,226 @@
+"""A trained student as a scikit-learn classifier.
+
+The interface is implemented without scikit-learn's base classes, whose import takes a second.
+"""
+
+from __future__ import annotations
+
+import traceback
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, NoReturn, Self
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd.calibration.decisions import DecisionRule, RuleName
+from fedkd.data.bins import Bins
+from fedkd.data.coverage.findings import Summary
+from fedkd.data.labels import LabelSpec
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.spec import InputSpec
+from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
+from fedkd.methods.distillation.inputs import read_inputs
+from fedkd.methods.distillation.students import ModuleClassifier
+from fedkd.metrics.scores import expected_values
+from fedkd.models import Classifier
+from fedkd.models.base import ClassifierWrapper
+from fedkd.models.classifier import find_tokenizer, load_class_names, load_classifier
+from fedkd.models.coverage import TextUse, check_coverage, load_reference
+from fedkd.models.determinism import single_thread
+from fedkd.models.training.trainer import predict_proba
+
+_INSPECTION_MODULES = ("sklearn.inspection.", "shap.")
+
+
+@dataclass(frozen=True, eq=False)
+class TrainedClassifier:
+    """A distilled student, with the interface of a fitted scikit-learn classifier.
+
+    Its methods take samples like those it was trained on: a DataFrame or Dataset with the input
+    columns in any order, an array with them in the order of ``feature_names_in_``, or a list of
+    texts, text pairs or images. It does its own preprocessing. Calling it is the same as
+    ``predict_proba``, as SHAP expects.
+
+    Attributes:
+        model: The trained model.
+        class_names: Class names as strings, in the order of the model's outputs.
+        spec: The input type, columns and schema.
+        bins: The bins of a continuous target, or None for classes.
+        reference: The summary of the transfer set for the coverage check, or None to skip it.
+        rule: The decision rule that turns probabilities into labels.
+        labels: The name of the label column and the type of the labels.
+
+    Example:
+        >>> from fedkd import distill
+        >>> texts, probs = ["great film", "awful film"] * 20, np.tile(np.eye(2), (20, 1))
+        >>> student = distill([probs], texts, class_names=[True, False])
+        >>> student.classes_, student.predict(["awful"]), student.score(["great"], [True])
+        (array([False,  True]), array([False]), 1.0)
+    """
+
+    model: Classifier = field(repr=False)
+    class_names: tuple[str, ...]
+    spec: InputSpec = field(default_factory=InputSpec, repr=False)
+    bins: Bins | None = field(default=None, repr=False)
+    reference: Summary | None = field(default=None, repr=False)
+    rule: DecisionRule = field(default_factory=DecisionRule, repr=False)
+    labels: LabelSpec = field(default_factory=LabelSpec, repr=False)
+
+    @classmethod
+    def load(cls, folder: Path) -> TrainedClassifier:
+        """Load a student's directory. ``fedkd.load_student`` also finds it in a run."""
+        return cls(
+            load_classifier(folder),
+            load_class_names(folder),
+            InputSpec.load(folder),
+            Bins.load(folder),
+            load_reference(folder),
+            DecisionRule.load(folder),
+            LabelSpec.load(folder),
+        )
+
+    @property
+    def classes_(self) -> AnyArray:
+        """The labels in their original type, shape (num_classes,).
+
+        They are sorted, because scikit-learn's metrics assume it. ``class_names`` may not be.
+        """
+        return self.labels.decode(self.class_names)[self._class_order]
+
+    @property
+    def feature_names_in_(self) -> AnyArray:
+        """The input columns, shape (num_features,). Those of an array are named x0, x1, ..."""
+        if self._takes_raw_inputs and "columns" in self.spec.schema:
+            return np.array(self.spec.schema["columns"], object)
+        return np.array(self.spec.columns or ["text"], object)
+
+    @property
+    def n_features_in_(self) -> int:
+        """The number of input columns."""
+        return len(self.spec.schema.get("columns", self.feature_names_in_))
+
+    def predict(self, inputs: Any) -> AnyArray:
+        """Return the label that ``rule`` picks for each sample, shape (num_samples,)."""
+        probs = self.output_probabilities(inputs)
+        labels: AnyArray = self.labels.decode(self.class_names)[self.rule.decide(probs)]
+        return labels
+
+    def predict_proba(self, inputs: Any) -> Float64Array:
+        """Return probabilities in the order of ``classes_``, shape (num_samples, num_classes)."""
+        return self.output_probabilities(inputs)[:, self._class_order]
+
+    def __call__(self, inputs: Any) -> Float64Array:
+        """Return :meth:`predict_proba`, so that ``shap.Explainer`` accepts the student."""
+        return self.predict_proba(inputs)
+
+    def predict_expected(self, inputs: Any) -> Float64Array:
+        """Return the expected value of a binned continuous target, shape (num_samples,).
+
+        Raises:
+            TypeError: If the student was not trained with ``labels.bins``.
+        """
+        if self.bins is None:
+            message = "The student has classes, not the $key of a continuous target."
+            raise ArgumentTypeError(message, key="labels.bins", hint="Use `predict_proba`.")
+        return expected_values(self.output_probabilities(inputs), np.array(self.bins.values))
+
+    def score(self, inputs: Any, y: Any, sample_weight: Any = None) -> float:
+        """Return the accuracy of :meth:`predict` on the labels ``y``, shape (num_samples,).
+
+        Raises:
+            ValueError: If ``y`` has strings and ``classes_`` has numbers, or the reverse.
+        """
+        from sklearn.metrics import accuracy_score  # noqa: PLC0415  # slow import
+
+        y = np.asarray(y)
+        if len(y) and isinstance(y.flat[0], str) != (self.classes_.dtype == object):
+            message = "$key must have labels of the same type as `classes_`, which is $value."
+            raise ArgumentError(message, key="y", value=self.classes_.tolist())
+        return float(accuracy_score(y, self.predict(inputs), sample_weight=sample_weight))
+
+    def fit(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise ``TypeError``: a student learns from teachers, so it cannot be fit on labels."""
+        raise ArgumentTypeError(
+            "A distilled student cannot be fit again.",
+            code="already_fitted",
+            hint="In a meta-estimator, wrap it in `sklearn.frozen.FrozenEstimator`.",
+        )
+
+    def output_probabilities(self, inputs: Any) -> Float64Array:
+        """Return probabilities in the order of ``class_names``, shape (num_samples, num_classes).
+
+        This is the order of soft labels, ground costs and exported models.
+
+        Raises:
+            ValueError: If an input column is missing.
+            TypeError: If a sample has the wrong type.
+        """
+        if self._takes_raw_inputs:
+            inputs = read_inputs(inputs, self.spec.columns, "inputs")
+        else:
+            inputs = self.spec.read(inputs, "inputs")
+            for notice in () if _is_inspecting() else self.check_coverage({"inputs": inputs}):
+                warnings.warn(notice, RuntimeWarning, stacklevel=3)
+        with single_thread():
+            return predict_proba(self.model, inputs)
+
+    def with_rule(
+        self,
+        rule: RuleName | None = None,
+        *,
+        threshold: float | None = None,
+        cost: ArrayLike | None = None,
+    ) -> Self:
+        """Return a student with the same probabilities, whose ``predict`` uses another rule.
+
+        Args:
+            rule: ``argmax``, ``balanced``, ``threshold`` or ``min-cost``.
+            threshold: Predict the second of two ``class_names`` from this probability on.
+            cost: Minimize this cost instead of the saved one, shape (num_classes, num_classes).
+                Rows are the true class and columns the predicted one, ordered as ``class_names``.
+        """
+        return replace(self, rule=self.rule.select(rule, threshold=threshold, cost=cost))
+
+    def check_coverage(self, datasets: Mapping[str, Inputs]) -> list[Notice]:
+        """Return warnings about what the model cannot see in named inputs, or has never seen."""
+        if self.reference is None:
+            return []
+        texts = [text for inputs in datasets.values() for text in inputs.as_text()]
+        uses = [TextUse("student", self.model, other=texts)] if find_tokenizer(self.model) else []
+        notices = check_coverage(self.reference, {}, others=datasets, texts=uses)
+        return [notice for notice in notices if notice.code]
+
+    def __sklearn_is_fitted__(self) -> bool:
+        return True
+
+    def __sklearn_tags__(self) -> Any:
+        from sklearn import utils  # noqa: PLC0415  # slow import
+
+        is_table = self.spec.input_type == "table" and not self._takes_raw_inputs
+        return utils.Tags(
+            estimator_type="classifier",
+            target_tags=utils.TargetTags(required=True),
+            classifier_tags=utils.ClassifierTags(),
+            input_tags=utils.InputTags(allow_nan=is_table, categorical=is_table, string=True),
+        )
+
+    @property
+    def _class_order(self) -> Int64Array:
+        """The model's output for each of ``classes_``, shape (num_classes,)."""
+        return np.argsort(self.labels.decode(self.class_names))
+
+    @property
+    def _takes_raw_inputs(self) -> bool:
+        """Whether the model is a user's module, which does its own preprocessing."""
+        model = self.model.inner if isinstance(self.model, ClassifierWrapper) else self.model
+        return isinstance(model, ModuleClassifier)
+
+
+def _is_inspecting() -> bool:
+    """Whether an inspection tool is calling, whose many inputs are unfamiliar on purpose."""
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    return any(module.startswith(_INSPECTION_MODULES) for module in modules)
