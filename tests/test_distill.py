@@ -225,7 +225,11 @@ def test_tuning_leaves_a_module_as_if_the_choice_had_been_given():
     tuned = fedkd.distill(PROBS, X, network(), method="kd", epochs=3)
     assert tuned.method.temperature in (1, 2, 4, 8)
     fixed = fedkd.distill(PROBS, X, network(), method=tuned.method, epochs=3)
-    torch.testing.assert_close(tuned.student.state_dict(), fixed.student.state_dict())
+    torch.testing.assert_close(tuned.student[:-1].state_dict(), fixed.student[:-1].state_dict())
+    # Temperature scaling then multiplies the output layer by one factor.
+    actual, expected = tuned.student[-1].state_dict(), fixed.student[-1].state_dict()
+    factor = actual["weight"].norm() / expected["weight"].norm()
+    torch.testing.assert_close(actual, {name: factor * value for name, value in expected.items()})
 
 
 def test_lelp_trains_a_module_with_one_output_per_subclass():
@@ -305,7 +309,8 @@ def test_augmented_table_keeps_its_values_and_dtypes():
         ("embeddings", {"method": "lelp", "embeddings": X[:5]}),
         ("sizes", {"sizes": [1, 2]}),
         ("lr", {"lr": 0.1}),
-        ("temperature", {"temperature": 2}),
+        ("temperature", {"temperature": 2, "method": "cross-entropy"}),
+        ("temperature", {"temperature": 2, "objective": "sum"}),
         ("bias", {"weights": "bias"}),
         ("robust", {"robust": "median", "objective": "sum"}),
         ("geometry", {"geometry": "ordinal"}),

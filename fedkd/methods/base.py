@@ -44,7 +44,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import numpy as np
 from pydantic import Field
@@ -206,12 +206,24 @@ class Method(BaseConfig):
 
 
 class TunableMixin(ABC):
-    """Mixin for methods whose hyperparameters the server selects."""
+    """Mixin for methods whose hyperparameters the server selects.
+
+    Attributes:
+        quick_tuning: Whether the first candidate is a good default, so that tuning should cost
+            little. Trials then use a subsample, and are skipped for a small transfer set or a
+            student that is slow to train.
+    """
+
+    quick_tuning: ClassVar[bool] = False
 
     @property
     @abstractmethod
     def tuning_candidates(self) -> tuple[Method, ...]:
         """Hyperparameter variants to compare on a validation split of the transfer set."""
+
+    def trial_method(self, candidate: Method) -> Method:
+        """Return the method that is trained to score a candidate: itself or a cheaper proxy."""
+        return candidate
 
 
 class FollowUpMixin(ABC):

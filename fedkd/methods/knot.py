@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from tempfile import TemporaryFile
-from typing import Annotated, Literal, Self
+from typing import Annotated, ClassVar, Literal, Self
 
 import numpy as np
 import torch
@@ -21,14 +21,17 @@ from fedkd.aggregation.functional import chunked_barycenters
 from fedkd.aggregation.means import mixture
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import ArgumentError, Notice, ScenarioError, rescope_error_key
+from fedkd.losses.kd import soften, tempered_cross_entropy
 from fedkd.losses.knot import default_ce_weight
-from fedkd.methods.base import Method, Requirements, Targets, cross_entropy
+from fedkd.methods.base import Method, Requirements, Targets, TunableMixin, cross_entropy
+from fedkd.methods.kd import KD
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 from fedkd.transport.rectangular import RectangularTransport
 from fedkd.transport.solver import EntropicTransport, Solver, build_transport
 
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
+TEMPERATURE_GRID = (2.0, 1.0, 4.0)  # the first is used if tuning is skipped
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,11 +42,13 @@ class TransportTargets(Targets):
         transport: Solver that computes the transport cost.
         teachers: The ``prepared`` and ``weights`` arguments of :meth:`Transport.total_cost`. They
             stay on the CPU if the solver runs there, or if they are memory-mapped.
+        soft_probs: Targets of the cross-entropy term, which are ``probs`` at its temperature.
         ce_weight: Weight of the cross-entropy term.
     """
 
     transport: Transport
     teachers: tuple[Tensor, Tensor]
+    soft_probs: Tensor
     ce_weight: float = 0.0
 
     def to(self, device: torch.device) -> Self:
@@ -68,7 +73,7 @@ class TransportTargets(Targets):
         return (*self.notes, Notice(text, code="sinkhorn_not_converged", count=stats.unconverged))
 
 
-class KNOT(Method):
+class KNOT(Method, TunableMixin):
     """Distillation with an optimal transport loss between classes (Bhardwaj et al., 2022).
 
     For student probabilities s and teacher probabilities p_k, ``objective`` selects the loss:
@@ -77,8 +82,12 @@ class KNOT(Method):
     - ``mixture``: OT(s, Σ_k w_k p_k), as in the paper's abstract (default)
     - ``barycenter``: cross-entropy to the teachers' debiased Wasserstein barycenter
 
-    ``ce_weight`` adds a cross-entropy term, whose gradient does not vanish as s_c → 0.
+    ``ce_weight`` adds a cross-entropy term, whose gradient does not vanish as s_c → 0. That term
+    is standard distillation at a ``temperature``, which is selected without labels on held-out
+    transfer samples. The transport term always compares the unsoftened probabilities.
     """
+
+    quick_tuning: ClassVar[bool] = True
 
     name: Literal["knot"] = "knot"
     objective: Literal["sum", "mixture", "barycenter"] = Field(
@@ -112,6 +121,12 @@ class KNOT(Method):
         description="Weight of a cross-entropy term added to the transport loss. The default is 1 "
         "for the `mixture` objective and 0 for the others.",
     )
+    temperature: PositiveFloat | None = Field(
+        None,
+        description="Softmax temperature of the cross-entropy term. For the `mixture` objective, "
+        "the default is tuned over 1, 2 and 4, or is 2 if the transfer set has fewer than 1,000 "
+        "samples or the student is not `bow`, `mlp` or `encoder`. Otherwise it is 1.",
+    )
 
     @model_validator(mode="after")
     def _check_objective(self) -> Self:
@@ -121,6 +136,13 @@ class KNOT(Method):
         if self.objective == "barycenter" and self.solver == "geomloss_compat":
             message = "$key cannot be $value with `objective = 'barycenter'`."
             raise ScenarioError(message, key="solver", value=self.solver)
+        if self.temperature not in (None, 1) and not self._ce_weight:
+            raise ScenarioError(
+                "$key is $value, but this loss has no cross-entropy term to apply it to.",
+                key="temperature",
+                value=self.temperature,
+                hint="Remove it, or set a positive `ce_weight` with `mixture` or `sum`.",
+            )
         key = None
         if self.debias:
             key = "debias"
@@ -132,6 +154,25 @@ class KNOT(Method):
         return self
 
     @property
+    def _ce_weight(self) -> float:
+        """Weight of the cross-entropy to the teachers' mean, with the default filled in."""
+        if self.ce_weight is None or self.objective == "barycenter":
+            return default_ce_weight(self.objective)
+        return self.ce_weight
+
+    @property
+    def tuning_candidates(self) -> tuple[Method, ...]:
+        """One copy of this method per temperature to try, or itself if there is no choice."""
+        if self.temperature is not None or self.objective != "mixture" or not self._ce_weight:
+            return (self,)
+        return tuple(self.model_copy(update={"temperature": value}) for value in TEMPERATURE_GRID)
+
+    def trial_method(self, candidate: Method) -> Method:
+        """Score a temperature without the transport term, whose solver can dominate the cost."""
+        assert isinstance(candidate, KNOT)
+        return KD(temperature=candidate.temperature, weights=self.weights, display_name=self.key)
+
+    @property
     def _default_key(self) -> str:
         """Default result name: ``knot/<objective>/<weights>`` and any transport options."""
         extras = (
@@ -140,6 +181,7 @@ class KNOT(Method):
             "pot" if self.solver == "pot" else None,
             "debiased" if self.debias else None,
             None if self.reach is None else f"reach-{self.reach:g}",
+            None if self.temperature is None else f"temperature-{self.temperature:g}",
         )
         return "/".join(("knot", self.objective, self.weights, *(e for e in extras if e)))
 
@@ -181,12 +223,15 @@ class KNOT(Method):
             weights = torch.ones(predictions.num_samples, 1)
         else:
             prepared, weights = self._prepare_teachers(predictions, transport)
-        default = default_ce_weight(self.objective)
+        mean = torch.from_numpy(probs)
+        temperature = self.temperature or 1.0
         return TransportTargets(
-            probs=torch.from_numpy(probs),
+            probs=mean,
             transport=transport,
             teachers=(prepared, weights),
-            ce_weight=default if self.ce_weight is None else self.ce_weight,
+            # Softening would normalize the sum of unnormalized weights.
+            soft_probs=mean if temperature == 1 else soften(mean, temperature),
+            ce_weight=self._ce_weight,
         )
 
     def loss(self, logits: Tensor, targets: Targets, indices: Tensor) -> Tensor:
@@ -208,7 +253,9 @@ class KNOT(Method):
         loss = targets.transport.total_cost(student, *targets.teachers, indices) / len(logits)
         loss = loss.to(logits.device)
         if targets.ce_weight:
-            loss = loss + targets.ce_weight * cross_entropy(logits, targets.probs[indices])
+            temperature = self.temperature or 1.0
+            soft_loss = tempered_cross_entropy(logits, targets.soft_probs[indices], temperature)
+            loss = loss + targets.ce_weight * temperature**2 * soft_loss
         return loss
 
     def _prepare_teachers(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -16,10 +17,11 @@ from torch import Tensor
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json_or_none
-from fedkd._utils.seeds import derive_seed
+from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
-from fedkd.data.samples import Samples
+from fedkd.data.samples import Samples, format_truncated
+from fedkd.errors import ModelError, Notice
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.transfer import StudentSamples
@@ -30,7 +32,12 @@ from fedkd.models.inputs import ModelInputs, Subset
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import HISTORY_FILE
 from fedkd.models.subclass_head import MarginalizedClassifier
-from fedkd.models.training.calibration import fold_temperature
+from fedkd.models.training.calibration import (
+    calibrate,
+    estimate_temperature,
+    fold_temperature,
+    temper,
+)
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import (
     History,
@@ -41,10 +48,15 @@ from fedkd.models.training.trainer import (
     predict_proba,
     reindex,
     train_val_split,
+    validation_indices,
 )
 from fedkd.transport.ground_cost import LabelSpace
 
 TUNING_FRACTION = 0.25
+MIN_QUICK_TUNING_SAMPLES = 1000  # with fewer, the selection is noisy and the default does well
+MAX_TRIAL_SAMPLES = 1500  # of quick tuning
+MIN_TAUGHT_SAMPLES = 5  # a student may miss a class that the teachers predict less often
+MAX_CLEAREST_SAMPLES = 20  # per class
 MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
 
 
@@ -133,7 +145,7 @@ class TrainedStudent:
         method: The method with its selected hyperparameters.
         targets: The targets that the student was trained on.
         history: Validation losses and the kept epoch.
-        tuning_scores: Validation loss of each tuning candidate, or () if there was no choice.
+        tuning_scores: Validation loss of each tuning candidate, or () if there were no trials.
         rule: The parameters of its decision rules.
     """
 
@@ -182,28 +194,61 @@ def train_student(
         ModelError: If the student cannot be built or trained.
     """
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
-    scores: tuple[float, ...] = ()
-    if len(candidates) > 1:
-        scores = tuple(_score(candidate, predictions, space, setup) for candidate in candidates)
+    scores = _tuning_scores(method, predictions, space, setup)
     tuned = candidates[int(np.argmin(scores)) if scores else 0]
     targets = checked_targets(tuned, predictions, space)
     student, history = fit_student(tuned, targets, predictions, space, setup)
+    if len(candidates) > 1:
+        student = _match_confidence(student, targets, predictions, setup)
+    if history.best_epoch or history.head_fitted:
+        notes = _missed_classes(student, targets, predictions, space, setup)
+        history = replace(history, warnings=(*history.warnings, *notes))
     rule = DecisionRule.fit(targets.probs.numpy(), space.cost)
     return TrainedStudent(student, tuned, targets, history, scores, rule)
 
 
-@single_thread()
-def _score(method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup) -> float:
-    """Train a trial student and return its cross-entropy at temperature 1.
+def _tuning_scores(
+    method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
+) -> tuple[float, ...]:
+    """Score each of a method's tuning candidates, or return () to use the first one.
 
-    This uses the labeled validation set, if any, or else the soft labels of the reserved validation
-    samples or of a quarter of the transfer set.
+    Trials hold out the reserved validation samples, or else a quarter of the transfer set.
     """
+    if not isinstance(method, TunableMixin) or len(method.tuning_candidates) == 1:
+        return ()
+    num_original = predictions.num_samples - predictions.num_augmented
+    is_worthwhile = setup.model.cheap_training and num_original >= MIN_QUICK_TUNING_SAMPLES
+    if method.quick_tuning and not is_worthwhile:
+        return ()
     train, val = setup.samples.split(predictions)
     if not len(val):
         train, val = (
             train[rows] for rows in train_val_split(len(train), TUNING_FRACTION, setup.seed)
         )
+    if method.quick_tuning:
+        rng = make_rng(setup.seed, "", 0, "tuning samples")
+        train, val = (np.sort(rng.permutation(rows)[:MAX_TRIAL_SAMPLES]) for rows in (train, val))
+    return tuple(
+        _score(method.trial_method(candidate), predictions, space, setup, train=train, val=val)
+        for candidate in method.tuning_candidates
+    )
+
+
+@single_thread()
+def _score(
+    method: Method,
+    predictions: Ensemble,
+    space: LabelSpace,
+    setup: StudentSetup,
+    *,
+    train: Int64Array,
+    val: Int64Array,
+) -> float:
+    """Train a trial student on the samples ``train`` and return its validation cross-entropy.
+
+    This uses the labeled validation set, if any, or else the soft labels of the samples ``val``.
+    The latter is measured after temperature scaling, since the final student is scaled too.
+    """
     trial = replace(setup, model=deepcopy(setup.model))  # a user's module is trained in place
     targets = checked_targets(method, predictions, space)
     student, _ = fit_student(method, targets, predictions, space, trial, subset=train)
@@ -212,7 +257,57 @@ def _score(method: Method, predictions: Ensemble, space: LabelSpace, setup: Stud
         return labeled_loss()
     probs = predict_proba(student, setup.transfer_inputs(student, val))
     consensus = targets.probs.double().numpy()[val]
+    probs = temper(probs, estimate_temperature(probs, consensus))
     return float(-(consensus * np.log(np.maximum(probs, 1e-12))).sum(axis=1).mean())
+
+
+@single_thread()
+def _match_confidence(
+    student: Classifier, targets: Targets, predictions: Ensemble, setup: StudentSetup
+) -> Classifier:
+    """Scale a student's logits to fit the soft labels of the samples that it was not trained on.
+
+    A high training temperature leaves a student overconfident, and subclasses underconfident.
+    """
+    train, val = setup.samples.split(predictions)
+    if not len(val) and setup.validation is None:
+        val = train[validation_indices(len(train), setup.settings, setup.seed)]
+    # The user sums the subclass outputs of their own module, at the temperature that they expect.
+    has_fixed_layout = setup.model.fixed_outputs and targets.layout != DEFAULT_LAYOUT
+    if not len(val) or has_fixed_layout:
+        return student
+    with suppress(ModelError):  # The output layer is not linear.
+        inputs = setup.transfer_inputs(student, val)
+        student, _ = calibrate(student, inputs, targets.probs.numpy()[val])
+    return student
+
+
+@single_thread()
+def _missed_classes(
+    student: Classifier,
+    targets: Targets,
+    predictions: Ensemble,
+    space: LabelSpace,
+    setup: StudentSetup,
+) -> tuple[Notice, ...]:
+    """Warn about classes that the student does not predict even on their clearest samples."""
+    train, _ = setup.samples.split(predictions)
+    confidence, votes = (values.numpy()[train] for values in targets.probs.max(dim=1))
+    order = np.argsort(-confidence, kind="stable")
+    taught = np.flatnonzero(np.bincount(votes) >= MIN_TAUGHT_SAMPLES)
+    if not len(taught):
+        return ()
+    clearest = [train[order[votes[order] == label][:MAX_CLEAREST_SAMPLES]] for label in taught]
+    inputs = setup.transfer_inputs(student, np.sort(np.concatenate(clearest)))
+    missed = np.setdiff1d(taught, predict_proba(student, inputs).argmax(axis=1))
+    if not len(missed):
+        return ()
+    names = [space.names[label] for label in missed]
+    text = (
+        "The student never predicts these classes, even where the teachers are most confident of "
+        f"them: {format_truncated(names)}. Train it longer or, with KNOT, raise `ce_weight`."
+    )
+    return (Notice(text, code="classes_never_predicted", classes=names),)
 
 
 @single_thread()

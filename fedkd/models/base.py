@@ -159,12 +159,14 @@ class ModelConfig(BaseConfig):
         input_types: Names of the input types that the model accepts, or None for any.
         cpu_only: Whether the model is too small to benefit from a GPU.
         cheap_queries: Whether it predicts fast enough to augment the transfer set by default.
+        cheap_training: Whether it trains fast enough for trial runs that are only a refinement.
     """
 
     relative_cost: ClassVar[int] = 0
     input_types: ClassVar[tuple[str, ...] | None] = ("text",)
     cpu_only: ClassVar[bool] = False
     cheap_queries: ClassVar[bool] = False
+    cheap_training: ClassVar[bool] = False
 
     model: str
 
@@ -229,6 +231,7 @@ class TrainableModel(ModelConfig):
         is_portable: Whether another machine can rebuild the classifier from only its settings and
             weights; see :mod:`fedkd.models.safe_load`.
         vocab_weight_names: Tensors whose first dimension depends on the training vocabulary.
+        fixed_outputs: Whether the user, and not the method, determines the number of outputs.
         max_small_samples: Size up to which a client trains on all its data with a fixed schedule,
             because a validation set would be too small to select a checkpoint.
     """
@@ -237,6 +240,7 @@ class TrainableModel(ModelConfig):
     needs_smoke_test: ClassVar[bool] = True
     is_portable: ClassVar[bool] = False
     vocab_weight_names: ClassVar[tuple[str, ...]] = ()
+    fixed_outputs: ClassVar[bool] = False
     max_small_samples: ClassVar[int] = 0
 
     epochs: Epochs = 60

@@ -124,7 +124,7 @@ def _remove_compile_prefix(module: nn.Module, weights: dict[str, Tensor], *_: ob
 class ModuleConfig(TrainableModel):
     """A user's PyTorch module and its training hyperparameters."""
 
-    cosine_decay = True
+    cosine_decay = fixed_outputs = True
 
     model: Any
     epochs: Epochs = 100

@@ -50,6 +50,7 @@ class EncoderModel(ShallowModel):
 
     input_types = ("text", "pair")
     relative_cost = 1
+    cheap_training = True
     cosine_decay = True
     is_portable = True
 

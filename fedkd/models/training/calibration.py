@@ -14,7 +14,7 @@ import scipy
 import torch
 from torch import nn
 
-from fedkd._utils.arrays import Float64Array, Int64Array, softmax
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
@@ -35,17 +35,21 @@ def temper(probs: Float64Array, temperature: float) -> Float64Array:
     return softmax(np.log(np.maximum(probs, MIN_PROB)) / temperature)
 
 
-def estimate_temperature(probs: Float64Array, label: Int64Array) -> float:
+def estimate_temperature(probs: Float64Array, label: Int64Array | FloatArray) -> float:
     """Fit a temperature by minimizing the negative log-likelihood, regularized toward 1.
 
     Args:
         probs: Predictions on held-out samples, shape (num_samples, num_classes).
-        label: Their class indices, shape (num_samples,).
+        label: Their class indices, shape (num_samples,), or soft labels shaped like ``probs``.
     """
 
     def loss(log_temperature: float) -> float:
         scaled = temper(probs, float(np.exp(log_temperature)))
-        nll = -np.log(np.maximum(scaled[np.arange(len(label)), label], MIN_PROB)).sum()
+        log_probs = np.log(np.maximum(scaled, MIN_PROB))
+        if label.ndim == 2:
+            nll = -(label * log_probs).sum()
+        else:
+            nll = -log_probs[np.arange(len(label)), label.astype(np.int64)].sum()
         return float(nll + (log_temperature / LOG_TEMPERATURE_STD) ** 2 / 2)
 
     bounds = (np.log(MIN_TEMPERATURE), np.log(MAX_TEMPERATURE))
@@ -53,14 +57,14 @@ def estimate_temperature(probs: Float64Array, label: Int64Array) -> float:
 
 
 def calibrate(
-    classifier: Classifier, inputs: ModelInputs, label: Int64Array
+    classifier: Classifier, inputs: ModelInputs, label: Int64Array | FloatArray
 ) -> tuple[Classifier, float]:
     """Calibrate a classifier by temperature scaling and return it with the fitted temperature.
 
     Args:
         classifier: The classifier, whose weights are modified in place.
         inputs: Featurized validation samples.
-        label: Their labels, shape (num_samples,).
+        label: Their labels, shape (num_samples,), or soft labels, (num_samples, num_classes).
 
     Raises:
         ModelError: If the output layer is not linear. The scaling is then undone.

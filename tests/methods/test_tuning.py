@@ -1,0 +1,90 @@
+"""Hyperparameter selection on held-out transfer samples, and the checks after training."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import torch
+from scipy.special import softmax
+
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.data.types import to_inputs
+from fedkd.errors import ScenarioError
+from fedkd.methods import parse_methods
+from fedkd.methods.distillation.options import label_space
+from fedkd.methods.knot import KNOT
+from fedkd.methods.spec import MethodSpec
+from fedkd.methods.training import StudentSetup, train_student
+from fedkd.models.tabular.mlp import MLP
+from fedkd.models.training.trainer import predict_proba
+from tests.errors import raises
+
+CLASSES = ("a", "b", "c")
+SPACE = label_space(None, CLASSES)
+
+
+def linear_teacher(num_samples: int) -> tuple[np.ndarray, np.ndarray]:
+    features = np.random.default_rng(0).normal(size=(num_samples, 3))
+    return features, softmax(2 * features, axis=1)
+
+
+def train(method, features, probs, **settings):
+    ensemble = ArrayEnsemble(len(probs), 3, np.ones(1), probs=probs[:, None])
+    model = MLP(**{"hidden_sizes": (8,), "epochs": 10} | settings)
+    return train_student(method, ensemble, SPACE, StudentSetup(model, 3, to_inputs(features), 0))
+
+
+def test_knot_temperature_softens_only_the_cross_entropy_term():
+    logits, probs = map(torch.from_numpy, linear_teacher(20))
+    ensemble = ArrayEnsemble(20, 3, np.ones(1), probs=probs.numpy()[:, None])
+    method = KNOT(temperature=3, ce_weight=0.5)
+    loss = method.loss(logits, method.build_targets(ensemble, SPACE), torch.arange(20))
+    total_variation = (logits.softmax(dim=1) - probs).abs().sum(dim=1).mean() / 2
+    soft = torch.nn.functional.cross_entropy(logits / 3, (probs.log() / 3).softmax(dim=1))
+    assert loss.item() == pytest.approx((total_variation + 0.5 * 9 * soft).item(), rel=1e-4)
+
+
+def test_knot_selects_the_temperature_with_the_lowest_held_out_loss():
+    trained = train(KNOT(), *linear_teacher(1000))
+    scores = dict(zip((2, 1, 4), trained.tuning_scores, strict=True))
+    assert trained.method.temperature == min(scores, key=scores.get)
+    assert len(set(scores.values())) == 3
+
+
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [(KNOT(), 2), (KNOT(temperature=3), 3), (KNOT(objective="sum"), None)],
+    ids=lambda value: getattr(value, "key", value),
+)
+def test_knot_runs_no_trials_on_a_small_transfer_set(method, expected):
+    trained = train(method, *linear_teacher(100))
+    assert (trained.method.temperature, trained.tuning_scores) == (expected, ())
+
+
+@pytest.mark.parametrize("options", [{"objective": "sum"}, {"ce_weight": 0}])
+def test_knot_refuses_a_temperature_without_a_cross_entropy_term(options):
+    with raises(ScenarioError, key="method.0.temperature", value=2):
+        parse_methods([MethodSpec(name="knot", temperature=2, **options)])
+
+
+def test_default_temperature_does_not_make_the_student_overconfident():
+    """On noisy hard labels, training at a temperature of 2 alone would double the logits."""
+    features, truth = linear_teacher(900)
+    noise = np.random.default_rng(1).gumbel(size=truth.shape)
+    votes = np.eye(3)[(np.log(truth) + noise).argmax(axis=1)]
+    errors = []
+    for method in (KNOT(), KNOT(temperature=2)):
+        student = train(method, features, votes, epochs=30, learning_rate=0.05).classifier
+        confidence = predict_proba(student, to_inputs(features)).max(axis=1).mean()
+        errors.append(abs(confidence - truth.max(axis=1).mean()))
+    assert errors[0] < 0.05 < errors[1]
+
+
+def test_warns_about_a_class_that_only_the_teachers_predict():
+    features, probs = linear_teacher(300)
+    learnable = train(KNOT(), features, probs, epochs=40)
+    assert "classes_never_predicted" not in [note.code for note in learnable.warnings]
+    probs = softmax(2 * features * [1, 1, 0] - [0, 0, 9], axis=1)
+    probs[:10] = [0.05, 0.05, 0.9]  # unrelated to the features
+    notes = {note.code: note for note in train(KNOT(), features, probs, epochs=40).warnings}
+    assert notes["classes_never_predicted"].details["classes"] == ["c"]
