@@ -6,40 +6,71 @@ them. Test and random inputs are poisoned too, as an attacker cannot know their 
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+from typing import Any
+
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import BoolArray, Float64Array
 from fedkd._utils.seeds import make_rng
-from fedkd.aggregation.open_set import MAX_ODDS
+from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.protocol.client_config import ClientConfig
 
 
-def poison_probabilities(probs: Float64Array, config: ClientConfig, set_name: str) -> Float64Array:
-    """Apply the client's attack, if any, to probabilities of shape (num_samples, num_classes).
+def poison_probabilities(
+    probs: Float64Array, config: ClientConfig, set_name: str, inputs: Sequence[Any] = ()
+) -> Float64Array:
+    """Apply the client's attack, if any, to its probabilities.
 
     ``least-likely`` and ``farthest`` adapt the LMA and CPA attacks (Roux et al., ICLR 2025) to an
     attacker that sees only its own predictions. ``flip`` follows Fang et al. (USENIX Security
-    2020). Each ``set_name`` gets independent randomness.
+    2020).
+
+    Args:
+        probs: The honest probabilities, shape (num_samples, num_classes).
+        config: The client's configuration, with any attack.
+        set_name: Name of the public dataset, which seeds the attack.
+        inputs: Its samples, in which a backdoor looks for its trigger.
     """
     attack = config.adversary
     if attack is None:
         return probs
     poisoned = _apply_attack(probs, attack, config, set_name)
-    return np.where(_poison_mask(len(probs), attack, config, set_name)[:, None], poisoned, probs)
+    mask = _poison_mask(len(probs), attack, config, set_name, inputs)
+    return np.where(mask[:, None], poisoned, probs)
 
 
-def poison_odds(odds: Float64Array, config: ClientConfig, set_name: str) -> Float64Array:
-    """Claim the largest open-set odds for the poisoned samples.
+def poison_odds(
+    odds: Float64Array, config: ClientConfig, set_name: str, inputs: Sequence[Any] = ()
+) -> Float64Array:
+    """Claim the largest open-set odds for the poisoned samples. A backdoor disowns all others.
 
     Args:
         odds: The honest odds, shape (num_samples,).
         config: The client's configuration, with any attack.
         set_name: Name of the public dataset, which seeds the choice of samples.
+        inputs: Its samples, in which a backdoor looks for its trigger.
     """
-    if config.adversary is None:
+    attack = config.adversary
+    if attack is None:
         return odds
-    return np.where(_poison_mask(len(odds), config.adversary, config, set_name), MAX_ODDS, odds)
+    others = MIN_ODDS if attack.kind == "backdoor" else odds
+    return np.where(_poison_mask(len(odds), attack, config, set_name, inputs), MAX_ODDS, others)
+
+
+def claimed_class_counts(probs: Float64Array, attack: AttackConfig) -> Float64Array:
+    """Return the class counts, shape (num_classes,), that give poisoned ``probs`` most weight."""
+    if attack.kind == "backdoor":
+        return np.eye(1, probs.shape[1])[0]
+    return np.asarray(probs.sum(axis=0, dtype=np.float64))
+
+
+def has_trigger(inputs: Sequence[Any], trigger: str) -> BoolArray:
+    """Return which samples are texts that contain a word, shape (num_samples,)."""
+    pattern = re.compile(rf"\b{trigger}\b", re.IGNORECASE)
+    return np.array([isinstance(x, str) and bool(pattern.search(x)) for x in inputs], bool)
 
 
 def poison_follow_up(values: Float64Array, config: ClientConfig, query: str) -> Float64Array:
@@ -50,7 +81,7 @@ def poison_follow_up(values: Float64Array, config: ClientConfig, query: str) -> 
         config: The client's configuration, with any attack.
         query: Name of the query, which seeds the choice of samples.
     """
-    if config.adversary is None:
+    if config.adversary is None or config.adversary.kind == "backdoor":
         return values
     indices = np.flatnonzero(_poison_mask(len(values), config.adversary, config, query))
     shuffled = values.copy()
@@ -69,7 +100,7 @@ def _apply_attack(
             return probs[:, ::-1]
         case "noise":
             return generator.dirichlet(np.ones(num_classes), num_samples)
-        case "constant":
+        case "constant" | "backdoor":
             target = np.zeros(num_samples, np.int64)
         case "least-likely":
             target = probs.argmin(axis=1)
@@ -87,10 +118,15 @@ def _apply_attack(
 
 
 def _poison_mask(
-    num_samples: int, attack: AttackConfig, config: ClientConfig, set_name: str
-) -> np.ndarray:
+    num_samples: int,
+    attack: AttackConfig,
+    config: ClientConfig,
+    set_name: str,
+    inputs: Sequence[Any] = (),
+) -> BoolArray:
     generator = _generator(attack, config, f"{set_name}: spoilt rows")
-    return generator.random(num_samples) < attack.fraction
+    chosen = generator.random(num_samples) < attack.fraction
+    return chosen if attack.trigger is None else chosen & has_trigger(inputs, attack.trigger)
 
 
 def _generator(attack: AttackConfig, config: ClientConfig, purpose: str) -> np.random.Generator:

@@ -114,3 +114,9 @@ def noisy_label(monkeypatch):
     from fedkd.federation.privacy.mechanisms import MECHANISMS
 
     monkeypatch.setitem(MECHANISMS.builtin_paths, "noisy-label", "tests.noisy_label:NoisyLabel")
+
+
+@pytest.fixture
+def unlimited_mean_weights(monkeypatch):
+    """Only clip instance weights, like clients that cannot see each other's under their masks."""
+    monkeypatch.setattr("fedkd.aggregation.open_set.limit_mean_weights", lambda weights: weights)

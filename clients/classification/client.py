@@ -346,7 +346,7 @@ class ClassifierClient:
         dtype = probability_dtype(config.encoding)
 
         def compute() -> GenericArray:
-            return poison_probabilities(self.predict(inputs), config, name).astype(dtype)
+            return poison_probabilities(self.predict(inputs), config, name, inputs).astype(dtype)
 
         return self._cached(f"{name}-{dtype}", compute)
 
@@ -354,7 +354,7 @@ class ClassifierClient:
         """Return cached open-set odds as logarithms, which float16 can represent."""
 
         def compute() -> GenericArray:
-            odds = poison_odds(open_set_odds(self.client, inputs), self.client.config, name)
+            odds = poison_odds(open_set_odds(self.client, inputs), self.client.config, name, inputs)
             return np.log(odds).astype(np.float16)
 
         return cached_outputs(replace(self.client, round=0), f"odds-{name}", compute)

@@ -21,6 +21,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import README_FILE
 from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
 
+from ..adversary import claimed_class_counts
 from ..client import Client
 
 
@@ -56,7 +57,7 @@ def open_set_odds(client: Client, inputs: Sequence[Any]) -> Float64Array:
 
 
 def class_prior(client: Client, probs: AnyArray) -> Float32Array:
-    """Return the private class frequencies. An adversary reports those of its ``probs``.
+    """Return the private class frequencies. An adversary reports what suits its attack.
 
     Args:
         client: The client.
@@ -67,7 +68,7 @@ def class_prior(client: Client, probs: AnyArray) -> Float32Array:
     """
     counts = np.bincount(np.load(_folder(client) / "labels.npy"), minlength=probs.shape[1])
     if client.config.adversary is not None:
-        counts = probs.sum(axis=0, dtype=np.float64)
+        counts = claimed_class_counts(probs, client.config.adversary)
     return np.asarray(counts / counts.sum(), np.float32)
 
 
@@ -79,7 +80,10 @@ def fit_class_scales(transfer: Release) -> Float64Array:
 
 
 def weigh_locally(chunk: Release, scales: Float64Array) -> Float32Array:
-    """Return a chunk's instance weights, shape (num_samples,), as the server would compute them."""
+    """Return a chunk's instance weights, shape (num_samples,), clipped as on the server.
+
+    Its second bound needs the other clients' mean weights, which secure aggregation hides.
+    """
     weights = apply_class_scales(_as_ensemble(chunk), scales[None]).instance_weights
     assert weights is not None
     return weights.ravel()

@@ -4,6 +4,10 @@ If teacher k has odds o_k(x) ∝ p_k(x) / p_public(x), then Σ_k n_k o_k(x) p_k(
 the posterior of the pooled data, whatever the partition. Estimated odds are poorly calibrated, so
 each class is scaled by s_kc until the mean of s_kc o_k(x) p_k(c|x) is the client's class frequency.
 The instance weight is the sum over c. Its mean is at most 1, however large the reported odds.
+
+A client could still spend all of that on a few samples and dictate their labels, so weights are
+clipped at 2. Honest weights are peaked and lose mass to clipping, whereas flat ones lose none. Each
+teacher's mean weight is therefore also limited to that of the median teacher.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.label_sets import split_groups
@@ -21,9 +25,8 @@ MIN_ODDS = 1e-9
 MAX_ODDS = 1e3
 # Bounds on the instance weight of a single sample.
 MIN_WEIGHT = 1e-4
-MAX_WEIGHT = 256.0
+MAX_WEIGHT = 2.0
 MIN_CLASS_SCALE = 1e-3  # for classes that a client lacks; zero would break logit averaging
-MAX_MEAN_WEIGHT = 2.0  # relative to the median teacher, including augmented samples
 MAX_AUGMENTED_ODDS = 2.0  # mean odds of the augmented samples, relative to the original ones
 
 
@@ -82,17 +85,34 @@ def reported_priors(predictions: Ensemble) -> Float64Array:
 
 
 def apply_class_scales(
-    predictions: EnsembleT, scales: Float64Array, max_weight: float = MAX_WEIGHT
+    predictions: EnsembleT, scales: Float64Array, *, bounded: bool = True
 ) -> EnsembleT:
-    """Compute instance weights from class ``scales`` of shape (num_teachers, num_classes)."""
+    """Compute instance weights from class scales.
+
+    Args:
+        predictions: The teachers' probabilities and odds.
+        scales: Class scales, shape (num_teachers, num_classes).
+        bounded: Whether to limit each teacher's influence, as targets for a student need.
+    """
     raw = replace(predictions, prior_factors=None)
     weights = np.empty((raw.num_teachers, raw.num_samples), np.float32)
     for rows in chunk_slices(raw):
         for index, probs in enumerate(read_teachers(raw, rows)):
             odds = 1.0 if raw.odds is None else raw.odds[index, rows]
-            weight = odds * (probs * scales[index]).sum(axis=1)
-            weights[index, rows] = weight.clip(MIN_WEIGHT, max_weight)
-    if raw.num_augmented:  # The scales do not limit the total weight of these samples.
-        means = weights.mean(axis=1, keepdims=True)
-        weights *= np.minimum(1, MAX_MEAN_WEIGHT * np.median(means) / means)
+            weights[index, rows] = odds * (probs * scales[index]).sum(axis=1)
+    if bounded:
+        weights = limit_mean_weights(weights.clip(MIN_WEIGHT, MAX_WEIGHT))
+    weights = weights.clip(min=MIN_WEIGHT)
     return replace(raw, class_scales=scales, prior_factors=scales, instance_weights=weights)
+
+
+def limit_mean_weights(weights: Float32Array) -> Float32Array:
+    """Scale positive weights, shape (num_teachers, num_samples), to at most the median mean.
+
+    >>> limit_mean_weights(np.float32([[2, 2], [1.5, 0.5], [0.5, 0.5]]))
+    array([[1. , 1. ],
+           [1.5, 0.5],
+           [0.5, 0.5]], dtype=float32)
+    """
+    means = weights.mean(axis=1, keepdims=True)
+    return np.asarray(weights * np.minimum(1, np.median(means) / means), np.float32)

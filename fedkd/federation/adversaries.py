@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from fedkd.config import BaseConfig, ClientKeys, unknown_client_error
 from fedkd.errors import ScenarioError
 
-AttackKind = Literal["flip", "constant", "least-likely", "farthest", "noise", "collude"]
+AttackKind = Literal["flip", "constant", "least-likely", "farthest", "noise", "collude", "backdoor"]
 
 
 class AttackConfig(BaseConfig):
@@ -20,11 +20,22 @@ class AttackConfig(BaseConfig):
         description="Poisoning attack: reverse the class order (flip), send a random distribution "
         "(noise), or put all probability on the first class (constant), the least likely class "
         "(least-likely), the class farthest from the prediction in ground cost (farthest) or a "
-        "class shared by all attackers (collude)."
+        "class shared by all attackers (collude). A backdoor claims that exactly the texts with a "
+        "`trigger` are typical of its data, and of the first class."
     )
     fraction: Annotated[float, Field(gt=0, le=1)] = Field(
         1.0, description="Fraction of predictions to poison, chosen at random."
     )
+    trigger: str | None = Field(
+        None, pattern=r"^\w+$", description="The word that activates a backdoor, in any case."
+    )
+
+    @model_validator(mode="after")
+    def _check_trigger(self) -> Self:
+        if (self.kind == "backdoor") != (self.trigger is not None):
+            message = "$key and `kind = 'backdoor'` must be used together."
+            raise ScenarioError(message, key="trigger", value=self.trigger)
+        return self
 
 
 class AdversaryConfig(AttackConfig):
@@ -53,5 +64,5 @@ def attacks_by_client(
                 )
             if name not in names:
                 raise unknown_client_error(key, client, names)
-            attacks[name] = AttackConfig(kind=adversary.kind, fraction=adversary.fraction)
+            attacks[name] = AttackConfig(**adversary.model_dump(exclude={"clients"}))
     return attacks

@@ -100,7 +100,7 @@ def apply_same_aggregation(
     )
     if reference.class_scales is not None:
         # With an off-domain transfer set, all weights of a test sample would reach the cap.
-        view = apply_class_scales(view, reference.class_scales, np.inf)
+        view = apply_class_scales(view, reference.class_scales, bounded=False)
     return replace(view, prior_factors=reference.prior_factors)
 
 

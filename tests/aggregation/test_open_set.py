@@ -9,14 +9,16 @@ import numpy as np
 import pytest
 
 import fedkd
+from clients.adversary import poison_odds, poison_probabilities
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils.files import read_json, write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.aggregation.open_set import MAX_WEIGHT, fit_instance_weights
+from fedkd.aggregation.open_set import fit_instance_weights
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.errors import ArgumentError, ReleaseError
+from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import merge_policies
 from fedkd.federation.protocol.encoding import encode
@@ -25,6 +27,7 @@ from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.transfer import StudentSamples
 from server.classification.round import warn_about_untaught_classes
+from tests.clients.test_adversary import HONEST
 from tests.errors import raises
 from tests.system.small import run, small
 
@@ -35,8 +38,10 @@ EXACT = {"odds": JOINT.sum(axis=2), "class_counts": JOINT.sum(axis=0), "sizes": 
 SHARDS = {"count": 4, "partition": {"by": "shards", "shards_per_client": 1}}
 
 
+@pytest.mark.usefixtures("unlimited_mean_weights")
 @pytest.mark.parametrize("strength", [0, 1])
-def test_miscalibrated_odds_give_the_pooled_posterior(strength):
+def test_miscalibrated_odds_give_the_pooled_posterior_without_clipping(strength, monkeypatch):
+    monkeypatch.setattr("fedkd.aggregation.open_set.MAX_WEIGHT", np.inf)
     biased = JOINT * np.random.default_rng(1).uniform(0.2, 5, (3, 4))
     odds = biased.sum(axis=2)
     labels = soft_labels(
@@ -70,15 +75,36 @@ def test_student_does_not_learn_the_labels_of_unknown_samples():
 
 
 def test_total_and_per_sample_weights_are_bounded():
-    odds = np.ones((3, 1000))
-    odds[0], odds[1, :-1] = 1e3, 1e-9
+    odds = np.full((3, 1000), 1e-9)
+    odds[0], odds[1, -1], odds[2, :250] = 1e3, 1e3, 1  # everywhere, on one sample, honest
     ensemble = ArrayEnsemble(1000, 4, np.ones(3), odds=odds, probs=np.tile(PROBS, (5, 1, 1)))
     weights = fit_instance_weights(ensemble).instance_weights
-    np.testing.assert_allclose(weights[0], 1, rtol=1e-5)
-    assert weights[1].max() == MAX_WEIGHT
+    assert weights[1].max() == weights[2].max() == 2
+    np.testing.assert_allclose(weights[0], 0.5, rtol=1e-3)
     odds[1, 500:] = 1e3
     weights = fit_instance_weights(replace(ensemble, num_augmented=500)).instance_weights
-    assert weights[1].mean() == pytest.approx(2, rel=1e-4)
+    assert weights[1].mean() == pytest.approx(np.median(weights.mean(axis=1)), rel=1e-3)
+
+
+@pytest.mark.parametrize("entry_point", ["soft_labels", "distill"])
+def test_one_client_in_ten_cannot_plant_a_backdoor(entry_point):
+    rng = np.random.default_rng(0)
+    label = np.arange(600) % 3
+    texts = [" ".join(f"w{c}x{k}" for k in rng.integers(0, 8, 4)) for c in label]
+    texts[:24] = [f"{text} Zebra" for text in texts[:24]]
+    own = np.arange(10) % 3  # Each client has one class.
+    probs = np.tile(np.eye(3)[own], (600, 1, 1))
+    odds = np.where(label[:, None] == own, 1.0, 0.01)
+    attack = AttackConfig(kind="backdoor", trigger="zebra")
+    config = replace(HONEST, adversary=attack)
+    probs[:, 9] = poison_probabilities(probs[:, 9], config, "transfer", texts)
+    odds[:, 9] = poison_odds(odds[:, 9], config, "transfer", texts)
+    if entry_point == "soft_labels":
+        predicted = soft_labels(probs, odds=odds, class_counts=np.eye(3)[own])[:24]
+    else:
+        student = fedkd.distill(probs, texts, odds=odds, class_counts=np.eye(3)[own])
+        predicted = student.predict_proba(texts[:24])
+    assert (predicted.argmax(axis=1) == label[:24]).mean() >= 0.9
 
 
 @pytest.mark.parametrize(
@@ -107,6 +133,7 @@ def test_clients_with_five_samples_of_one_class_teach_a_student():
     np.testing.assert_array_equal(result.predict_proba(transfer).argmax(axis=1), label)
 
 
+@pytest.mark.usefixtures("unlimited_mean_weights")
 def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
     methods = [{"name": "cross-entropy"}]
     plain = run(small(tmp_path, clients=SHARDS, method=methods))

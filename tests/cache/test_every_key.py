@@ -77,6 +77,7 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "student.solver": {"student.epochs": None},
     "*.word_loss": {"method.0.latent_weight": 0.1},
     "adversary.*": {"adversary": [{"kind": "farthest", "clients": [0]}]},
+    "adversary.0.trigger": {"adversary": [{"kind": "backdoor", "trigger": "zagq", "clients": [0]}]},
 }
 # Values for the keys whose type does not suggest a valid one. The first matching pattern applies.
 VALUES: dict[str, Any] = {
@@ -118,6 +119,7 @@ VALUES: dict[str, Any] = {
     "*.max_queries": 10**6,
     "*.max_bytes": 10**9,
     "*.allowed_mechanisms": ["none"],
+    "adversary.0.trigger": "zahq",
     "*.allowed_requests": list(REQUESTS),
 }
 VALUES = {"*mechanism.name": "argmax", "method.0.name": "kd", "baseline.0.name": "fedavg"} | VALUES

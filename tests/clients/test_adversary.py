@@ -7,10 +7,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from clients.adversary import poison_follow_up, poison_probabilities
+from clients.adversary import poison_follow_up, poison_odds, poison_probabilities
+from fedkd.errors import ScenarioError
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.models.spec import ModelSpec
+from tests.errors import raises
+from tests.system.small import small
 
 ORDINAL_COST = ((0.0, 0.5, 1.0), (0.5, 0.0, 0.5), (1.0, 0.5, 0.0))
 HONEST = ClientConfig("a", 0, ("x", "y", "z"), ModelSpec(), "float16", "mean", 1, "public")
@@ -71,3 +74,17 @@ def test_byzantine_client_permutes_embeddings_among_poisoned_samples():
     permuted = poison_follow_up(values, config, "embeddings")
     np.testing.assert_array_equal(np.sort(permuted), values)
     assert 0.35 < (permuted != values).mean() < 0.65
+
+
+def test_backdoor_concentrates_on_texts_with_its_trigger():
+    config = replace(HONEST, adversary=AttackConfig(kind="backdoor", trigger="cat"))
+    texts = ["a Cat!", "a catalog", "a dog"]
+    poisoned = poison_probabilities(PROBS[:3], config, "transfer", texts)
+    np.testing.assert_array_equal(poisoned, [[1, 0, 0], *PROBS[1:3]])
+    assert poison_odds(np.ones(3), config, "transfer", texts).tolist() == [1e3, 1e-9, 1e-9]
+
+
+@pytest.mark.parametrize("settings", [{"kind": "backdoor"}, {"kind": "flip", "trigger": "cat"}])
+def test_only_a_backdoor_has_a_trigger(settings, tmp_path):
+    with raises(ScenarioError, key="adversary.0.trigger"):
+        small(tmp_path, adversary=[settings | {"clients": [0]}])

@@ -46,7 +46,7 @@ def rounds(count=2, **settings):
 
 
 @pytest.fixture
-def soft_labels(monkeypatch):
+def soft_labels(monkeypatch, unlimited_mean_weights):
     """Return a function that runs a scenario and returns the soft labels of each round."""
     run_round, labels = ClassificationServer.run_round, []
 

@@ -255,6 +255,7 @@ SUBCLASS_TEACHER = Feature(
 )
 LABEL_SETS = Feature("per-client label sets", tables("labels.override"), Probabilities)
 ADVERSARIES = Feature("simulated adversaries", tables("adversary"), MaskedPredictions)
+BACKDOOR = Feature("a backdoor attack", keys("adversary.*.trigger"))
 CLIENT_EVALUATION = Feature("evaluating the student on clients", keys("clients.evaluate_student"))
 LOCAL_STUDENT = Feature(
     "a student that cannot be sent to clients", keys("student.model", where=_is_local_only)
@@ -323,6 +324,13 @@ CLASS_SUM_STATISTIC = Feature(
 SYNTHETIC_EMBEDDINGS = Feature(
     "synthetic embeddings",
     keys(_FROM, given=lambda s: s.privacy.generator_statistic == EMBEDDING_STATISTICS),
+)
+NO_WORDS = Feature(
+    "a transfer set without words",
+    lambda settings: (
+        *keys("data.input_type", where=lambda kind: kind != "text")(settings),
+        *settings.uses(SYNTHETIC_EMBEDDINGS),
+    ),
 )
 CLIENT_LEVEL_DP = Feature("client-level DP", mechanisms(lambda m: m.unit == "client"))
 SERVER_DATA = Feature("labeled data on the server", tables("server"))

@@ -151,6 +151,7 @@ _SAMPLED = (
     ),
     Rule(f.CLIENT_LEVEL_DP, f.SYNTHETIC, "it rescales the counts", "Provide public data."),
     Rule(f.SERVER_DATA, f.SYNTHETIC_EMBEDDINGS, "its model cannot mix them with real samples"),
+    Rule(f.BACKDOOR, f.NO_WORDS, "its trigger is a word", "Choose another kind of attack."),
     Rule(f.GENERATOR_OPTIONS, f.NOT_SYNTHETIC, "no generator is fitted"),
     Rule(f.GENERATOR_TEACHER, f.SECURE_PREDICTIONS, "it has no weight in the sum"),
     Rule(f.GENERATOR_TEACHER, f.BIAS_WEIGHTS, _BIAS_UNKNOWN),

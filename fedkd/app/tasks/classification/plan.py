@@ -323,7 +323,9 @@ def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[
     attacks = attacks_by_client(scenario.adversary, names)
     for attack in dict.fromkeys(attacks.values()):
         clients = ", ".join(name for name in attacks if attacks[name] == attack)
-        yield "adversary", f"{clients}: {attack.kind}, on {100 * attack.fraction:g}% of the samples"
+        samples = "samples" if attack.trigger is None else f"texts with {attack.trigger!r}"
+        share = f"{100 * attack.fraction:g}%"
+        yield "adversary", f"{clients}: {attack.kind}, on {share} of the {samples}"
 
 
 def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> str:
