@@ -35,6 +35,8 @@ from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
 from fedkd.models import is_pretrained, is_trainable
+from fedkd.models.base import ModelConfig
+from fedkd.models.training.rare_features import drop_rare_features
 
 from .public_sets import PUBLIC_SETS, public_fingerprint, public_inputs
 
@@ -133,6 +135,15 @@ class Client:
     def sends_instance_weights(self) -> bool:
         """Whether the scenario asks for instance weights and the client's policy allows them."""
         return self.config.instance_weights and self.policy.permits_instance_weights
+
+    @property
+    def min_document_frequency(self) -> int:
+        """Number of people who must have a word or category for a model to be trained on it.
+
+        It is 1 under DP, where a threshold would let one record affect the others' features.
+        """
+        policy = self.policy
+        return 1 if get_mechanism(policy).unit else policy.min_document_frequency
 
     @property
     def num_samples(self) -> int:
@@ -251,6 +262,13 @@ class Client:
         if own:  # Simulations store fine-grained labels, for the baselines.
             return columns | {"label": [own.groups[label] for label in columns["label"]]}
         return columns
+
+    def training_data(self, model: ModelConfig) -> StoredDataset:
+        """Load the private training set for a model, without the features of too few people."""
+        data = self.load_private_data("private")
+        groups = data.get("group", ())
+        inputs = drop_rare_features(model, data["inputs"], self.min_document_frequency, groups)
+        return data | {"inputs": inputs}
 
     def public_inputs(self, name: str) -> Inputs:
         """Return the samples of a public set, "transfer" or "test"."""

@@ -291,7 +291,8 @@ class ClassifierClient:
             return prepare_pretrained(self.client, pretrained)
         client = self.client
         config = self.client.config
-        data = client.load_private_data("private")
+        model = parse_teacher(config.teacher, "teacher")
+        data = client.training_data(model)
         public = client.public_inputs("transfer")
         label = np.asarray(data["label"], np.int64)
         setup = replace(
@@ -299,7 +300,6 @@ class ClassifierClient:
         )
         if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
             return {"num_samples": len(label)}
-        model = parse_teacher(config.teacher, "teacher")
         num_classes = len(config.class_names)
         if isinstance(model, EstimatorModel):
             fitted = model.fit(data["inputs"], label, num_classes, public=public, seed=setup.seed)

@@ -128,7 +128,7 @@ def train_on_consensus(
             raise
     if client.last_trained.round != client.round:  # private_training = "first-round"
         return teacher
-    data = client.load_private_data("private")
+    data = client.training_data(model)
     label = np.asarray(data["label"], np.int64)
     setup = replace(client.teacher_setup, groups=data.get("group", ()))
     if mechanism.trains_teacher:

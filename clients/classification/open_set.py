@@ -29,12 +29,12 @@ def train_open_set(client: Client) -> None:
     """Train and save the open-set model, if the client sends instance weights and has data."""
     if not client.sends_instance_weights or not (client.folder / "private.jsonl").is_file():
         return
-    data = client.load_private_data("private")
-    if not data["inputs"]:
-        return
     public = client.public_inputs("transfer")
     public = public[: len(public) - client.config.num_augmented]
     config = open_set_config(parse_teacher(client.config.teacher, "teacher"), public)
+    data = client.training_data(config)
+    if not data["inputs"]:
+        return
     label = np.array(data["label"])
     seed = client.teacher_setup.seed
     cache = client.cache_dir

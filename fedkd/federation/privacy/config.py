@@ -127,6 +127,11 @@ class PrivacyPolicy(BaseConfig):
         description="Minimum number of private training samples that a client needs to "
         "participate.",
     )
+    min_document_frequency: PositiveInt = Field(
+        2,
+        description="Without DP, teachers ignore the n-grams and table categories that fewer of a "
+        "client's people (`data.group_column`, or else records) have. 1 keeps all of them.",
+    )
     min_clients: Annotated[int, Field(ge=3)] | None = Field(
         None, description="Minimum clients in a secure aggregation, besides `max_dropout`."
     )

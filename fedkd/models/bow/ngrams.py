@@ -26,6 +26,13 @@ MAX_SHARED_TEXTS = 10_000
 
 
 @dataclass(frozen=True)
+class NgramBag:
+    """The n-grams that stand in for a training text. No text, however crafted, equals a bag."""
+
+    ngrams: tuple[str, ...]
+
+
+@dataclass(frozen=True)
 class _PublicCounts:
     """The row of each public text, and each row's counts with and without bigrams."""
 
@@ -55,7 +62,22 @@ def as_documents(samples: Sequence[Any]) -> Sequence[str]:
     """Return one text per sample. The words of a pair alone would not show how its texts differ."""
     if not isinstance(samples, TextPairs):
         return samples
-    return [compare_pair(*map(tokenize, pair)) for pair in samples]
+    documents: list[Any] = [
+        pair if isinstance(pair, NgramBag) else compare_pair(*map(tokenize, pair))
+        for pair in samples
+    ]
+    return documents
+
+
+def prefix(token: str) -> str:
+    """Return a token's prefix feature, or "" if the token is too short for one."""
+    return token[:PREFIX_LENGTH] + "-" if len(token) >= PREFIX_LENGTH else ""
+
+
+def list_ngrams(tokens: list[str], *, prefixes: bool = True, bigrams: bool = True) -> list[str]:
+    """Return the tokens, followed by their prefixes and bigrams."""
+    stems = filter(None, map(prefix, tokens)) if prefixes else ()
+    return [*tokens, *stems, *(map(" ".join, pairwise(tokens)) if bigrams else ())]
 
 
 def count_ngrams(texts: Sequence[str], num_buckets: int) -> scipy.sparse.csr_matrix:
@@ -90,9 +112,11 @@ def word_buckets(texts: Sequence[str], num_buckets: int) -> Int32Array:
 
 
 @lru_cache(maxsize=1)  # A client's teacher and open-set model have the same private texts.
-def _hash_words(texts: Sequence[str], num_buckets: int) -> Int32Array:
-    distinct = {token for text in texts for token in text.split()}
-    return _count([" ".join(distinct)], num_buckets, bigrams=False).indices
+def _hash_words(texts: Sequence[str | NgramBag], num_buckets: int) -> Int32Array:
+    distinct = {token for text in texts if isinstance(text, str) for token in text.split()}
+    ngrams = {ngram for bag in texts if isinstance(bag, NgramBag) for ngram in bag.ngrams}
+    merged = NgramBag((*ngrams, *_ngrams(" ".join(distinct), bigrams=False)))
+    return _count([merged], num_buckets, bigrams=False).indices
 
 
 @lru_cache(maxsize=1)
@@ -102,13 +126,14 @@ def _count_public(texts: Sequence[str], num_buckets: int) -> _PublicCounts:
     return _PublicCounts(rows, _count_few(texts, num_buckets), words)
 
 
-def _ngrams(text: str, bigrams: bool) -> list[str]:
-    tokens = tokenize(text)  # Punctuation and one-letter words often decide the label.
-    prefixes = [token[:PREFIX_LENGTH] + "-" for token in tokens if len(token) >= PREFIX_LENGTH]
-    return [*tokens, *prefixes, *(map(" ".join, pairwise(tokens)) if bigrams else ())]
+def _ngrams(text: str | NgramBag, bigrams: bool) -> Sequence[str]:
+    if isinstance(text, NgramBag):
+        return text.ngrams if bigrams else [ngram for ngram in text.ngrams if " " not in ngram]
+    # Punctuation and one-letter words often decide the label.
+    return list_ngrams(tokenize(text), bigrams=bigrams)
 
 
-def _count(texts: Sequence[str], num_buckets: int, bigrams: bool = True) -> scipy.sparse.csr_matrix:
+def _count(texts: Sequence[str | NgramBag], num_buckets: int, bigrams: bool = True) -> scipy.sparse.csr_matrix:
     from sklearn.feature_extraction import FeatureHasher  # noqa: PLC0415  # slow to import
 
     if not texts:

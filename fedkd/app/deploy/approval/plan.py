@@ -313,6 +313,8 @@ class JobPlan:
             mechanism.spends_per_release and self.scenario.run.chunk_size,  # Noise is per chunk.
             bool(mechanism.unit) and num_charged > 1 and self.job.id,  # Rounds share the budget.
         ]
+        if not mechanism.unit:
+            inputs.append(self.policy.min_document_frequency)
         if self.policy.statistics:
             inputs.append(
                 [spec.resolve().model_dump(mode="json") for spec in self.policy.statistics]

@@ -1,0 +1,77 @@
+"""Delay a deployed client's replies under DP, since epsilon does not cover how long they take."""
+
+from __future__ import annotations
+
+import math
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from fedkd.app.deploy.settings import read_client_settings
+from fedkd.errors import FedkdError
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.policy import read_policy
+from fedkd.federation.protocol.client_config import is_approved
+from fedkd.federation.requests import REQUESTS
+
+MAX_STEP_SECONDS = 600.0  # Doubling a long training would run into the server's time limit.
+# These never read private data. Other message types are delayed, including new ones.
+_PUBLIC_MESSAGES = {
+    message_type
+    for kind in ("secagg_keys", "secagg_shares", "secagg_unmask")
+    for message_type in REQUESTS[kind].message_types
+}
+
+
+def round_up(elapsed: float, minimum: float, phase: float) -> float:
+    """Return when to send a reply that was ready after ``elapsed`` seconds.
+
+    All fast replies take ``minimum``. Slower ones wait for the next point of a grid whose steps
+    double, up to ten minutes.
+
+    Args:
+        elapsed: Time spent on the request, in seconds.
+        minimum: The shortest reply time, in seconds. It must be positive.
+        phase: Offset of the grid, from 0 to 1. A secret, random one keeps the server from sizing a
+            job so that one record decides between two steps.
+
+    Example:
+        >>> [round_up(seconds, 1.0, phase=0.0) for seconds in (0.01, 0.9, 2.1, 3.1)]
+        [1.0, 1.0, 4.0, 4.0]
+    """
+    if elapsed <= minimum:
+        return minimum
+    if elapsed > MAX_STEP_SECONDS:
+        return MAX_STEP_SECONDS * (math.ceil(elapsed / MAX_STEP_SECONDS - phase) + phase)
+    return float(minimum * 2 ** (math.ceil(math.log2(elapsed / minimum) - phase) + phase))
+
+
+@contextmanager
+def coarse_reply_time(state: Path, run_folder: str, message_type: str) -> Iterator[None]:
+    """Wait after the block if its run uses DP, whether it ends in a reply, a refusal or an error.
+
+    Args:
+        state: The client's state directory.
+        run_folder: The run that the request names, which is untrusted.
+        message_type: The request's Flower message type.
+    """
+    start = time.monotonic()
+    minimum = 0.0 if message_type in _PUBLIC_MESSAGES else _min_reply_seconds(state, run_folder)
+    try:
+        yield
+    finally:
+        if minimum:
+            elapsed = time.monotonic() - start
+            time.sleep(max(0, round_up(elapsed, minimum, secrets.SystemRandom().random()) - elapsed))
+
+
+def _min_reply_seconds(state: Path, run_folder: str) -> float:
+    """Return the client's setting if it serves the run with DP, or else 0."""
+    run = "/".join(run_folder.split("/")[-2:])
+    with suppress(FedkdError):  # The handler then refuses the request without reading any data.
+        policy = read_policy(state / run) if is_approved(state, run) else None
+        if policy is None or not (get_mechanism(policy).unit or policy.vocabulary_epsilon):
+            return 0.0
+    return read_client_settings(state.parent).min_reply_seconds

@@ -1,0 +1,74 @@
+"""The dataset sizes behind a size-weighted secure sum, which every client verifies.
+
+A server that could overstate the total would round the small clients' terms to zero, and be left
+with the predictions of the largest. The terms therefore list every size. All members sign the same
+terms, each checks its own entry, and the roster caps the entries of the others.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+
+from pydantic import PositiveInt, TypeAdapter, ValidationError
+
+from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
+from fedkd.federation.protocol.fields import Fields, Scalar
+
+# Nobody can verify the server teacher's size. This limit costs the clients at most 7 of 32 bits.
+MAX_SERVER_RATIO = 100
+_SIZES = TypeAdapter(dict[str, PositiveInt])
+
+
+def size_settings(
+    weighting: SumWeighting, sizes: Mapping[str, int], server_size: int = 0
+) -> dict[str, Scalar]:
+    """Return the settings of a sum's terms that determine the size-based weights.
+
+    Args:
+        weighting: The job's weighting.
+        sizes: Each client's number of samples, by name.
+        server_size: The same for the server's teacher, or 0 if there is none.
+
+    Example:
+        >>> size_settings(SumWeighting(), {"a": 30, "b": 10})
+        {'sizes': '{"a": 30, "b": 10}', 'server_size': 0, 'total_samples': 40.0}
+    """
+    server_size = min(server_size, MAX_SERVER_RATIO * sum(sizes.values()))
+    own = [server_size] if weighting.has_server_teacher and server_size > 0 else []
+    return {
+        "sizes": json.dumps(dict(sizes)),
+        "server_size": sum(own),
+        "total_samples": weighting.total_samples([*sizes.values(), *own]),
+    }
+
+
+def verify_sizes(
+    settings: Fields, weighting: SumWeighting, members: Collection[str], agreed: Mapping[str, int]
+) -> dict[str, int]:
+    """Return the clients' sizes in a sum's terms, if its total follows from them and the roster.
+
+    Args:
+        settings: The untrusted settings of the terms.
+        weighting: The approved job's weighting.
+        members: The clients of the sum. Those that left an earlier sum still count in the total.
+        agreed: The roster's size of each client.
+
+    Raises:
+        ReleaseError: If a size is missing or exceeds the roster's, or if the total differs.
+    """
+    try:
+        sizes = _SIZES.validate_json(str(settings.get("sizes")))
+    except ValidationError as error:
+        raise ReleaseError("The sum's terms lack valid $key.", key="sizes") from error
+    for name in sorted({*sizes, *members}):
+        if not 0 < sizes.get(name, 0) <= agreed.get(name, 0):
+            message = "The size of $value in $key is missing, or exceeds the one in the roster."
+            raise ReleaseError(message, key="sizes", value=name[:100])
+    derived = size_settings(weighting, sizes, int(settings.get("server_size", 0)))
+    for key in ("server_size", "total_samples"):
+        if settings.get(key, 0) != derived[key]:
+            message = "The job and the clients' sizes give $key = $value, but the terms differ."
+            raise ReleaseError(message, key=key, value=derived[key])
+    return sizes

@@ -1,0 +1,107 @@
+"""Remove words and categories that few people have from a training set.
+
+A model gives a weight of its own to a word that occurs in one record, so a query for that word
+reveals the record's presence and label. Removing such words before hashing and training makes the
+model independent of them. This is a threshold, not differential privacy: a rare combination of
+common words is still learned.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from fedkd._utils.text import tokenize
+from fedkd.data.schema.cells import WORD_PATTERN
+from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.models.base import ModelConfig
+from fedkd.models.bow.model import BagOfWords
+from fedkd.models.bow.ngrams import NgramBag, as_documents, list_ngrams, prefix
+
+RARE_CATEGORY = "<rare>"  # encoded like any unknown category, and unlike a missing one
+
+
+def drop_rare_features(
+    model: ModelConfig, inputs: Any, min_frequency: int, groups: Sequence[str] = ()
+) -> Any:
+    """Return a model's training inputs without the features that too few people have.
+
+    These are the n-grams of a bag-of-words model, and a table's categories and words. Models with
+    a pretrained tokenizer, and images, have no such features, so their inputs are unchanged.
+
+    Args:
+        model: The model that will be trained on the result.
+        inputs: The private samples.
+        min_frequency: Number of people who must have a feature. 1 keeps all features.
+        groups: The ID of each sample's person. By default, each sample is another person.
+
+    Returns:
+        Inputs of the same type and length. Texts become bags that only ``model`` can read.
+
+    Example:
+        >>> from fedkd.data.types.text import Texts
+        >>> texts = Texts(["flu for Ada", "flu for Bob"])
+        >>> drop_rare_features(BagOfWords(), texts, 2)[0].ngrams
+        ('flu', 'for', 'flu for')
+    """
+    if min_frequency <= 1:
+        return inputs
+    if isinstance(inputs, TableRows):
+        return _drop_rare_cells(inputs, min_frequency, groups)
+    if isinstance(model, BagOfWords):
+        return type(inputs)(_common_ngrams(as_documents(inputs), min_frequency, groups))
+    return inputs
+
+
+def common_terms(
+    documents: Sequence[Collection[str]], min_frequency: int, groups: Sequence[str] = ()
+) -> set[str]:
+    """Return the terms in the documents of at least ``min_frequency`` people.
+
+    >>> common_terms([["a", "b"], ["b", "c"], ["c"]], 2, groups=["ann", "ann", "bo"])
+    {'c'}
+    """
+    by_person: dict[Hashable, set[str]] = defaultdict(set)
+    for person, terms in zip(groups or range(len(documents)), documents, strict=True):
+        by_person[person].update(terms)
+    counts = Counter(term for terms in by_person.values() for term in terms)
+    return {term for term, count in counts.items() if count >= min_frequency}
+
+
+def _common_ngrams(
+    texts: Sequence[str], min_frequency: int, groups: Sequence[str]
+) -> list[NgramBag]:
+    """Count the n-grams themselves: in a hash bucket, a rare one could pass as a common one."""
+    tokens = list(map(tokenize, texts))
+    ngrams = [list_ngrams(row, prefixes=False) for row in tokens]
+    common = common_terms(ngrams, min_frequency, groups)
+    bags = []
+    for row, candidates in zip(tokens, ngrams, strict=True):
+        # A rare word's prefix goes with it. Otherwise, the prefix would show the word's presence.
+        kept = [ngram for ngram in candidates if ngram in common]
+        prefixes = filter(None, (prefix(token) for token in row if token in common))
+        bags.append(NgramBag((*kept, *prefixes)))
+    return bags
+
+
+def _drop_rare_cells(rows: TableRows, min_frequency: int, groups: Sequence[str]) -> TableRows:
+    schema = rows.data_schema or to_data_schema(rows.schema)
+    free_text = {column.name for column in schema.fields if column.kind == "text"}
+    categories = rows.categories.astype(object)
+    for index, name in enumerate(rows.categorical):
+        cells = categories[:, index].tolist()
+        common = common_terms([[cell] for cell in cells], min_frequency, groups) | {""}
+        kept = [cell if cell in common else RARE_CATEGORY for cell in cells]
+        if name in free_text:
+            words = [re.findall(WORD_PATTERN, cell.lower()) for cell in cells]
+            common_words = common_terms(words, min_frequency, groups)
+            # The final period keeps a cell from being empty, or from matching a declared category.
+            kept = [
+                cell if cell in common else " ".join([*filter(common_words.__contains__, row), "."])
+                for cell, row in zip(cells, words, strict=True)
+            ]
+        categories[:, index] = kept
+    return replace(rows, categories=categories, raw_cells=None)
