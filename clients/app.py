@@ -1,7 +1,8 @@
 """The Flower ClientApp, with one handler per message type behind the client's privacy gate.
 
 A handler takes the client and the request fields and returns a release or metrics. Register the
-message type of a new handler in :mod:`fedkd.federation.requests`.
+message type of a new handler in :mod:`fedkd.federation.requests`, and the fields that it reads in
+:mod:`fedkd.federation.protocol.request_fields`.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from fedkd.federation.protocol.messages import (
     refusal_content,
 )
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.protocol.sampling import GENERATOR_FIELD
 from fedkd.federation.requests import REQUESTS, request_kind
 from fedkd.models.training.checkpoints import checkpointing
@@ -99,7 +101,7 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
 
 def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
     message_type = message.metadata.message_type
-    fields = parse_request(message.content)
+    fields = CheckedFields(parse_request(message.content))
     spec = REQUESTS[request_kind(message_type)]
     if client.config.secure_aggregation and spec.is_individual:
         raise ReleaseError(

@@ -26,10 +26,15 @@ from fedkd.federation.privacy.budget import LOCK_FILE, Budget, open_budget, word
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_unit
 from fedkd.federation.privacy.keystream import NoiseStream
-from fedkd.federation.privacy.ledger import LedgerEntry, metrics_entry, release_entry
+from fedkd.federation.privacy.ledger import (
+    LedgerEntry,
+    metrics_entry,
+    release_entry,
+    training_entry,
+)
 from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.policy import check_policy, read_policy
-from fedkd.federation.protocol.client_config import FORECAST_FILE
+from fedkd.federation.protocol.client_config import FORECAST_FILE, TRAINING_FILE
 from fedkd.federation.protocol.encoding import describe_encoding, encode, prediction_mask
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import (
@@ -114,6 +119,30 @@ class Gate:
         self._check_max_bytes(int(entry["wire_bytes"]))
         attach_receipt(content, self.budget.record(entry, self.client.sign_entry))
         return content
+
+    def charge_training(self) -> None:
+        """Charge a DP training that is about to start, unless it resumes one that is paid for."""
+        policy = self.policy or PrivacyPolicy()
+        mechanism = get_mechanism(policy)
+        event = self._unaccounted_training(mechanism)
+        if event is None:
+            return
+        self._check_budget(event)
+        self.budget.bind_dataset(self.client.folder / "private.jsonl")
+        origin = _teacher_origin(self.client)
+        write_text(self.client.round_dir / TRAINING_FILE, origin)
+        total = compute_epsilon((*self.budget.ledger.events, event), policy.delta)
+        bound = total if math.isfinite(total) else None
+        cost = PrivacyCost(
+            mechanism.name,
+            mechanism.parameters,
+            mechanism.unit,
+            policy.delta,
+            event.to_dict(),
+            bound,
+        )
+        entry = training_entry(self.client.config.name, origin, cost)
+        self.budget.record(self.budget.tag_entry(entry, origin), self.client.sign_entry)
 
     def _prepare_release(self, release: Release, request: str) -> tuple[RecordDict, LedgerEntry]:
         """Build the reply and ledger entry for outgoing arrays. Retries cost no extra budget."""
@@ -374,12 +403,30 @@ def get_gate(client: Client) -> Gate:
     return Gate(client, read_policy(client.folder), open_budget(client.root, client.run_name))
 
 
+def charge_training(client: Client) -> None:
+    """Charge a deployed client's DP training as it starts. The caller holds the client's lock.
+
+    Otherwise, a server that only asks for training could watch its duration any number of times.
+    """
+    if client.config.deployed:
+        get_gate(client).charge_training()
+
+
 def _teacher_origin(client: Client) -> str:
     """Return an ID of the teacher's training run, so that its privacy cost is charged once."""
     if not client.config.deployed:
         return client.noise_key.stream("teacher", "origin").name if client.round else ""
     # The ID is random: equal weights must not make a second training free, or visible.
     file = client.round_dir / RELEASES_DIR / "origin"
+    paid = client.round_dir / TRAINING_FILE
+    is_trained = (client.round_dir / "teacher.json").is_file()
+    if not is_trained and get_mechanism(client.policy).protection == "dp-training":
+        return paid.read_text(encoding="utf-8") if paid.is_file() else secrets.token_hex(16)
+    if (
+        is_trained and paid.is_file()
+    ):  # Once anything may be released, training again is no longer free.
+        file.parent.mkdir(exist_ok=True)
+        paid.replace(file)
     if not file.is_file():
         write_text(file, secrets.token_hex(16))
     return file.read_text(encoding="utf-8")

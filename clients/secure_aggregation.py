@@ -46,7 +46,7 @@ class SecureAggregationClient:
         """Return the session of a request, if its terms are unchanged and within the policy."""
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
-        terms = Terms.model_validate_json(str(fields["terms"]))
+        terms = Terms.parse(str(fields["terms"]))
         subjects = "|".join(["transfer", "test", *client.policy.released_statistics])
         if not re.fullmatch(rf"({subjects})-[0-9a-f]{{12}}(-round-\d{{1,4}})?", terms.session):
             raise ReleaseError("Invalid session ID $value.", key="session", value=terms.session)
@@ -188,6 +188,8 @@ class SecureAggregationClient:
         peers = {file.stem: file for file in self._peers_dir.glob("*.pub")} if deployed else {}
         self._check_members("members", terms.members, peers if deployed else terms.members)
         terms.tolerance.check(client.policy, len(terms.members), len(peers))
+        if deployed:
+            terms.tolerance.check_planned(client.policy, len(terms.members), len(peers))
         if not terms.masked:
             return {"terms": terms.digest}
         committee = terms.select_committee(peers)

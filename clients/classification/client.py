@@ -47,6 +47,7 @@ from fedkd.models.training.subclass_distillation import subclass_training_loss
 
 from ..adversary import poison_follow_up, poison_odds, poison_probabilities
 from ..client import RELEASES_DIR, Client
+from ..gate import charge_training
 from ..public_sets import public_fingerprint
 from .codistillation import (
     PERSONALIZED_LINK,
@@ -227,7 +228,7 @@ class ClassifierClient:
         inputs = self.client.check_public_set("transfer", public_id, row_range)
         kind = str(fields["kind"])
         name = str(fields["name"])
-        split = SubclassConfig.from_fields(dict(fields))
+        split = SubclassConfig.from_fields(fields)
         if kind not in FOLLOW_UP_KINDS:
             raise ReleaseError("Unknown kind of teacher output $value.", key="kind", value=kind)
         if self.client.config.deployed:
@@ -296,7 +297,10 @@ class ClassifierClient:
         public = client.public_inputs("transfer")
         label = np.asarray(data["label"], np.int64)
         setup = replace(
-            client.teacher_setup, init_from=pretrain(client), groups=data.get("group", ())
+            client.teacher_setup,
+            init_from=pretrain(client),
+            groups=data.get("group", ()),
+            on_start=partial(charge_training, client),
         )
         if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
             return {"num_samples": len(label)}

@@ -18,10 +18,12 @@ from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.aggregation.label_sets import merge_groups
+from fedkd.data.transfer import held_out_start
 from fedkd.errors import ModelError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest
 from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods.subclass.query import decode_membership
 from fedkd.models import Classifier, TrainableModel, classifier, is_trainable, parse_model
@@ -31,6 +33,7 @@ from fedkd.models.training import trainer
 from fedkd.models.training.trainer import LossFunction
 
 from ..client import Client
+from ..gate import charge_training
 from ..public_sets import store_array_chunk
 from .pretraining import load_with_extended_vocab
 
@@ -55,9 +58,23 @@ def check_consensus_request(client: Client, fields: Fields) -> Sequence[str]:
     if not (client.at_round(client.round - 1).round_dir / "teacher.json").is_file():
         raise ReleaseError("The teacher must be trained before co-distillation.", key="teacher")
     row_range = int(fields["first"]), int(fields["last"])
+    if client.config.deployed:
+        _check_row_range(client, row_range)
     return client.check_public_set("transfer", str(fields["transfer_id"]), row_range)[
         slice(*row_range)
     ]
+
+
+def _check_row_range(client: Client, row_range: RowRange) -> None:
+    """Refuse soft labels for other samples than the last round's, such as a few chosen ones."""
+    rounds = client.config.rounds or RoundsConfig()
+    size = len(client.public_inputs("transfer"))
+    first, last = rounds.get_row_range(client.round - 1, size)
+    # Without a test set, the server keeps the end of the range to evaluate its students.
+    held_out = first + held_out_start(last - first - client.config.num_augmented)
+    if row_range not in ((first, last), (first, held_out)):
+        message = f"This round's soft labels are for samples {first}–{last}, not $value."
+        raise ReleaseError(message, key="row_range", value=row_range)
 
 
 def store_consensus_chunk(folder: Path, num_classes: int, fields: Fields) -> Float32Array | None:
@@ -135,7 +152,8 @@ def train_on_consensus(
         init_dir = client.round_dir / "digested"
         teacher.save(init_dir, config.class_names)
         public = client.public_inputs("transfer")
-        mechanism.fit_teacher(replace(setup, init_from=init_dir), data["inputs"], label, public)
+        setup = replace(setup, init_from=init_dir, on_start=partial(charge_training, client))
+        mechanism.fit_teacher(setup, data["inputs"], label, public)
         return None
     # FedMD's revisit phase. It reuses the validation split of the first training.
     settings = _with_epochs(model, rounds.revisit_epochs)

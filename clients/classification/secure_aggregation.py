@@ -20,10 +20,13 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import (
     quantize,
     weighted_contribution,
 )
-from fedkd.federation.privacy.secure_aggregation.terms import session_name
+from fedkd.federation.privacy.secure_aggregation.sizes import verify_sizes
+from fedkd.federation.privacy.secure_aggregation.terms import Terms, session_name
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import Release
+from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
+from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.releases.predictions import MaskedPredictions
 
 from ..client import Client
@@ -65,7 +68,7 @@ def _weighted_predictions(
     teacher = ClassifierClient(session.client)
     set_name = str(fields["set"])
     public_id = str(fields["transfer_id"])
-    scheme, strength, fraction = _parse_settings(client, session.terms.settings, set_name)
+    scheme, strength, fraction = _parse_settings(client, session.terms, set_name)
     # Sampled rows can equal test rows by chance. Refusing one of the two sums is enough.
     must_differ = set_name == "test" or not client.config.sampling
     if must_differ and session.stored("overlap", lambda: _public_sets_overlap(client)):
@@ -107,9 +110,10 @@ def _weighted_predictions(
 
 
 def _parse_settings(
-    client: Client, settings: Fields, set_name: str
+    client: Client, terms: Terms, set_name: str
 ) -> tuple[WeightingScheme, float, float]:
     """Check the terms against the job; return the scheme, prior strength and size-based weight."""
+    settings = CheckedFields(terms.settings, TERM_SETTINGS)
     if "noise_multiplier" in settings:  # The peers would count on noise that is never added.
         raise PolicyError("This client's $key adds no distributed noise.", key="mechanism")
     approved = client.config.sum_weighting
@@ -127,6 +131,8 @@ def _parse_settings(
     total = float(settings["total_samples"])
     if size is None:
         raise ReleaseError("Weighting by size requires $key.", key="teacher.num_train_samples")
+    if client.config.deployed:  # A simulation has no roster.
+        size = _verified_size(client, terms, size)
     smallest_total = max(size, 1) if approved.max_client_weight == 1 else 1
     if not total >= smallest_total:
         raise ReleaseError("$key is smaller than this client's dataset.", key="total_samples")
@@ -134,6 +140,17 @@ def _parse_settings(
         message = "$key is so large that this client's predictions would be rounded away."
         raise ReleaseError(message, key="total_samples")
     return scheme, strength, approved.size_weight(size, total)
+
+
+def _verified_size(client: Client, terms: Terms, size: int) -> int:
+    """Check the sizes behind the total, and return this client's, capped by the roster."""
+    roster = read_roster(client.root.parent)
+    agreed = {name: member.num_samples for name, member in roster.active.items()}
+    sizes = verify_sizes(terms.settings, client.config.sum_weighting, terms.members, agreed)
+    name = client.config.name
+    if sizes[name] != min(size, agreed[name]):
+        raise ReleaseError("$key misstates this client's number of samples.", key="sizes")
+    return sizes[name]
 
 
 def _class_scales(client: Client) -> list[float]:

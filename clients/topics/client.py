@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE, decode_beta, pack_w
 from fedkd.federation.topics.predictions import NamedArrays, predict_for_query
 from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.models.determinism import single_thread
+from fedkd.models.training.rare_features import common_terms
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery
 from fedkd.topics.model.factory import load_embeddings, train_model
@@ -173,13 +174,22 @@ class TopicClient:
         if not (folder / "metrics.json").is_file():
             self._check_vocabularies(folder)
             with single_thread():
-                documents = self._documents("private", self.client.inputs("private"), vocabulary)
+                documents = self._training_documents(vocabulary)
                 key = [self._settings, documents, vocabulary.id, fields.get("beta")]
                 key += [self.client.config.seed, self.client.config.name, fields["round"]]
                 fit = partial(self._fit, documents, vocabulary, folder, fields)
                 metrics = self.client.cache.run("teachers", key, folder, ["model"], fit)
             write_json(folder / "metrics.json", metrics)
         return dict(read_json(folder / "metrics.json"))
+
+    def _training_documents(self, vocabulary: Vocabulary) -> DocumentInputs:
+        """Return the private documents without rare words, which the server could ask about."""
+        data = self.client.load_private_data("private")
+        words = [text.split() for text in data["inputs"]]
+        common = common_terms(words, self.client.min_document_frequency, data.get("group", ()))
+        texts = [" ".join(word for word in row if word in common) for row in words]
+        documents = self._documents("private", data["inputs"], vocabulary)
+        return replace(documents, bags=vocabulary.to_bow(texts))
 
     def _check_vocabularies(self, folder: Path) -> None:
         """Limit the number of distinct vocabularies that a deployed client trains on.

@@ -61,6 +61,13 @@ class ClientSettings(ServiceSettings):
     plugins: tuple[str, ...] = Field(
         (), description="Python files with custom models or mechanisms."
     )
+    min_reply_seconds: float = Field(
+        1.0,
+        ge=0,
+        le=600,
+        description="Under DP, no reply is faster, and slower ones are delayed by up to their own "
+        "duration, so that time reveals little about a record. 0 turns the delays off.",
+    )
     adversary: AttackConfig | None = Field(None, description="Poisoning attack, for testing only.")
 
 

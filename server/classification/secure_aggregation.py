@@ -25,8 +25,8 @@ from fedkd.federation.privacy.secure_aggregation.fixed_point import (
 )
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.privacy.secure_aggregation.plan import SecureAggregationPlan
+from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest, session_name
-from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 
@@ -70,15 +70,11 @@ def run_secure_protocol(
         message = "Secure aggregation reserves the client name $value. Rename that client."
         raise ReleaseError(message, key="client", value=AGGREGATE_NAME)
     members = eligible_members(folder, sizes)
-    if first is None:
-        own = [] if server_size is None else [server_size]
-        total_samples = weighting.total_samples([*members.values(), *own])
-    else:  # Another total would reweight the capped clients, which they refuse.
-        total_samples = read_json(first / "terms.json")["settings"]["total_samples"]
-    inputs: dict[str, Scalar] = {
-        "total_samples": total_samples,
-        "prior_strength": weighting.prior_strength,
-    }
+    inputs = size_settings(weighting, members, server_size or 0)
+    if first is not None:  # Another total would reweight the capped clients, which they refuse.
+        earlier = read_json(first / "terms.json")["settings"]
+        inputs = {key: earlier[key] for key in inputs}
+    inputs["prior_strength"] = weighting.prior_strength
     if settings.transfer.sampled_id:
         inputs["transfer_id"] = settings.transfer.id
     if settings.consensus is not None:

@@ -201,6 +201,7 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
     public_id, names = fingerprint(job.public[0].transfer), json.dumps(job.clients)
     observed, seen = [], []
     settings = {"weights": "size", "total_samples": 150, "prior_strength": 0}
+    settings["sizes"] = json.dumps(dict.fromkeys(job.clients, 50))
     terms = make_terms(job.clients, session=f"transfer-{public_id[:12]}", settings=settings)
 
     def step(name: str, kind: str, **fields: Any) -> RecordDict:

@@ -64,7 +64,9 @@ def coarse_reply_time(state: Path, run_folder: str, message_type: str) -> Iterat
     finally:
         if minimum:
             elapsed = time.monotonic() - start
-            time.sleep(max(0, round_up(elapsed, minimum, secrets.SystemRandom().random()) - elapsed))
+            time.sleep(
+                max(0, round_up(elapsed, minimum, secrets.SystemRandom().random()) - elapsed)
+            )
 
 
 def _min_reply_seconds(state: Path, run_folder: str) -> float:

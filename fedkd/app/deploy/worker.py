@@ -122,6 +122,8 @@ class Worker:
 
 def handle_requests(pipe: Connection, data: str) -> None:
     """Run the ClientApp on each request from ``pipe`` until the pipe is closed."""
+    from fedkd.app.deploy.reply_times import coarse_reply_time  # noqa: PLC0415  # imports PyTorch
+
     app = client_app()
     while True:
         try:
@@ -131,7 +133,9 @@ def handle_requests(pipe: Connection, data: str) -> None:
         run = message.metadata.run_id
         context = Context(run, node, {"data-dir": data}, RecordDict(), config)
         try:
-            reply = app(message, context)
+            folder = str(config.get("run-folder"))
+            with coarse_reply_time(Path(data), folder, message.metadata.message_type):
+                reply = app(message, context)
         except Exception as error:  # Unknown request type; handlers return errors as refusals.
             logger.error("Request %s failed: %r", message.metadata.message_type, error)
             reply = Message(Error(_RAISED, type(error).__name__), reply_to=message)

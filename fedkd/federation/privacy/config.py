@@ -29,6 +29,7 @@ ConsentKey = Literal[
     "allow_student_evaluation",
     "allow_exact_statistics",
 ]
+QuerySource = Literal["any", "synthetic", "schema"]
 CLASS_SUMS = "class_sums"
 _RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *REQUESTS}  # of sessions and ledger entries
 
@@ -252,6 +253,11 @@ class ApprovalPolicy(BaseConfig):
     automatic: bool = Field(False, description="Approve jobs within the policy without a review.")
     require_secure_aggregation: bool = Field(
         False, description="Refuse jobs without secure aggregation. `min_clients` implies this."
+    )
+    queries: QuerySource = Field(
+        "any",
+        description="Refuse jobs unless the client draws the transfer set itself, from the "
+        "server's generator or the schema (synthetic), or from the schema alone (schema).",
     )
     min_client_df: PositiveInt = Field(
         5, description="Refuse topic jobs that release words found in fewer private documents."

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -101,7 +103,7 @@ def _train(
     # Resuming adds no step, and the steps lost since the checkpoint were never released.
     checkpoint = Checkpoint(event, layers, optimizer)
     steps = range(checkpoint.restore(0), event.count)
-    with Progress("DP-SGD teacher", len(steps)) as bar:
+    with Progress("DP-SGD teacher", len(steps)) as bar, _flush_denormals():
         for step in steps:
             sums = zip(*(_clipped_sum(wrapped, *batch) for batch in batches), strict=True)
             for (name, parameter), parts in zip(layers.named_parameters(), sums, strict=True):
@@ -112,6 +114,16 @@ def _train(
             checkpoint.save(step + 1)
             bar.advance()
     wrapped.to_standard_module()
+
+
+@contextmanager
+def _flush_denormals() -> Iterator[None]:
+    """Treat subnormal floats as zero. A job could steer one record into these much slower ones."""
+    torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(False)
 
 
 class _Adapter(nn.Module):
@@ -160,19 +172,22 @@ def _clipped_sum(
     """Return the sum of the clipped per-sample gradients for each parameter.
 
     Ghost clipping (Li et al., 2022) uses one backward pass for the norms and one for the weighted
-    sum. Samples with a non-finite gradient norm cannot be clipped and contribute zero.
+    sum. Samples with a non-finite gradient norm cannot be clipped and contribute zero. They are
+    masked without a branch, or a job could make the time depend on whether a record overflows.
     """
-    if not len(targets):
-        return tuple(map(torch.zeros_like, wrapped.parameters()))
+    # With a masked row in every batch, the effect of masked rows cannot depend on the data either.
+    features = F.pad(features, (0, 0, 0, 1), value=torch.nan)
+    targets = F.pad(targets, (0, 1))
     wrapped.zero_grad()
     # Opacus's backward hooks need an input that requires gradients.
     logits = wrapped(features.detach().requires_grad_())
-    loss = F.cross_entropy(logits, targets, reduction="none")
-    torch.autograd.backward(loss.sum(), retain_graph=True)
+    torch.autograd.backward(F.cross_entropy(logits, targets, reduction="sum"))
     finite = torch.isfinite(wrapped.get_norm_sample())
-    if not finite.all():  # Zero times NaN is still NaN, so remove these samples from the batch.
-        return _clipped_sum(wrapped, features[finite], targets[finite])
+    weights = torch.where(finite, wrapped.get_clipping_coef(), 0)
     wrapped.disable_hooks()
-    sums = torch.autograd.grad((wrapped.get_clipping_coef() * loss).sum(), [*wrapped.parameters()])
+    # Zero times NaN is still NaN, so the second pass must not see the masked samples.
+    logits = wrapped(torch.where(finite[:, None], features, 0).requires_grad_())
+    loss = F.cross_entropy(logits, targets * finite, reduction="none")
+    sums = torch.autograd.grad((weights * loss).sum(), [*wrapped.parameters()])
     wrapped.enable_hooks()
     return sums

@@ -57,7 +57,7 @@ def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
     unit = weakest_unit(units)
     if unit is None:
         return Guarantee()
-    releases = [entry for entry in current if entry["row_range"] is not None]
+    releases = [entry for entry in current if entry["row_range"] is not None or entry.get("event")]
     # Each epsilon is a running total, but vocabulary releases are totaled separately.
     words = [entry for entry in releases if entry["mechanism"] == laplace_threshold.NAME]
     others = [entry for entry in releases if entry["mechanism"] != laplace_threshold.NAME]
@@ -84,7 +84,7 @@ def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
 
 def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
     """Return the unit of data that DP protects in a reply, or None if it has no private data."""
-    if entry["row_range"] is not None:
+    if entry["row_range"] is not None or entry.get("event"):
         bounded = entry["epsilon_spent"] is not None and entry["unit"] in PRIVACY_UNITS
         return str(entry["unit"]) if bounded else UNPROTECTED
     leaks = entry["kind"] in _TRAINING_KINDS and set(entry["metric_names"]) - _PUBLIC_FIELDS

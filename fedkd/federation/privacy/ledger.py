@@ -32,6 +32,7 @@ from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 
 LEDGER_FILE = "ledger.jsonl"
 CHAIN_KEYS = ("number", VERSION_KEY, "time", "previous", "hash", RECEIPT)
+TRAINING_KIND = "dp_training"
 _GENESIS_HASH = "0" * 64
 INCOMPATIBLE_HINT = (
     "Read it with `fedkd ledger` from the version that wrote it. Its privacy budget is still "
@@ -158,6 +159,13 @@ def metrics_entry(
             **PrivacyCost().to_dict(),
         }
     )
+
+
+def training_entry(client: str, origin: str, cost: PrivacyCost) -> LedgerEntry:
+    """Build the entry that charges a DP training at its start. Only the client's ledger has it."""
+    entry = metrics_entry(client, f"training/{origin}", TRAINING_KIND, [], b"")
+    text = f"started training with {cost.mechanism}; spends privacy budget, and sends nothing"
+    return cast("LedgerEntry", {**entry, **cost.to_dict(), "description": text})
 
 
 def new_budget_entry(client: str, reason: str, totals: Totals, number: int) -> LedgerEntry:

@@ -15,6 +15,7 @@ from fedkd.federation.privacy.description import mechanism_label
 from fedkd.federation.privacy.guarantee import Guarantee, compose_guarantee, guarantees_by_client
 from fedkd.federation.privacy.ledger import (
     LEDGER_FILE,
+    TRAINING_KIND,
     LedgerEntry,
     comparable_fields,
     entry_key,
@@ -183,7 +184,7 @@ def _differences(
     """Count lost replies and describe other mismatches between client and server ledgers."""
     events = read_jsonl(run / "events.jsonl")
     failed = {str(e.get("request")) for e in events if e.get("event") == "unusable reply"}
-    client_entries = {entry_key(entry): entry for entry in clients}
+    client_entries = {entry_key(e): e for e in clients if e["kind"] != TRAINING_KIND}
     server_entries = {entry_key(entry): entry for entry in server}
     lines = []
     for key, entry in server_entries.items():
@@ -213,7 +214,7 @@ def _total(client: str, entries: Sequence[LedgerEntry], guarantee: Guarantee) ->
     shared = [entry for entry in entries if "num_honest" in entry["parameters"]]
     return ClientTotals(
         client=client,
-        num_replies=len(entries),
+        num_replies=sum(entry["kind"] != TRAINING_KIND for entry in entries),
         num_releases=len(releases),
         num_samples=sum(stop - start for _, _, (start, stop) in chunks),
         wire_bytes=sum(entry["wire_bytes"] for entry in entries),

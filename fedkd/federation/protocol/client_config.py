@@ -27,6 +27,7 @@ LABELED_FILE = "labeled.jsonl"  # the server's data for pretraining, next to the
 ALLOWED_QUERIES_FILE = "allowed-queries.json"
 AGREEMENT_FILE = "agreement.json"
 FORECAST_FILE = "forecast.json"  # a deployed teacher's noisy predictions: approved and drawn
+TRAINING_FILE = "training-origin"  # the ledger's ID of a DP training that is paid for
 MIN_TRANSFER_SAMPLES = 50  # deployed clients refuse smaller transfer sets
 REFUSALS_FILE = "refusals.jsonl"  # refusals with a withheld reason, pending operator review
 

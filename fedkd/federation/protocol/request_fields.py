@@ -86,7 +86,9 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
 TERM_SETTINGS: Mapping[str, RequestField] = {
     "weights": RequestField(str, "derived", "the job's weighting scheme"),
     "prior_strength": RequestField(float, "derived", "the job's prior correction"),
-    "sizes": RequestField(str, "authenticated", "each client checks its own, and the roster's caps"),
+    "sizes": RequestField(
+        str, "authenticated", "each client checks its own, and the roster's caps"
+    ),
     "server_size": RequestField(int, "pinned", "only if the job has a server teacher, and bounded"),
     "total_samples": RequestField(float, "derived", "computed from the sizes"),
     "noise_multiplier": RequestField(float, "derived", "at least what the client's budget needs"),

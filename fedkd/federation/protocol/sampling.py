@@ -35,6 +35,7 @@ from fedkd.generators import (
     TextKind,
     schema_generator,
 )
+from fedkd.generators.dispersion import disperse
 
 GENERATOR_FIELD = "generator"
 _KINDS = {
@@ -109,12 +110,18 @@ class Template:
     def draw(self, generator: Generator, num_samples: int, run_seed: int) -> tuple[Inputs, str]:
         """Return the transfer set, and an ID that does not depend on this machine's rounding."""
         seed = derive_seed(run_seed, "", 0, "transfer set")
+        transfer_id = generator.transfer_id(num_samples, seed)
+        # Whoever knew the random numbers beforehand could solve for a generator that turns them
+        # into any queries. They therefore follow from its hash, as in the Fiat-Shamir heuristic.
+        seed = int(transfer_id[:30], 16)
         samples = generator.sample(num_samples, seed)
+        if isinstance(generator.kind, TableKind):
+            samples = disperse(samples, generator.kind, seed + 1)
         if isinstance(self.inputs, TableRows):
             samples = replace(samples, data_schema=self._schema_for_models())
         elif not isinstance(samples, Inputs):
             samples = Embedded(samples, self.inputs.name, self.inputs.schema)
-        return samples, generator.transfer_id(num_samples, seed)
+        return samples, transfer_id
 
     def _schema_for_models(self) -> DataSchema:
         """Return the rows' own schema with any drafted ranges, so that models scale by those.

@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
@@ -65,7 +65,7 @@ class SubclassConfig:
         return settings | {"null_projection": int(self.null_projection)}
 
     @classmethod
-    def from_fields(cls, fields: dict[str, Any]) -> SubclassConfig:
+    def from_fields(cls, fields: Mapping[str, Any]) -> SubclassConfig:
         """Parse a request's LELP settings, raising ``ReleaseError`` if out of range."""
         split = cls(
             int(fields["subclasses"]),

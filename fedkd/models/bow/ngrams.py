@@ -133,7 +133,9 @@ def _ngrams(text: str | NgramBag, bigrams: bool) -> Sequence[str]:
     return list_ngrams(tokenize(text), bigrams=bigrams)
 
 
-def _count(texts: Sequence[str | NgramBag], num_buckets: int, bigrams: bool = True) -> scipy.sparse.csr_matrix:
+def _count(
+    texts: Sequence[str | NgramBag], num_buckets: int, bigrams: bool = True
+) -> scipy.sparse.csr_matrix:
     from sklearn.feature_extraction import FeatureHasher  # noqa: PLC0415  # slow to import
 
     if not texts:

@@ -26,8 +26,10 @@ from fedkd.app.deploy.approval.data_version import (
     current_version,
     load_settings,
 )
+from fedkd.app.deploy.approval.queries import check_augmented, check_query_source
 from fedkd.app.deploy.approval.schema import (
     accept_schema,
+    check_categories,
     check_schema,
     drop_bad_rows,
     job_schema,
@@ -56,6 +58,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.protocol.client_config import (
     CLIENT_CONFIG_FILE,
     FORECAST_FILE,
+    TRAINING_FILE,
     ClientConfig,
     check_transfer_size,
 )
@@ -89,8 +92,9 @@ class SeedPlan:
 
     @property
     def is_trained(self) -> bool:
-        """Whether an earlier job trained the teacher."""
-        return any(any(self.teacher_dir.glob(p)) for p in ("teacher.json", "topics/*/metrics.json"))
+        """Whether an earlier job trained the teacher, or paid for its interrupted DP training."""
+        patterns = ("teacher.json", "topics/*/metrics.json", TRAINING_FILE)
+        return any(any(self.teacher_dir.glob(pattern)) for pattern in patterns)
 
 
 class JobPlan:
@@ -124,6 +128,8 @@ class JobPlan:
         accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
         self.policy = first.resolve_policy(accepted)
         self._check_policy(secure=privacy.secure_aggregation)
+        check_query_source(scenario, self.own_policy.approval.queries)
+        check_augmented(scenario, job)
         self.notes: list[str] = []
         self._keys: dict[str, Sequence[str]] = {}
         self.schema = job_schema(job)
@@ -249,6 +255,8 @@ class JobPlan:
         public = self.job.public[self.scenario.seeds[0]].transfer
         if isinstance(inputs, TableRows) and self.schema:
             uses_dp = bool(get_mechanism(self.policy).unit)
+            if not (uses_dp or self.settings.data.schema_):
+                check_categories(inputs, self.schema)
             repair = self.settings.data.repairs_cells
             inputs, notes = validate_rows(
                 inputs, self.schema, file.raw_path, uses_dp=uses_dp, repair=repair

@@ -6,6 +6,7 @@ An operator accepts a schema by pinning it in ``client.toml``, or by approving a
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -14,12 +15,14 @@ from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.data.readers.conforming import check_shared_columns
 from fedkd.data.schema import Column, DataSchema, report_findings
+from fedkd.data.schema.cells import parse_number
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.client_settings import ClientDataConfig, ClientSettings
 from fedkd.federation.protocol.job import Job
 
 ACCEPTED_FILE = "accepted-schema.json"
+MAX_NUMERIC_CATEGORIES = 20
 
 
 def job_schema(job: Job) -> DataSchema | None:
@@ -48,6 +51,27 @@ def check_schema(schema: DataSchema, data: ClientDataConfig, state: Path) -> Non
                 value=column.name,
                 code="changed_column_type",
                 hint="To accept the change, pin the new schema as `data.schema` in client.toml.",
+            )
+
+
+def check_categories(rows: TableRows, schema: DataSchema) -> None:
+    """Raise :class:`PolicyError` if a job reads a private column of measurements as strings.
+
+    A model memorizes one-hot measurements. Use this only without DP: the outcome reveals whether a
+    column has many distinct numbers.
+    """
+    for column in schema.fields:
+        if column.is_numeric or column.name not in rows.columns:
+            continue
+        cells = {str(cell).strip() for cell in rows.unparsed(column.name)}
+        numbers = {n for n in map(parse_number, cells) if n is not None and math.isfinite(n)}
+        if len(numbers) > max(MAX_NUMERIC_CATEGORIES, len(cells) / 2):
+            raise PolicyError(
+                f"The job reads the column $value as a {column.kind}, but this client has more "
+                f"than {MAX_NUMERIC_CATEGORIES} different numbers in it.",
+                value=column.name,
+                code="numbers_as_categories",
+                hint="If they are codes, pin the schema as `data.schema` in client.toml.",
             )
 
 

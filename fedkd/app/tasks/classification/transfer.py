@@ -54,22 +54,35 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     if scenario.secure_plan is not None:
         data = _omit_test_inputs(data, test)
     inputs: Inputs = data.transfer.inputs
-    count = scenario.data.transfer.num_augmented
     data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, inputs, test)))
+    augmented = draw_augmented(inputs, test, scenario, seed)
+    if augmented is None:
+        return data
+    new = Samples.of(augmented)
+    return replace(data, transfer=concat_datasets([data.transfer, new]), num_augmented=len(new))
+
+
+def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) -> Inputs | None:
+    """Return a scenario's augmented samples, if any. Deployed clients repeat this to verify them.
+
+    Args:
+        inputs: The original transfer set.
+        test: Inputs of the test set, which no new sample may duplicate.
+        scenario: The scenario.
+        seed: Seed of the run.
+    """
+    count = scenario.data.transfer.num_augmented
     is_possible = not keys_ruling_out(features.AUGMENTATION, scenario)
     if count is None and is_possible and _has_cheap_queries(scenario):
         count = default_num_augmented(len(inputs))
     if not count:
-        return data
+        return None
     held_out = student_samples(scenario, len(inputs), 0).held_out
     augmented = augmented_samples(inputs, count, seed, num_held_out=len(held_out), exclude=test)
-    if augmented is None:
-        if scenario.data.transfer.num_augmented:
-            message = f"$key is $value, but {inputs.name!r} inputs cannot be augmented. Remove it."
-            raise ScenarioError(message, key="data.transfer.num_augmented", value=count)
-        return data
-    new = Samples.of(augmented)
-    return replace(data, transfer=concat_datasets([data.transfer, new]), num_augmented=len(new))
+    if augmented is None and scenario.data.transfer.num_augmented:
+        message = f"$key is $value, but {inputs.name!r} inputs cannot be augmented. Remove it."
+        raise ScenarioError(message, key="data.transfer.num_augmented", value=count)
+    return augmented
 
 
 def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:

@@ -38,8 +38,8 @@ Then select it in a scenario or in a client's policy::
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Self
 
@@ -73,6 +73,8 @@ class TeacherSetup:
         declared_samples: Public size of the training set, or None if the exact size is public.
         groups: The private ID of each training sample's person, or empty without groups.
         needs_validation: Whether even a small client holds out samples, as co-distillation needs.
+        on_start: Charges the :meth:`Mechanism.training_event`. Call it after all checks and before
+            reading a private sample. Otherwise, the first release is charged.
     """
 
     folder: Path
@@ -89,6 +91,7 @@ class TeacherSetup:
     declared_samples: int | None = None
     groups: Sequence[str] = ()
     needs_validation: bool = False
+    on_start: Callable[[], None] = field(default=lambda: None, compare=False)
 
     def settings(self, num_samples: int) -> TrainableModel:
         """Return the hyperparameters of a teacher without DP training on this many samples."""

@@ -28,6 +28,10 @@ from fedkd.models.base import Classifier, DenseClassifier
 from fedkd.models.determinism import single_thread
 
 PRIVACY_COST_FILE = "privacy.json"
+# A job may set these. Larger values only serve to overflow chosen records or to repeat their work.
+MAX_GRAD_NORM = 1e3
+MAX_LEARNING_RATE = 1e4
+MAX_STEPS = 10_000
 
 
 class DPSGD(Mechanism):
@@ -38,10 +42,14 @@ class DPSGD(Mechanism):
         None, description="DP-SGD noise multiplier. If unset, it is calibrated to epsilon."
     )
     # With a tiny norm, float32 underflow would let gradients exceed it.
-    max_grad_norm: float = Field(0.5, ge=1e-3, description="Maximum per-sample gradient L2 norm.")
-    steps: PositiveInt = Field(30, description="Number of full-batch DP-SGD steps.")
+    max_grad_norm: float = Field(
+        0.5, ge=1e-3, le=MAX_GRAD_NORM, description="Maximum per-sample gradient L2 norm."
+    )
+    steps: PositiveInt = Field(30, le=MAX_STEPS, description="Number of full-batch DP-SGD steps.")
     learning_rate: PositiveFloat | None = Field(
-        None, description="DP-SGD learning rate. The default shrinks as the noise grows."
+        None,
+        le=MAX_LEARNING_RATE,
+        description="DP-SGD learning rate. The default shrinks as the noise grows.",
     )
 
     unit = "record"
@@ -102,6 +110,7 @@ class DPSGD(Mechanism):
                 message = "DP-SGD cannot train $key = $value."
                 hint = "Use a frozen encoder."
                 raise ModelError(message, key="teacher.model", value=setup.model.model, hint=hint)
+            setup.on_start()
             fit_dp_sgd(
                 teacher.as_dense(),
                 teacher.featurize(inputs),

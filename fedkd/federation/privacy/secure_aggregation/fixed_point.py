@@ -29,11 +29,13 @@ class SumWeighting:
         weights: Weighting scheme on the transfer set.
         prior_strength: Strength of the client's class prior correction, from 0 to 1.
         max_client_weight: Cap on a size-based weight.
+        has_server_teacher: Whether the server adds a teacher, whose size counts in the total.
     """
 
     weights: WeightingScheme = "size"
     prior_strength: float = 0.0
     max_client_weight: float = 1.0
+    has_server_teacher: bool = False
 
     def size_weight(self, num_samples: int, total_samples: float) -> float:
         """Return a teacher's size-based weight, given the :meth:`total_samples` of the sum.

@@ -50,7 +50,8 @@ def plan_secure_aggregation(
     # A lower cap means equal weights.
     cap = max(table.max_client_weight, 1 / (num_clients + server_teacher))
     strength = client_prior_strength(table, privacy)
-    return SecureAggregationPlan(privacy, SumWeighting(methods[0].weights, strength, cap))
+    weighting = SumWeighting(methods[0].weights, strength, cap, server_teacher)
+    return SecureAggregationPlan(privacy, weighting)
 
 
 def client_prior_strength(config: AggregationConfig, privacy: PrivacyConfig) -> float:

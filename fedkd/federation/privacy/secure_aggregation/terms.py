@@ -14,12 +14,13 @@ from functools import cached_property
 from pathlib import Path
 
 import numpy as np
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, ValidationError
 
 from fedkd._utils.arrays import FloatArray
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import PolicyError
+from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
 
 MIN_CLIENTS = 3
 COMMITTEE_SIZE = 128
@@ -58,6 +59,19 @@ class Tolerance:
                     value=getattr(policy, key),
                     hint="Set the same value in the scenario's [privacy] table.",
                 )
+
+    def check_planned(self, policy: PrivacyPolicy, num_members: int, num_enrolled: int) -> None:
+        """Raise ``PolicyError`` unless this is exactly the tolerance of an approved job's policy.
+
+        Promising more survivors looks stricter, but lowers each client's noise and suppression.
+        """
+        planned = plan_tolerance(policy, num_members, num_enrolled)
+        if self != planned:
+            message = (
+                f"The approved job sums at least {planned.min_survivors} clients, of which "
+                f"{planned.num_colluding} may collude, but the request has another $key."
+            )
+            raise PolicyError(message, key="tolerance")
 
 
 def plan_tolerance(policy: PrivacyPolicy, num_members: int, num_enrolled: int = 0) -> Tolerance:
@@ -109,6 +123,16 @@ class Terms(BaseModel):
     tolerance: Tolerance
     settings: dict[str, int | float | str]
     masked: bool = True
+
+    @classmethod
+    def parse(cls, text: str) -> Terms:
+        """Read untrusted terms from JSON, raising ``ReleaseError`` if they are malformed."""
+        try:
+            terms = cls.model_validate_json(text)
+        except ValidationError as error:
+            raise ReleaseError("The request's $key are malformed.", key="terms") from error
+        CheckedFields(terms.settings, TERM_SETTINGS)
+        return terms
 
     @cached_property
     def digest(self) -> str:

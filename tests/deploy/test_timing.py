@@ -1,0 +1,105 @@
+"""A coordinator tries to read a record from how long DP training takes."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from opacus.grad_sample import GradSampleModuleFastGradientClipping
+
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.worker import handle_requests
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.errors import ScenarioError
+from fedkd.federation.privacy import dp_sgd_training
+from fedkd.federation.privacy.accountant import compute_epsilon
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.protocol.messages import read_refusal, request_content
+from tests.deploy.jobs import approve, submit
+from tests.deploy.reviews import DP_SGD, configure, deploy_reviews
+from tests.deploy.test_side_channels import PUBLIC, ask, forge, offer
+from tests.errors import raises
+
+
+def spent(client):
+    return compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
+
+
+def test_overflowing_record_takes_no_extra_pass_and_adds_nothing():
+    layer = torch.nn.Linear(3, 2)
+    passes = []
+    layer.register_forward_hook(lambda _, inputs, __: passes.append(len(inputs[0])))
+    wrapped = GradSampleModuleFastGradientClipping(layer, max_grad_norm=1, loss_reduction="sum")
+
+    def run(features):
+        passes.clear()
+        sums = dp_sgd_training._clipped_sum(wrapped, features, torch.arange(len(features)) % 2)
+        return list(passes), sums
+
+    normal = torch.linspace(-1, 1, 12).reshape(4, 3)
+    expected_passes, _ = run(normal)
+    for value in (3e38, torch.inf, torch.nan):
+        actual_passes, sums = run(torch.vstack([normal[:3], torch.full((1, 3), value)]))
+        assert actual_passes == expected_passes
+        torch.testing.assert_close(sums, run(normal[:3])[1])
+
+
+@pytest.mark.parametrize("setting", [{"learning_rate": 5e36}, {"max_grad_norm": 1e30}])
+def test_job_cannot_set_extreme_hyperparameters(tmp_path, setting):
+    client = deploy_reviews(root := tmp_path / "d", "epsilon = 1")
+    job = forge(submit(root), privacy={"mechanism": {"name": "dp-sgd", **setting}})
+    with raises(ScenarioError, value=next(iter(setting.values()))):
+        JobPlan(client, job)
+
+
+def test_training_is_charged_at_its_start_and_only_once(tmp_path, monkeypatch):
+    client = deploy_reviews(root := tmp_path / "d", DP_SGD)
+    run, public_id = offer(client, PUBLIC)
+    with monkeypatch.context() as patch:
+        patch.setattr(dp_sgd_training, "_clipped_sum", None)  # interrupts the first step
+        assert read_refusal(ask(client, run, "train.teacher"))
+    assert spent(client) == pytest.approx(1, abs=0.01)
+    approve(client, job := submit(root))  # A new job can resume, although the budget is spent.
+    for message_type in ("train.teacher", "query.predict"):
+        for name in (job.runs[0], run):
+            assert not read_refusal(ask(client, name, message_type, transfer_id=public_id))
+    entries = read_ledger(client / "state/ledger.jsonl")
+    assert sum(bool(entry["event"]) for entry in entries) == 1
+    assert entries[-1]["epsilon_spent"] == pytest.approx(1, abs=0.01)
+    next(client.glob("state/teachers/*/teacher.json")).unlink()
+    assert read_refusal(ask(client, run, "train.teacher")).error == "BudgetError"
+
+
+@pytest.mark.parametrize("minimum", [0.5, 3])
+def test_reply_times_are_coarse(minimum):
+    from fedkd.app.deploy.reply_times import round_up
+
+    elapsed = np.geomspace(1e-3, 500, 2000)
+    for phase in (0, 0.3, 0.99):
+        sent = np.array([round_up(seconds, minimum, phase) for seconds in elapsed])
+        assert (elapsed <= sent).all() and (sent <= np.maximum(2 * elapsed, minimum)).all()
+        assert len(set(sent)) <= 13
+        assert 1e5 <= round_up(1e5, minimum, phase) <= 1e5 + 600
+
+
+@pytest.mark.parametrize(("policy", "num_delays"), [(DP_SGD, 1), ("", 0)])
+def test_worker_delays_even_refusals_under_dp_only(tmp_path, monkeypatch, policy, num_delays):
+    client = deploy_reviews(tmp_path / "d", policy)
+    configure(client, min_reply_seconds=100)
+    run, _ = offer(client, PUBLIC)
+    delays, replies = [], []
+    message = InlineGrid(None, 1, {}).create_message(request_content({}), "query.predict", 1, "")
+    requests = [(message, 1, {"run-folder": run})]
+
+    def receive():
+        if not requests:
+            raise EOFError
+        return requests.pop()
+
+    monkeypatch.setattr("time.sleep", delays.append)
+    handle_requests(SimpleNamespace(recv=receive, send=replies.append), str(client / "state"))
+    assert read_refusal(replies[0].content)
+    assert delays == [pytest.approx(100, abs=20)] * num_delays

@@ -1,0 +1,90 @@
+"""Every request field that a client reads must be classified."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import textwrap
+from pathlib import Path
+
+import pytest
+
+import clients
+from fedkd.errors import ReleaseError
+from fedkd.federation.protocol.request_fields import REQUEST_FIELDS, TERM_SETTINGS, CheckedFields
+from fedkd.federation.protocol.sampling import decode_generator
+from fedkd.losses.subclass.assignment import SubclassConfig
+from tests.errors import raises
+
+ROOT = Path(clients.__file__).parent
+# Keys that are not literals, with the fields that they can stand for.
+COMPUTED_KEYS = {
+    ("app.py", "ROUND"): ["round_number"],
+    ("app.py", "GENERATOR_FIELD"): ["generator"],
+    ("decode_generator", "GENERATOR_FIELD"): ["generator"],
+    ("classification/codistillation.py", "name"): ["start", "first", "last"],
+    ("secure_aggregation.py", "step"): ["shares", "participants", "survivors"],
+    ("classification/secure_aggregation.py", "key"): ["weights", "prior_strength"],
+    ("topics/client.py", "name"): ["temperature", "soft_label"],
+    # A statistic's parameters and their digests, which are pinned on first use.
+    ("statistics.py", "key"): [],
+    ("statistics.py", "name"): [],
+}
+
+
+def client_sources() -> dict[str, str]:
+    """Return the client's modules, and the functions outside of them that parse its requests."""
+    sources = {file.relative_to(ROOT).as_posix(): file.read_text() for file in ROOT.rglob("*.py")}
+    parsers = decode_generator, SubclassConfig.from_fields
+    return sources | {f.__name__: textwrap.dedent(inspect.getsource(f)) for f in parsers}
+
+
+def lookups(source: str):
+    """Yield the mapping and key of each ``mapping[key]``, ``.get(key)`` and ``key in mapping``."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case (
+                ast.Subscript(value=mapping, slice=key)
+                | ast.Call(func=ast.Attribute(value=mapping, attr="get" | "pop"), args=[key, *_])
+                | ast.Compare(left=key, ops=[ast.In() | ast.NotIn()], comparators=[mapping])
+            ):
+                yield ast.unparse(mapping), key
+
+
+def read_fields(sources: dict[str, str], mappings: tuple[str, ...]) -> set[str]:
+    names = set()
+    for origin, source in sources.items():
+        for mapping, key in lookups(source):
+            if mapping in mappings and isinstance(key, ast.Constant):
+                names.add(key.value)
+            elif mapping in mappings:
+                text = ast.unparse(key)
+                names.update(COMPUTED_KEYS.get((origin, text), [f"{text} in {origin}"]))
+    return names
+
+
+def test_inventory_lists_exactly_the_fields_that_clients_read():
+    assert read_fields(client_sources(), ("fields",)) == set(REQUEST_FIELDS)
+
+
+def test_inventory_lists_the_settings_of_secure_aggregation_terms():
+    mappings = "settings", "terms.settings", "session.terms.settings", "self.terms.settings"
+    assert read_fields(client_sources(), mappings) <= set(TERM_SETTINGS)
+
+
+def test_scan_finds_a_new_field_however_it_is_read():
+    source = "fields['a'], fields.get('b', 0), 'c' in fields, fields[NEW]"
+    assert read_fields({"x.py": source}, ("fields",)) == {"a", "b", "c", "NEW in x.py"}
+
+
+def test_requests_cannot_escape_the_scan_under_another_name():
+    for origin, source in client_sources().items():
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.arg) and node.annotation:
+                assert ast.unparse(node.annotation) != "Fields" or node.arg == "fields", origin
+
+
+@pytest.mark.parametrize(("name", "value"), [("start", "x"), ("stop", 1e300), ("temperature", "")])
+def test_field_of_the_wrong_type_is_a_protocol_error(name, value):
+    with raises(ReleaseError, key=name, code="invalid_field"):
+        CheckedFields({name: value})
