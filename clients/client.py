@@ -267,8 +267,9 @@ class Client:
         """Load the private training set for a model, without the features of too few people."""
         data = self.load_private_data("private")
         groups = data.get("group", ())
-        inputs = drop_rare_features(model, data["inputs"], self.min_document_frequency, groups)
-        return data | {"inputs": inputs}
+        minimum = self.min_document_frequency
+        data["inputs"] = drop_rare_features(model, data["inputs"], minimum, groups)
+        return data
 
     def public_inputs(self, name: str) -> Inputs:
         """Return the samples of a public set, "transfer" or "test"."""

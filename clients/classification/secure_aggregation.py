@@ -68,7 +68,6 @@ def _weighted_predictions(
     teacher = ClassifierClient(session.client)
     set_name = str(fields["set"])
     public_id = str(fields["transfer_id"])
-    scheme, strength, fraction = _parse_settings(client, session.terms, set_name)
     # Sampled rows can equal test rows by chance. Refusing one of the two sums is enough.
     must_differ = set_name == "test" or not client.config.sampling
     if must_differ and session.stored("overlap", lambda: _public_sets_overlap(client)):
@@ -77,6 +76,7 @@ def _weighted_predictions(
         own = public_fingerprint(client.folder, client.config, "transfer")
         if session.terms.settings.get("transfer_id") != own:
             raise ReleaseError("This client has another $key than its peers.", key="generator")
+    scheme, strength, fraction = _parse_settings(client, session.terms, set_name)
     total = session.terms.settings["total_samples"] if scheme == "size" else None
     session.pin(f"weights-{set_name}", [scheme, strength, total], per_job=True)
     teacher.train()

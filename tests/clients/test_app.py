@@ -33,7 +33,7 @@ def test_malformed_request_is_refused_with_its_error_type(send_request):
     assert_refused(
         send_request("query.predict", transfer_id="0" * 64), ReleaseError, key="transfer_id"
     )
-    assert_refused(send_request("query.send_consensus"), KeyError, code="withheld")
+    assert_refused(send_request("query.send_consensus"), ReleaseError, code="missing_field")
 
 
 @pytest.mark.parametrize(

@@ -148,6 +148,7 @@ def test_survivors_must_be_enough_and_the_same_across_sessions_and_seeds(clients
 
 def test_keys_must_be_signed_by_a_peer_with_the_same_terms(clients):
     victim, honest = join(clients["a"]), join(clients["b"]).advertise_keys()
+    (clients["e"].folder / "policy.toml").write_text("max_dropout = 0")
     for name, keys in (
         ("stranger", honest),
         ("c", honest),

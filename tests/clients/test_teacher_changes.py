@@ -105,4 +105,7 @@ def test_cached_non_private_predictions_are_not_released_under_a_dp_policy(
         protected, parse_probs(pristine.request(RUN, "query.predict", "a"), "a")
     )
     assert not np.array_equal(protected, unprotected)
-    assert None not in events(deployed)
+    # DP-SGD is charged at its start, and its predictions are then post-processing.
+    first, *others = read_ledger(deployed.state / "ledger.jsonl")
+    assert first["event"] and all(entry["origin"] == first["origin"] for entry in others)
+    assert all(entry["event"] or first["kind"] == "dp_training" for entry in others)

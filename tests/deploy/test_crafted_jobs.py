@@ -59,15 +59,15 @@ def test_diverged_teacher_cannot_be_detected_without_paying_for_it(tmp_path):
     name, labels = query_name("embeddings", FULL_EMBEDDINGS, UNIFORM), encode_membership(UNIFORM)
     configure(client, teacher={"model": "bow", "hidden_size": 8})
     outcomes = []
-    for rate in (1, 1e18):
-        dp = f"privacy.mechanism={{name='dp-sgd', learning_rate={rate}, max_grad_norm={rate}}}"
+    for noise in (1, 1e34):
+        dp = f"privacy.mechanism={{name='dp-sgd', learning_rate=1, noise_multiplier={noise}}}"
         run, public_id = offer(client, PUBLIC, dp, "method=[{name='embedding-distillation'}]")
         ask(client, run, "query.send_consensus", name=name, membership=labels)
         query = {"kind": "embeddings", "name": name, "transfer_id": public_id}
         query |= FULL_EMBEDDINGS.to_fields()
         outcomes.append(read_refusal(ask(client, run, "query.follow_up", **query)))
         assert not read_refusal(ask(client, run, "query.predict", transfer_id=public_id))
-        assert bool(read_refusal(ask(client, run, "query.follow_up", **query))) == (rate > 1)
+        assert bool(read_refusal(ask(client, run, "query.follow_up", **query))) == (noise > 1)
 
         approve(client, job := forge(submit(tmp_path / "d", dp), **ROUNDS))
         ask(client, job.runs[0], "train.teacher")
@@ -157,7 +157,7 @@ def test_noise_cannot_lift_rare_words_over_the_vocabulary_threshold(topic_deploy
         approve(topic_deployment / "clients/client-0", job)
 
 
-@pytest.mark.parametrize(("count", "is_routine"), [(10, True), (10**5, False)])
+@pytest.mark.parametrize(("count", "is_routine"), [(10, True), (5000, False)])
 def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
     client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow_codistillation = true")
     dp = {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 9, "steps": count}}}

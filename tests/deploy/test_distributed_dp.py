@@ -99,7 +99,7 @@ def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, 
     ("mechanism", "noise", "error"),
     [
         ("gaussian", 1.3, {"key": "noise_multiplier"}),
-        ("gaussian", "nan", {"key": "noise_multiplier"}),
+        ("gaussian", "nan", {"key": "noise_multiplier", "code": "invalid_field"}),
         ("gaussian", 1e9, {"code": "overflow"}),
         ("dp-sgd", 2.0, {"key": "mechanism"}),
     ],
@@ -113,7 +113,7 @@ def test_client_refuses_noise_that_it_cannot_vouch_for(tmp_path, mechanism, nois
     terms = make_terms("abc", session=session, settings={"noise_multiplier": noise})
     fields |= {"terms": terms.model_dump_json(), "transfer_id": transfer_id}
     reply = ask(client, job.runs[0], "query.secagg_masked", **fields)
-    assert_refused(reply, PolicyError, **error)
+    assert_refused(reply, ReleaseError if noise == "nan" else PolicyError, **error)
     assert not charges(client)
 
 
