@@ -1,0 +1,73 @@
+"""Intercepts that make a classifier's mean prediction match known class frequencies."""
+
+from __future__ import annotations
+
+import numpy as np
+import scipy
+
+from fedkd._utils.arrays import Float64Array, FloatArray
+
+MIN_PROB = 1e-12
+# Prior on the distance of an intercept from its Bayes adjustment, in logits.
+INTERCEPT_STD = 0.5
+MAX_DEVIATION = 1.0
+
+
+def match_prior(
+    probs: FloatArray,
+    prior: Float64Array,
+    sample_weight: FloatArray | None = None,
+    prior_variance: Float64Array | float = 0.0,
+) -> Float64Array:
+    """Fit intercepts b such that the mean of softmax(log p + b) is ``prior``, without labels.
+
+    This starts from Bayes' rule, b = log(prior / mean prediction) (Saerens et al., 2002), and
+    solves the likelihood equation of the intercepts, which needs only the class frequencies.
+    Forcing a confident classifier to reproduce a noisy or false frequency would flip correct
+    predictions. The solution is therefore shrunk toward Bayes' rule by the standard error of both
+    sides of the equation, and stays within one logit of it.
+
+    Args:
+        probs: Predictions on unlabeled samples, shape (num_samples, num_classes).
+        prior: Class frequencies in the population of these samples, shape (num_classes,).
+        sample_weight: Importance weights toward that population, shape (num_samples,).
+        prior_variance: Squared standard error of ``prior``, shape (num_classes,) or a scalar.
+
+    Returns:
+        Intercepts with mean 0, shape (num_classes,).
+
+    Example:
+        >>> match_prior(np.full((100, 2), 0.5), np.array([0.9, 0.1])).round(2)
+        array([ 1.1, -1.1])
+    """
+    probs = np.maximum(probs, MIN_PROB, dtype=np.float64)
+    weights = np.ones(len(probs)) if sample_weight is None else sample_weight.astype(np.float64)
+    weights = weights / weights.sum()
+    prior = np.maximum(prior, MIN_PROB)
+    prior = prior / prior.sum()
+    bayes = np.log(prior / (weights @ probs))
+    adjusted = probs * np.exp(bayes)
+    adjusted /= adjusted.sum(axis=1, keepdims=True)
+    curvature = np.maximum(weights @ (adjusted * (1 - adjusted)), MIN_PROB)
+    variance = np.square(weights) @ np.square(adjusted - weights @ adjusted) + prior_variance
+    penalty = variance / (curvature * INTERCEPT_STD**2)
+    unit = (curvature + penalty) ** -0.5  # so that rare classes converge as fast as frequent ones
+
+    def loss(scaled: Float64Array) -> tuple[float, Float64Array]:
+        shift = scaled * unit
+        totals = adjusted @ np.exp(shift)
+        mean = np.exp(shift) * ((weights / totals) @ adjusted)
+        value = weights @ np.log(totals) - prior @ shift + penalty @ np.square(shift) / 2
+        return float(value), unit * (mean - prior + penalty * shift)
+
+    limit = MAX_DEVIATION / unit
+    solution = scipy.optimize.minimize(
+        loss,
+        np.zeros(len(prior)),
+        jac=True,
+        method="L-BFGS-B",
+        bounds=np.column_stack([-limit, limit]),
+        options={"ftol": 1e-13, "gtol": 1e-8},
+    )
+    intercepts = bayes + solution.x * unit
+    return np.asarray(intercepts - intercepts.mean(), np.float64)
