@@ -70,6 +70,10 @@ class Ensemble(ABC):
         instance_weights: The resulting weight multipliers, shape (num_teachers, num_samples).
         fine_labels: True subclasses, shape (num_samples,), for oracle baselines in simulations.
         label_sets: The row of ``groups`` of each teacher that has its own label set, by name.
+        class_prior: Pooled class counts or frequencies, shape (num_classes,), if they are known
+            apart from the teachers. Students are calibrated to them.
+        removes_bias: Whether the prior correction divides by ``bias`` instead of class priors.
+        has_arbitrary_scale: Whether clipping and DP noise have set the teachers' confidence.
     """
 
     num_samples: int
@@ -88,6 +92,9 @@ class Ensemble(ABC):
     instance_weights: Float32Array | None = None
     fine_labels: Int64Array | None = None
     label_sets: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    class_prior: Float64Array | None = None
+    removes_bias: bool = False
+    has_arbitrary_scale: bool = False
 
     @property
     def num_teachers(self) -> int:

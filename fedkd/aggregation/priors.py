@@ -60,7 +60,7 @@ def fit_ensemble(
         case estimator:
             predictions = replace(predictions, robust=estimator)
     sizes = cap_client_sizes(predictions.client_sizes, max_client_weight)
-    predictions = replace(predictions, client_sizes=sizes)
+    predictions = replace(predictions, client_sizes=sizes, removes_bias=prior_correction == "bias")
     strength = 0.0 if prior_correction == "none" else prior_strength
     priors = predictions.bias
     if strength and prior_correction == "mean-prediction":

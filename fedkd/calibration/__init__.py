@@ -7,11 +7,18 @@ from fedkd.calibration.decisions import (
     min_cost_decisions,
     threshold_decisions,
 )
+from fedkd.calibration.intercepts import match_prior
+from fedkd.calibration.scaling import Calibration, fit_to_labels
+from fedkd.calibration.temperature import temperature_from_spread
 
 __all__ = [
+    "Calibration",
     "DecisionRule",
     "balanced_decisions",
     "fit_class_weights",
+    "fit_to_labels",
+    "match_prior",
     "min_cost_decisions",
+    "temperature_from_spread",
     "threshold_decisions",
 ]

@@ -182,7 +182,8 @@ def find_test_imbalance(train: Samples, test: Samples, names: Sequence[str]) -> 
     if _IMBALANCE_THRESHOLD <= fraction < 1:
         message = (
             f"The test set is imbalanced: always predicting {names[int(tested.argmax())]!r} gives "
-            f"{fraction:.0%} accuracy. Compare macro-F1 instead."
+            f"{fraction:.0%} accuracy. Compare AUROC and Brier score, or macro-F1 under the "
+            "balanced decision rule."
         )
         warnings.append(Notice(message, code="imbalanced_test_set"))
     return warnings

@@ -46,7 +46,7 @@ class ServerConfig(BaseConfig):
     )
     calibrate: bool = Field(
         True,
-        description="Calibrate students by temperature scaling on the server's validation set.",
+        description="Fit the students' temperature and intercepts on the server's validation set.",
     )
     select_on_validation: bool = Field(
         False,

@@ -88,7 +88,7 @@ def reply_with_predictions(
         num_examples: Training set size, sent for weighting. Pass 1 on all clients to hide it.
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         odds: The result of ``fedkd.open_set_odds``, shape (num_samples,), as instance weights.
-        class_counts: Training samples per class, shape (num_classes,), to calibrate ``odds``.
+        class_counts: Training samples per class, shape (num_classes,), for calibration.
         label_map: If the model has its own classes, the ``class_names`` that each one covers, as in
             ``{"bad": [1, 2], "good": [4, 5]}``. The server learns this grouping.
 

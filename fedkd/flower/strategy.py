@@ -36,6 +36,7 @@ from fedkd.flower.statistics import (
 )
 from fedkd.flower.synthetic import DEFAULT_NUM_SAMPLES, RECORD, SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
+from fedkd.generators.base import log_prior
 from fedkd.methods import Method, needs_bias
 from fedkd.methods.distillation.api import DistillResult, distill
 from fedkd.methods.distillation.augmentation import AugmentedSet, unwrap
@@ -114,6 +115,10 @@ class DistillationStrategy(Strategy):
     ) -> None:
         method = _check_options(options)
         self._needs = method.requirements
+        # Summed statistics include clients that the aggregation drops or limits.
+        overrides = method.aggregation.model_fields_set if method.aggregation else ()
+        limits = {"class_prior", "robust", "max_client_weight"}
+        self._uses_statistics_prior = limits.isdisjoint([*options, *overrides])
         self.min_replies = check_count("min_replies", min_replies)
         self.min_available_nodes = check_count("min_available_nodes", min_available_nodes)
         self.distilled: DistillResult | None = None
@@ -239,6 +244,10 @@ class DistillationStrategy(Strategy):
         # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
         valid = sorted(self._read(replies, self._node_ids, read).values(), key=lambda r: r.sort_key)
         arguments = _teacher_arguments(valid)
+        has_counts = all(reply.class_counts is not None for reply in valid)
+        generator = self.generator if self._uses_statistics_prior else None
+        if generator is not None and generator.has_classifier and not has_counts:
+            arguments["class_prior"] = np.exp(log_prior(generator.class_counts))
         if self._needs.follow_ups:
             arguments["follow_up"] = partial(self._follow_up, [reply.node_id for reply in valid])
         self.distilled = self._distill(transfer=self._transfer, **arguments)

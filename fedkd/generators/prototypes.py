@@ -161,6 +161,12 @@ def fit_head(
     return weight, bias - weight @ projection.mean
 
 
+def estimate_prior(total: Float64Array | Int64Array, stddev: float) -> Float64Array:
+    """Estimate the class frequencies, shape (num_classes,), from the arguments of ``fit_head``."""
+    counts = shrink_counts(total[:, 0] / max(stddev, MIN_STDDEV))
+    return counts / counts.sum()
+
+
 def shrink_counts(counts: Float64Array) -> Float64Array:
     """Shrink class sizes with noise of variance 1 toward their mean, shape (num_classes,)."""
     counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))

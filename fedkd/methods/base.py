@@ -143,6 +143,13 @@ class Method(BaseConfig):
         description="Normalize the teacher weights to sum to 1 on each sample. KNOT's reference "
         "implementation does not.",
     )
+    calibration: Literal["auto", "intercepts", "full", "none"] = Field(
+        "auto",
+        description="Calibration of the student, without labels or further releases. `intercepts` "
+        "matches the pooled class frequencies. `full` also estimates a temperature, assuming well-"
+        "separated classes. `auto` is `full` if DP noise distorts the confidence in 10 or more "
+        "classes, and otherwise `intercepts`.",
+    )
     display_name: str | None = Field(
         None, description="Name of this method in results. By default, derived from its settings."
     )

@@ -16,13 +16,14 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import Int64Array
-from fedkd._utils.files import read_json_or_none
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
+from fedkd.calibration.scaling import Calibration, fit_to_labels
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.errors import ModelError, Notice
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
+from fedkd.methods.calibration import Population, fit_calibration
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.transfer import StudentSamples
 from fedkd.metrics.calibration import negative_log_likelihood
@@ -30,12 +31,12 @@ from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.inputs import ModelInputs, Subset
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
-from fedkd.models.serialization import HISTORY_FILE
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.calibration import (
+    apply_calibration,
     calibrate,
     estimate_temperature,
-    fold_temperature,
+    fold_calibration,
     temper,
 )
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
@@ -57,6 +58,7 @@ MIN_QUICK_TUNING_SAMPLES = 1000  # with fewer, the selection is noisy and the de
 MAX_TRIAL_SAMPLES = 1500  # of quick tuning
 MIN_TAUGHT_SAMPLES = 5  # a student may miss a class that the teachers predict less often
 MAX_CLEAREST_SAMPLES = 20  # per class
+MAX_VERIFIED_SAMPLES = 256  # on which a calibrated student is compared with the intended one
 MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
 
 
@@ -72,6 +74,7 @@ class StudentSetup:
         samples: Which transfer samples to train and validate on.
         fit_inputs: Samples to fit the featurizer on, if not ``transfer``.
         validation: Labeled data for model selection. If None, held-out soft labels are used.
+        calibrate_on_validation: Whether the calibration is refined on ``validation``.
         init_from: Directory of a saved classifier to warm-start from, if any.
         cache_dir: Directory for caching expensive features, such as embeddings.
         device: Device to move the student to. By default, the model chooses.
@@ -85,6 +88,7 @@ class StudentSetup:
     samples: StudentSamples = field(default_factory=StudentSamples)
     fit_inputs: Sequence[Any] | None = None
     validation: Samples | None = None
+    calibrate_on_validation: bool = False
     init_from: Path | None = None
     cache_dir: Path | None = None
     device: str | torch.device | None = None
@@ -103,10 +107,8 @@ class StudentSetup:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
         if self.init_from is not None and layout == DEFAULT_LAYOUT:
             student = classifier.load_classifier(self.init_from, self.cache_dir)
-            # Undo temperature scaling, since a sharpened student would barely learn.
-            history = read_json_or_none(self.init_from / HISTORY_FILE) or {}
-            temperature = history.get("temperature", 1.0)
-            return student if temperature == 1 else fold_temperature(student, 1 / temperature)
+            # Undo calibration: a sharpened student would barely learn, and the targets lack it.
+            return fold_calibration(student, Calibration.load(self.init_from).inverse())
         inputs = self.transfer if self.fit_inputs is None else self.fit_inputs
         return self.model.build(
             layout.num_outputs(self.num_classes),
@@ -147,6 +149,7 @@ class TrainedStudent:
         history: Validation losses and the kept epoch.
         tuning_scores: Validation loss of each tuning candidate, or () if there were no trials.
         rule: The parameters of its decision rules.
+        calibration: The calibration that ``classifier`` includes.
     """
 
     classifier: Classifier
@@ -155,6 +158,7 @@ class TrainedStudent:
     history: History
     tuning_scores: tuple[float, ...]
     rule: DecisionRule
+    calibration: Calibration
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -180,7 +184,7 @@ def min_epochs(num_samples: int, batch_size: int) -> int:
 def train_student(
     method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
 ) -> TrainedStudent:
-    """Select a method's hyperparameters, build its targets and train a student on them.
+    """Select a method's hyperparameters, train a student on its targets and calibrate it.
 
     Args:
         method: The distillation method.
@@ -203,8 +207,43 @@ def train_student(
     if history.best_epoch or history.head_fitted:
         notes = _missed_classes(student, targets, predictions, space, setup)
         history = replace(history, warnings=(*history.warnings, *notes))
-    rule = DecisionRule.fit(targets.probs.numpy(), space.cost)
-    return TrainedStudent(student, tuned, targets, history, scores, rule)
+    trained = TrainedStudent(
+        student, tuned, targets, history, scores, DecisionRule(), Calibration()
+    )
+    return _calibrate(trained, predictions, space, setup)
+
+
+@single_thread()
+def _calibrate(
+    trained: TrainedStudent, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
+) -> TrainedStudent:
+    """Calibrate a student in place, if wanted and possible, and fit its decision rules."""
+    student = trained.classifier
+    rows = setup.samples.representative(predictions)
+    population = Population(predictions, rows)
+    probs = predict_proba(student, setup.transfer_inputs(student, rows))
+    calibration = Calibration()
+    if trained.method.calibration != "none":
+        # A user sums their own module's subclass outputs, at the temperature of training.
+        is_fixed = setup.model.fixed_outputs and trained.targets.layout != DEFAULT_LAYOUT
+        calibration = fit_calibration(
+            probs, population, method=trained.method, space=space, keep_temperature=is_fixed
+        )
+    if setup.calibrate_on_validation and setup.validation is not None:
+        inputs = setup.featurize(student, "validation", setup.validation.inputs)
+        held_out = calibration.apply(predict_proba(student, inputs))
+        calibration = calibration.then(fit_to_labels(held_out, setup.validation.label))
+    if calibration != Calibration():
+        inputs = setup.transfer_inputs(student, rows[:MAX_VERIFIED_SAMPLES])
+        try:
+            student = apply_calibration(student, calibration, inputs, probs[: len(inputs)])
+            probs = calibration.apply(probs)
+            trained = replace(trained, classifier=student, calibration=calibration)
+        except ModelError as error:
+            notices = (*trained.history.warnings, Notice(str(error), code="calibration_failed"))
+            trained = replace(trained, history=replace(trained.history, warnings=notices))
+    rule = DecisionRule.fit(probs, space.cost, population.weights)
+    return replace(trained, rule=rule)
 
 
 def _tuning_scores(

@@ -55,6 +55,15 @@ class StudentSamples:
         indices = np.setdiff1d(np.flatnonzero(usable & known_samples(predictions)), self.held_out)
         return indices[indices >= self.num_val], indices[indices < self.num_val]
 
+    def representative(self, predictions: Ensemble) -> Int64Array:
+        """Return the indices that stand in for the clients' data in calibration.
+
+        Augmented samples are left out if possible, since they lie between the classes.
+        """
+        indices = np.sort(np.concatenate(self.split(predictions)))
+        originals = indices[indices < predictions.num_samples - predictions.num_augmented]
+        return originals if len(originals) else indices
+
 
 def default_num_augmented(num_samples: int) -> int:
     """Return the number of samples to add to a transfer set if its teachers are cheap to query."""

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, Int64Array
+from fedkd.calibration.decisions import DecisionRule, is_uniform_cost, min_cost_decisions
 from fedkd.metrics.calibration import expected_calibration_error, negative_log_likelihood
 from fedkd.metrics.checks import check_predictions
 from fedkd.metrics.risk import compute_risk_scores, positive_class
@@ -152,6 +153,29 @@ def score_by_client(
         if client and mask.any():
             by_client[client] = score(mask)
     return score(slice(None)) | {"clients": by_client}
+
+
+def decision_scores(
+    probs: FloatArray, y_true: Int64Array, cost: Float64Array, rule: DecisionRule | None = None
+) -> dict[str, float]:
+    """Score the decision rules other than argmax.
+
+    Args:
+        probs: Predicted probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
+        cost: Ground cost, shape (num_classes, num_classes).
+        rule: The model's saved rules. By default, they are fitted to ``probs``, without labels.
+
+    Returns:
+        The macro-F1 of the balanced rule as ``balanced_macro_f1``. Unless all errors cost the same,
+        also the mean cost of the argmax (``argmax_cost``) and min-cost (``min_cost``) rules.
+    """
+    balanced = (rule or DecisionRule.fit(probs)).select("balanced")
+    scores = {"balanced_macro_f1": macro_f1(y_true, balanced.decide(probs))}
+    if not is_uniform_cost(cost):
+        scores["argmax_cost"] = float(cost[y_true, probs.argmax(axis=1)].mean())
+        scores["min_cost"] = float(cost[y_true, min_cost_decisions(probs, cost)].mean())
+    return scores
 
 
 def distillation_gap(

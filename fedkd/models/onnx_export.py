@@ -6,7 +6,7 @@ import json
 import logging
 import shutil
 import warnings
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -20,6 +20,7 @@ from fedkd._utils.arrays import FloatArray
 from fedkd._utils.imports import import_optional
 from fedkd._utils.runtime import RuntimeConfig, use_runtime
 from fedkd._utils.seeds import make_rng
+from fedkd.calibration import Calibration, DecisionRule
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ModelError
 from fedkd.models import classifier
@@ -111,9 +112,12 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
         if spec.tokenizer is not None:
             spec.tokenizer.save_pretrained(folder)
             _check_no_overwrite(staged.parent, file)
-        staged.write_bytes(
-            build_graph(spec, layout, {CLASS_NAMES_KEY: json.dumps(names), **spec.metadata})
-        )
+        metadata = {
+            CLASS_NAMES_KEY: json.dumps(names),
+            "calibration": Calibration.load(student).describe(),
+            "decision_rule": json.dumps(asdict(DecisionRule.load(student))),
+        }
+        staged.write_bytes(build_graph(spec, layout, {**metadata, **spec.metadata}))
         with single_thread():
             original = trainer.predict_proba(model, texts)
         _, exported = FrozenTeacher(name=str(staged)).predict_raw(texts)

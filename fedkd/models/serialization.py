@@ -14,6 +14,7 @@ from torch import Tensor
 
 from fedkd._utils.files import read_json, read_json_or_none, write_json
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
+from fedkd.calibration import Calibration, DecisionRule
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 
@@ -136,6 +137,24 @@ def update_readme(
     merged = present | {title: f"\n{text.strip()}\n" for title, text in sections.items()} | license
     card.text = intro + "".join(f"\n## {title}\n{text}" for title, text in merged.items())
     file.write_text(str(card), encoding="utf-8")
+
+
+def save_calibration(
+    folder: Path, calibration: Calibration, rule: DecisionRule, note: str = ""
+) -> None:
+    """Write both records beside a model, and describe them in its model card if it has one.
+
+    Args:
+        folder: The model's directory.
+        calibration: The calibration that its weights include.
+        rule: Its decision rules.
+        note: Further sentences about the calibration.
+    """
+    calibration.save(folder)
+    rule.save(folder)
+    if (folder / README_FILE).is_file():
+        text = CARD["calibration"].format(f"{calibration.describe()} {note}".strip(), rule.name)
+        update_readme(folder, {"Calibration": text}, {})
 
 
 def check_model_format(folder: Path) -> None:

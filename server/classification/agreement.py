@@ -21,7 +21,13 @@ from fedkd.transport.ground_cost import LabelSpace
 
 from ..task import RunContext
 from .client_evaluation import ClientEvaluation
-from .result import client_metrics, epsilon_by_round, result_hashes, write_labels
+from .result import (
+    client_metrics,
+    describe_calibration,
+    epsilon_by_round,
+    result_hashes,
+    write_labels,
+)
 from .round import RoundOutcome
 
 
@@ -82,6 +88,7 @@ def evaluate_agreement(
         warnings=space.warnings,
         rounds=_describe_rounds(context, history),
         num_held_out=len(held_out),
+        calibration=describe_calibration(outcome),
     )
 
 

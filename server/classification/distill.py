@@ -18,18 +18,17 @@ from fedkd.data.bins import Bins
 from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import ModelError, Notice, rescope_error_key
+from fedkd.errors import Notice, rescope_error_key
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method
 from fedkd.methods.training import StudentSetup, student_seed, train_student
 from fedkd.methods.transfer import StudentSamples
-from fedkd.models import Classifier, TrainableModel
+from fedkd.models import TrainableModel
 from fedkd.models.coverage import save_reference
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import ModelInputs
-from fedkd.models.serialization import HISTORY_FILE
-from fedkd.models.training.calibration import calibrate
+from fedkd.models.serialization import HISTORY_FILE, save_calibration
 from fedkd.models.training.checkpoints import checkpointing
 from fedkd.models.training.trainer import (
     History,
@@ -66,7 +65,7 @@ class StudentTrainer:
         test: Texts of the public test set.
         init_from: Directory of a saved classifier to warm-start from, if any.
         validation: Labeled data for model selection. If None, held-out soft labels are used.
-        calibration_set: Labeled data for temperature scaling. If None, calibration is skipped.
+        calibrate_on_validation: Whether the calibration is refined on ``validation``.
         previous_round: Directory of the previous round, whose students are trained further.
         fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
         input_columns: The columns that saved students read.
@@ -83,7 +82,7 @@ class StudentTrainer:
     test: Sequence[str]
     init_from: Path | None = None
     validation: Samples | None = None
-    calibration_set: Samples | None = None
+    calibrate_on_validation: bool = False
     previous_round: RunDirectory | None = None
     fit_inputs: Sequence[Any] | None = None
     samples: StudentSamples = field(default_factory=StudentSamples)
@@ -112,6 +111,7 @@ class StudentTrainer:
             samples=self.samples,
             fit_inputs=self.fit_inputs,
             validation=self.validation,
+            calibrate_on_validation=self.calibrate_on_validation,
             init_from=self.init_from,
             cache_dir=self.folder.cache.root,
             features=self._inputs,
@@ -168,17 +168,17 @@ class StudentTrainer:
             clients=predictions.clients,
             texts=to_inputs(self.transfer).as_text(),
         )
+        student = trained.classifier
         with single_thread():
-            student, temperature = self._calibrate(method, trained.classifier)
             probs = predict_proba(student, setup.featurize(student, "test", self.test))
         student.save(folder, self.class_names)
-        trained.rule.save(folder)
+        save_calibration(folder, trained.calibration, trained.rule)
         InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
         if self.bins is not None:
             self.bins.save(folder)
         num_original = len(self.transfer) - predictions.num_augmented
         save_reference(folder, to_inputs(self.transfer)[:num_original].summarize())
-        self._log_history(method, folder, trained.history, temperature)
+        self._log_history(method, folder, trained.history)
         for warning in trained.warnings:
             self.folder.warn(Notice(f"{method.key}: {warning}", code=getattr(warning, "code", "")))
         if not trained.improved and self.init_from is None:
@@ -189,26 +189,9 @@ class StudentTrainer:
             self.folder.warn(Notice(message, code="student_untrained", method=method.key))
         return probs
 
-    def _calibrate(self, method: Method, student: Classifier) -> tuple[Classifier, float]:
-        """Apply temperature scaling if there is calibration data; return (student, temperature)."""
-        if self.calibration_set is None:
-            return student, 1.0
-        inputs = self.setup.featurize(student, "validation", self.calibration_set.inputs)
-        try:
-            return calibrate(student, inputs, self.calibration_set.label)
-        except ModelError as error:
-            message = f"The {method.key} student could not be calibrated. {error}"
-            self.folder.warn(Notice(message, code="calibration_failed", method=method.key))
-            return student, 1.0
-
-    def _log_history(
-        self, method: Method, folder: Path, history: History, temperature: float
-    ) -> None:
+    def _log_history(self, method: Method, folder: Path, history: History) -> None:
         losses = history.val_loss
-        record = {"val_loss": losses, "best_epoch": history.best_epoch}
-        if self.calibration_set is not None:
-            record["temperature"] = temperature
-        write_json(folder / HISTORY_FILE, record)
+        write_json(folder / HISTORY_FILE, {"val_loss": losses, "best_epoch": history.best_epoch})
         for epoch, loss in enumerate(losses):
             self.folder.log("metrics", {"student": method.key, "epoch": epoch, "val_loss": loss})
 

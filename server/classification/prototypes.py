@@ -21,7 +21,7 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.releases.class_sums import NUM_REFERENCES, ClassSums, projection_parameters
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.generators.prototypes import fit_head, fit_projection, projection_dim
+from fedkd.generators.prototypes import estimate_prior, fit_head, fit_projection, projection_dim
 from fedkd.models.head import output_layer
 from fedkd.models.training.trainer import predict_proba
 
@@ -33,6 +33,7 @@ from .protocol import ClientReplies, ProtocolSettings
 from .secure_aggregation import eligible_members, store_aggregate
 
 HEAD_FILE = f"{AGGREGATE_NAME}/head.npy"  # weights, with the biases in the last column
+PRIOR_FILE = f"{AGGREGATE_NAME}/pooled_prior.npy"
 
 
 def save_statistics(context: RunContext) -> None:
@@ -90,6 +91,8 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     replies = store_classifier(dispatcher.folder, settings, predict, num_samples)
     head = np.column_stack([weight, bias]).astype(np.float32)
     write_array(replies.transfer.folder / HEAD_FILE, head)
+    prior = estimate_prior(total.arrays["sums"], total.stddev)
+    write_array(replies.transfer.folder / PRIOR_FILE, prior)
     return replies
 
 

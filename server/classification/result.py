@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -16,12 +16,20 @@ from fedkd.aggregation.chunks import read_teacher
 from fedkd.aggregation.means import geometric_mean, mixture
 from fedkd.aggregation.robust import leave_one_out_influence
 from fedkd.app.report.results import SeedResult
+from fedkd.calibration.decisions import DecisionRule
+from fedkd.calibration.scaling import Calibration
 from fedkd.errors import Notice
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
-from fedkd.metrics.scores import compute_scores, distillation_gap, per_class_scores, score_by_client
+from fedkd.metrics.scores import (
+    compute_scores,
+    decision_scores,
+    distillation_gap,
+    per_class_scores,
+    score_by_client,
+)
 from fedkd.metrics.sharpness import CONTROL_PREFIX, match_entropy, mean_entropy
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -83,6 +91,9 @@ def evaluate_classifiers(
     }
     for key, probs in outcome.ensembles.items():
         metrics[key] |= distillation_gap(probs, students[key], y_true)
+    rules = {key: DecisionRule.load(folder.student(key)) for key in outcome.students}
+    for key, probs in {**students, **baselines}.items():
+        metrics[key] |= decision_scores(probs, y_true, space.cost, rules.get(key))
     bootstrap = make_bootstrap(y_true, space.cost, space.coordinates, **annotations)
     for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
         metrics[key] |= errors
@@ -103,6 +114,7 @@ def evaluate_classifiers(
         },
         clients=client_metrics(history, client_evaluation),
         hashes=result_hashes(outcome),
+        calibration=describe_calibration(outcome),
         warnings=(*space.warnings, *check_against_local(metrics, outcome.methods[0].key)),
         rounds=describe_rounds(history, folder),
         client_evaluation=(
@@ -137,6 +149,16 @@ def write_labels(folder: RunDirectory, space: LabelSpace) -> None:
         "coordinates": None if space.coordinates is None else space.coordinates.tolist(),
     }
     write_json(folder.root / "labels.json", labels)
+
+
+def describe_calibration(outcome: RoundOutcome) -> dict[str, dict[str, Any]]:
+    """Return the record of each student's calibration, without the intercepts."""
+    records = {
+        key: asdict(Calibration.load(outcome.folder.student(key))) for key in outcome.students
+    }
+    for record in records.values():
+        del record["intercepts"]
+    return records
 
 
 def result_hashes(outcome: RoundOutcome) -> dict[str, Any]:

@@ -33,6 +33,7 @@ from fedkd.models.standalone import make_standalone
 from ..store import PublicSet
 from ..task import ClientSample, RunContext
 from .agreement import evaluate_agreement
+from .calibration import with_calibration_facts
 from .checkpoint import read_checkpoint, write_checkpoint
 from .client_evaluation import evaluate_on_clients
 from .consensus import build_consensus
@@ -267,6 +268,7 @@ class ClassificationServer:
         predictions = with_true_subclasses(replies.transfer, folder, slice(*store.public.row_range))
         predictions = replace(predictions, num_augmented=self.context.manifest.num_augmented)
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
+        predictions = with_calibration_facts(predictions, self.context, self.generator, methods)
         all_teachers = self._with_server_teacher(predictions, "transfer")
         all_teachers = self._with_generator(all_teachers, settings.transfer)
         aggregation = self.context.scenario.aggregation

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 import fedkd
 from fedkd._utils.files import hash_files, list_files
 from fedkd.app.cli.app import app, main
-from fedkd.errors import DataError
+from fedkd.errors import DataError, ModelError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier, describe_layout, read_layout
@@ -137,8 +137,8 @@ def test_failed_temperature_scaling_keeps_the_previously_saved_student(student, 
     calibrate(damaged, rows, copy)
     hashes = hash_files(list_files([copy]))
     assert "## Calibration" in (copy / "README.md").read_text()
-    (damaged / "history.json").write_text("[1]")
-    with raises(DataError, key="results", value=str(damaged)):
+    (damaged / "calibration.json").write_text("[1]")
+    with raises(ModelError, key="calibration.json"):
         calibrate(damaged, rows, copy)
     assert hash_files(list_files([copy])) == hashes
 

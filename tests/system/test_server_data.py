@@ -75,16 +75,17 @@ def test_calibration_on_server_data_lowers_nll_and_ece(tmp_path):
     metrics = [read_json(folder.result)["methods"] for folder in (before, after)]
     for student in ("kd", "knot/mixture/size"):
         uncalibrated, calibrated = (methods[student] for methods in metrics)
-        assert uncalibrated["accuracy"] == calibrated["accuracy"]
+        assert calibrated["accuracy"] > uncalibrated["accuracy"] - 0.02  # Intercepts move a few.
         assert uncalibrated["nll"] > calibrated["nll"] and uncalibrated["ece"] > calibrated["ece"]
-        assert read_json(after.student(student) / "history.json")["temperature"] < 1
+        record = read_json(after.result)["calibration"][student]
+        assert record["temperature"] < 1 and record["prior_source"] == "labels"
 
 
 def test_calibration_failure_warns_and_run_completes(tmp_path, monkeypatch):
     def fail(*_):
         raise ModelError("The student has no linear output layer.")
 
-    monkeypatch.setattr("server.classification.distill.calibrate", fail)
+    monkeypatch.setattr("fedkd.methods.training.apply_calibration", fail)
     server = {"source": str(write_server_csv(tmp_path / "server.csv")), "use_as_teacher": False}
     folder = run(small(tmp_path / "runs", server=server, method=[{"name": "kd"}]))
     assert events(folder, code="calibration_failed", method="kd")

@@ -1,4 +1,4 @@
-"""``fedkd calibrate``: temperature scaling for a trained student."""
+"""``fedkd calibrate``: a temperature and intercepts for a trained student, from labels."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def calibrate(
     label: Annotated[str, typer.Option(help="Name of the label column.")] = "label",
     method: MethodName = None,
 ) -> None:
-    """Calibrate a student by temperature scaling. Its predicted classes do not change."""
+    """Fit a student's temperature and intercepts to a random sample of labeled data."""
     from fedkd.app.experiment.integrity import report_corruption
     from fedkd.app.experiment.results import find_student_dir
     from fedkd.app.tasks.classification.calibrate import calibrate_student

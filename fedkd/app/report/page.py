@@ -38,6 +38,7 @@ from fedkd.app.report.summary_text import (
     overview_header,
     overview_rows,
 )
+from fedkd.calibration.scaling import Calibration
 from fedkd.data.server_config import SERVER_MODEL
 from fedkd.metrics.calibration import calibration_curve
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES
@@ -68,6 +69,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         client_evaluation=client_evaluation_section(results),
         lead=(*federated_headline(results), *headline(summary), *describe_outliers(results)),
         leakage=describe_leakage(results),
+        calibration=_describe_calibration(results),
         facts=_facts(results),
         summary=summary,
         scores=scores_section(summary),
@@ -108,6 +110,17 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         subclasses=subclass_section(results),
         audit=audit_section(results),
     )
+
+
+def _describe_calibration(results: Sequence[SeedResult]) -> dict[str, list[str]]:
+    """Group the students by the sentences on how they were calibrated."""
+    students: dict[str, list[str]] = {}
+    for result in results:
+        for key, record in result.calibration.items():
+            group = students.setdefault(Calibration(**record).describe(), [])
+            if key not in group:
+                group.append(key)
+    return students
 
 
 def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:

@@ -38,6 +38,11 @@ RISK_SPECS = {  # A summary has those that apply to its number of classes.
     "calibration_slope": Metric("Calibration slope", None, "slope", "calibration slope", 2),
     "predicted_observed": Metric("Predicted / observed", None, "P/O", "predicted over observed", 2),
 }
+DECISION_SPECS = {  # The costs need a ground cost.
+    "balanced_macro_f1": Metric("Macro-F1, balanced rule", True, "bal F1", "balanced macro-F1"),
+    "argmax_cost": Metric("Cost, argmax rule", False, "cost", "mean cost of the argmax rule"),
+    "min_cost": Metric("Cost, min-cost rule", False, "min cost", "mean cost of the min-cost rule"),
+}
 REGRESSION_SPECS = {  # for a continuous target, in its unit
     "mae": Metric("MAE", False, "MAE", "mean absolute error"),
     "rmse": Metric("RMSE", False, "RMSE", "root mean squared error"),
@@ -157,7 +162,7 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
     students = [scores for result in results for scores in result.methods.values()]
     risk = {
         name: metric
-        for name, metric in RISK_SPECS.items()
+        for name, metric in (RISK_SPECS | DECISION_SPECS).items()
         if any(scores.get(name) is not None for scores in students)
     }
     return summarize_metrics(results, METRIC_SPECS | risk, baseline, "accuracy")

@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -18,8 +19,9 @@ from opacus.grad_sample import GradSampleModuleFastGradientClipping
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.progress import Progress
+from fedkd.calibration.intercepts import match_prior
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.public_features import latent_basis, sample_features
@@ -40,6 +42,10 @@ MAX_STEP_PER_CLASS = 20.0  # Keeps training stable when there is little noise.
 MOMENTUM = 0.8
 MICROBATCH_SIZE = 1024
 MAX_DENSE_DIM = 1024  # A larger covariance matrix is slow to decompose.
+STEPS_PER_INTERCEPT_STEP = 10
+MIN_INTERCEPT_SNR = 10.0  # Mean class size over the noise in its residual.
+RESIDUAL_SENSITIVITY = math.sqrt(2)  # L2 distance between two distributions
+MIN_FREQUENCY_RATIO = 0.1  # Noise can make the corrected frequency of a class negative.
 
 
 def fit_dp_sgd(
@@ -71,9 +77,12 @@ def fit_dp_sgd(
     assert isinstance(first, nn.Linear)
     size = declared_samples or len(label)
     num_classes = len([*network.layers.parameters()][-1])
+    num_reserved = num_intercept_steps(event, size, num_classes)
+    event = replace(event, count=event.count - num_reserved)
     snr = signal_to_noise(size, num_classes, event.noise / math.sqrt(event.count))
     dim = round(BASE_DIM * math.sqrt(max(snr, 1)))
-    adapter = _Adapter(first, *_fit_components(sample_features(network, public), dim))
+    public_features = sample_features(network, public)
+    adapter = _Adapter(first, *_fit_components(public_features, dim))
     layers = nn.Sequential(adapter, *rest)
     batches = [
         (adapter.precompute(network.features(inputs, rows)), torch.from_numpy(label[rows]))
@@ -84,7 +93,52 @@ def fit_dp_sgd(
     learning_rate = learning_rate or (1 - MOMENTUM) * step / max_grad_norm
     optimizer = torch.optim.SGD(layers.parameters(), learning_rate / size, MOMENTUM)
     _train(layers, optimizer, batches, event=event, max_grad_norm=max_grad_norm, key=key)
+    if num_reserved:
+        # One query with the noise divided by √n costs exactly as much as n steps.
+        stddev = RESIDUAL_SENSITIVITY * event.noise / math.sqrt(num_reserved)
+        noise = key.stream("residuals", "dp-sgd intercepts").normal((num_classes,))
+        residuals = (_residual_sum(layers, batches) + stddev * noise) / size
+        public_probs = _predict(layers, adapter.precompute(public_features)).numpy()
+        bias = [*network.layers.parameters()][-1].detach()
+        bias += torch.from_numpy(_fit_intercepts(public_probs, residuals, stddev / size))
     adapter.merge()
+
+
+def num_intercept_steps(event: PrivacyEvent, num_samples: int, num_classes: int) -> int:
+    """Return how many steps' budget corrects the intercepts, or 0 if noise would dominate.
+
+    Clipping shrinks the large gradients of a rare class, so DP-SGD underestimates its frequency
+    (Bagdasaryan et al., NeurIPS 2019). The intercepts' gradient is bounded without clipping.
+    """
+    count = event.count // STEPS_PER_INTERCEPT_STEP
+    noise = RESIDUAL_SENSITIVITY * event.noise
+    snr = signal_to_noise(num_samples, num_classes, noise / math.sqrt(max(count, 1)))
+    return count if snr >= MIN_INTERCEPT_SNR else 0
+
+
+@torch.no_grad()
+def _predict(layers: nn.Module, features: Tensor) -> Tensor:
+    """Return probabilities, shape (batch_size, num_classes), with zeros for non-finite logits."""
+    return torch.softmax(layers.eval()(features).double(), dim=1).nan_to_num()
+
+
+def _residual_sum(layers: nn.Module, batches: list[tuple[Tensor, Tensor]]) -> Float64Array:
+    """Return each class's size minus its summed probability, shape (num_classes,)."""
+    sums = []
+    for features, targets in batches:
+        probs = _predict(layers, features)
+        sums.append(torch.bincount(targets, minlength=probs.shape[1]) - probs.sum(dim=0))
+    return torch.stack(sums).sum(dim=0).numpy()
+
+
+def _fit_intercepts(public: Float64Array, residuals: Float64Array, stddev: float) -> Float64Array:
+    """Return the intercepts that raise the mean of public predictions by noisy mean residuals."""
+    residuals = residuals - residuals.mean()
+    noise = (len(residuals) - 1) * stddev**2
+    residuals *= max(0, 1 - noise / (np.square(residuals).sum() or 1))  # James–Stein shrinkage
+    mean = public.mean(axis=0)
+    target = np.maximum(mean + residuals, MIN_FREQUENCY_RATIO * mean)
+    return match_prior(public, target, prior_variance=stddev**2)
 
 
 def _train(

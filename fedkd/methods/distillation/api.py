@@ -15,11 +15,13 @@ import pandas as pd
 import torch
 from torch import Tensor, nn
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.array_checks import as_non_negative
+from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.progress import disable_progress, track
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
+from fedkd.calibration.scaling import Calibration
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema
@@ -66,6 +68,7 @@ from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage, save_reference
 from fedkd.models.determinism import fork_rng
+from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
@@ -83,11 +86,13 @@ class DistillResult(TrainedClassifier):
             shape (num_samples, num_classes).
         history: The ``val_loss`` before training and after each epoch, and the ``best_epoch``.
         method: The distillation method, with the hyperparameters that tuning selected.
+        calibration: The temperature and intercepts that the student includes, and their sources.
     """
 
     soft_labels: Float32Array = field(repr=False)
     history: History = field(repr=False)
     method: Method = field(repr=False)
+    calibration: Calibration = field(repr=False)
 
     @property
     def student(self) -> Any:
@@ -106,7 +111,7 @@ class DistillResult(TrainedClassifier):
             self.labels.save(folder)
             save_reference(folder, self.reference or {})
             make_standalone(folder)
-        self.rule.save(folder)
+        save_calibration(folder, self.calibration, self.rule)
 
 
 def distill(
@@ -122,6 +127,7 @@ def distill(
     sizes: Any = None,
     odds: Any = None,
     class_counts: Any = None,
+    class_prior: Any = None,
     bias: Any = None,
     label_sets: Mapping[Any, Any] | None = None,
     cost: Any = None,
@@ -160,7 +166,11 @@ def distill(
             column types, the preprocessing and the default input columns.
         sizes: Training set sizes for weighting, shape (num_teachers,). Equal by default.
         odds: Each client's ``open_set_odds``, shape (num_samples, num_teachers).
-        class_counts: Samples per class, shape (num_teachers, num_classes), to calibrate ``odds``.
+        class_counts: Samples per class, shape (num_teachers, num_classes), to calibrate ``odds``
+            and the student's probabilities.
+        class_prior: Class counts or frequencies of all teachers' data together, shape
+            (num_classes,). Without these or ``class_counts``, the student is calibrated to
+            frequencies estimated from the teachers' predictions.
         bias: Mean predictions on random inputs, shape (num_teachers, num_classes), for the
             ``bias`` weights or prior correction.
         label_sets: For each teacher with its own classes, by name or index, the student classes
@@ -227,6 +237,7 @@ def distill(
     # A trial call rejects invalid arrays before any slow or paid teacher is queried.
     (width,) = np.shape(bias if class_counts is None else class_counts)[-1:] or (2,)
     as_ensemble(np.broadcast_to(1 / width, (len(inputs), len(teachers), width)), **arrays)
+    class_prior = _check_prior(class_prior, class_names)
     if class_names is None and isinstance(cost, pd.DataFrame):
         class_names = cost.columns
 
@@ -247,6 +258,7 @@ def distill(
             names=tuple(map(str, teachers)),
             label_sets=groups,
             num_augmented=num_generated,
+            class_prior=_check_prior(class_prior, classes),
         )
         ensemble = apply_aggregation_config(ensemble, aggregation)
         space = label_space(cost, classes)
@@ -269,6 +281,7 @@ def distill(
         soft_labels=trained.targets.probs.numpy()[: len(inputs) - added.num_augmented],
         history=trained.history,
         method=trained.method,
+        calibration=trained.calibration,
     )
     _warn([*trained.warnings, *_check_trained(trained, result, samples)])
     return result
@@ -337,6 +350,17 @@ def _check_arguments(
         raise ArgumentError(
             "$key is required for the 'bias' weights or prior correction.", key="bias"
         )
+
+
+def _check_prior(class_prior: Any, classes: Sequence[Any] | None) -> Float64Array | None:
+    """Validate the pooled class frequencies, and their number if the classes are known."""
+    if class_prior is None:
+        return None
+    size = np.size(class_prior) if classes is None else len(classes)
+    prior = as_non_negative("class_prior", class_prior, (size,))
+    if not prior.any():
+        raise ArgumentError("$key must not be all zero.", key="class_prior")
+    return prior
 
 
 def _adapt_method(method: Method, student: TrainableModel) -> Method:
@@ -430,7 +454,8 @@ def _check_trained(trained: TrainedStudent, model: TrainedClassifier, inputs: An
     """Return a warning if the student did not learn."""
     rows = slice(None, None, 1 + len(inputs) // MAX_CHECKED_SAMPLES)
     probs = replace(model, reference=None).output_probabilities(inputs[rows])
-    is_constant = np.ptp(probs.argmax(axis=1)) == 0
+    # After calibration, a rare class may rightly never be the most probable one.
+    is_constant = np.ptp(trained.calibration.inverse().apply(probs).argmax(axis=1)) == 0
     has_several_classes = np.ptp(trained.targets.probs.numpy()[rows].argmax(axis=1)) > 0
     if trained.improved and not (is_constant and has_several_classes):
         return []

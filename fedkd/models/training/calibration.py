@@ -1,8 +1,7 @@
-"""Calibration of a trained classifier by temperature scaling (Guo et al., ICML 2017).
+"""Calibration of a trained classifier by changing its output layer.
 
-Students trained on averaged teacher predictions tend to be underconfident. Dividing the logits by a
-temperature corrects this without changing the predicted class. The temperature is folded into the
-output layer, so saved and exported models need no extra step.
+The temperature (Guo et al., ICML 2017) and the intercepts are folded into the weights, so saved and
+exported models need no extra step. :mod:`fedkd.calibration` fits them.
 """
 
 from __future__ import annotations
@@ -15,18 +14,21 @@ import torch
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
+from fedkd.calibration.scaling import (
+    LOG_TEMPERATURE_STD,
+    MAX_TEMPERATURE,
+    MIN_TEMPERATURE,
+    Calibration,
+)
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.inputs import ModelInputs
+from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
 
-MIN_TEMPERATURE = 0.05  # with many classes, correct predictions can have a confidence of 0.1
-MAX_TEMPERATURE = 10.0
-LOG_TEMPERATURE_STD = 0.5  # Gaussian prior that keeps T near 1 on small samples
 MIN_PROB = 1e-9
-TINY = float(np.finfo(np.float64).tiny)
 TOLERANCE = 0.02  # applies to the mean error, since single samples deviate more in bfloat16
 
 
@@ -71,37 +73,76 @@ def calibrate(
     """
     probs = trainer.predict_proba(classifier, inputs)
     temperature = estimate_temperature(probs, label)
-    calibrated = fold_temperature(classifier, temperature)
-    target = softmax(np.log(np.maximum(probs, TINY)) / temperature)
-    if np.abs(trainer.predict_proba(calibrated, inputs) - target).max(axis=1).mean() > TOLERANCE:
-        fold_temperature(calibrated, 1 / temperature)
+    return apply_calibration(classifier, Calibration(temperature), inputs, probs), temperature
+
+
+def apply_calibration(
+    classifier: Classifier, calibration: Calibration, inputs: ModelInputs, probs: Float64Array
+) -> Classifier:
+    """Fold a calibration into a classifier, and verify the result on some samples.
+
+    Args:
+        classifier: The classifier, whose weights are modified in place.
+        calibration: The temperature and intercepts.
+        inputs: Featurized samples.
+        probs: The classifier's current predictions on them, shape (num_samples, num_classes).
+
+    Raises:
+        ModelError: If the output layer is not linear or lacks a bias. It is then restored.
+    """
+    layer = _output_layer(classifier)
+    parameters = [] if layer is None else list(layer.parameters(recurse=False))
+    originals = [parameter.detach().clone() for parameter in parameters]
+    calibrated = fold_calibration(classifier, calibration)
+    errors = np.abs(trainer.predict_proba(calibrated, inputs) - calibration.apply(probs))
+    lacks_bias = any(calibration.intercepts) and (layer is None or layer.bias is None)
+    if lacks_bias or not errors.max(axis=1).mean() <= TOLERANCE:
+        for parameter, original in zip(parameters, originals, strict=True):
+            parameter.detach().copy_(original)
         raise ModelError(
-            "The student ($value) cannot be calibrated because its output layer is not linear.",
+            "The student ($value) cannot be calibrated, because it does not end in a linear layer "
+            "with a bias.",
             key="student",
             value=type(classifier).__name__,
-            hint="Use another model or set `server.calibrate = false`.",
+            hint="Use another model, or set the method's `calibration` to 'none'.",
         )
-    return calibrated, temperature
+    return calibrated
 
 
-def fold_temperature(classifier: Classifier, temperature: float) -> Classifier:
-    """Divide the output layer's parameters by ``temperature`` in place; return the classifier."""
+@torch.no_grad()
+def fold_calibration(classifier: Classifier, calibration: Calibration) -> Classifier:
+    """Change the output layer's parameters in place, unverified; return the classifier to use."""
+    layout = DEFAULT_LAYOUT
     if isinstance(classifier, MarginalizedClassifier):
         # Dividing both f and τ by T divides τ log Σ exp(f/τ) by T.
         layout = classifier.layout
-        return replace(
-            classifier,
-            inner=fold_temperature(classifier.inner, temperature),
-            layout=replace(layout, temperature=layout.temperature / temperature),
-        )
+        scaled = replace(layout, temperature=layout.temperature / calibration.temperature)
+        classifier = replace(classifier, layout=scaled)
+    layer = _output_layer(classifier)
+    if layer is None:
+        return classifier
+    for weights in layer.parameters(recurse=False):
+        weights.div_(calibration.temperature)
+    if calibration.intercepts and layer.bias is not None:
+        layer.bias.add_(_output_offsets(calibration.intercepts, layout).to(layer.bias))
+    return classifier
+
+
+def _output_layer(classifier: Classifier) -> nn.Linear | SparseEmbeddingBag | None:
+    """Return the last layer that has as many outputs as the network."""
+    if isinstance(classifier, MarginalizedClassifier):
+        classifier = classifier.inner
     layers = [
         layer
         for layer in classifier.module.modules()
         if (isinstance(layer, nn.Linear) and layer.out_features == classifier.num_classes)
         or (isinstance(layer, SparseEmbeddingBag) and len(layer.bias) == classifier.num_classes)
     ]
-    if layers:
-        with torch.no_grad():
-            for weights in layers[-1].parameters(recurse=False):
-                weights.div_(temperature)
-    return classifier
+    return layers[-1] if layers else None
+
+
+def _output_offsets(intercepts: tuple[float, ...], layout: OutputLayout) -> torch.Tensor:
+    """Give each output the intercept of its class, shape (num_outputs,)."""
+    by_class = torch.tensor(intercepts, dtype=torch.float64)
+    subclasses = by_class.repeat_interleave(layout.num_subclasses).repeat(layout.num_heads)
+    return torch.cat([by_class, subclasses]) if layout.label_head else subclasses

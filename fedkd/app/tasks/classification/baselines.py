@@ -24,6 +24,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.training import student_seed
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import (
+    decision_scores,
     get_baseline_method,
     per_class_scores,
     score_by_client,
@@ -128,7 +129,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
             coordinates=coordinates,
             target=target,
         )
-        scores[key] = metrics | errors[key]
+        scores[key] = metrics | decision_scores(probs, y_true, cost) | errors[key]
         if key in averaging:
             scores[key] = {**scores[key], **read_json(folder.baselines / f"{key}.json")}
         per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)

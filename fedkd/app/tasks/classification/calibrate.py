@@ -1,16 +1,17 @@
-"""Calibrate a saved student by temperature scaling on user-provided labeled data."""
+"""Calibrate a saved student on labeled data, with a temperature and intercepts."""
 
 from __future__ import annotations
 
 import shutil
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import check_writable, read_json_or_none, write_json
+from fedkd._utils.files import check_writable
+from fedkd.calibration import Calibration, DecisionRule, fit_class_weights, fit_to_labels
 from fedkd.data.bins import Bins
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_labeled
@@ -23,29 +24,30 @@ from fedkd.models.serialization import (
     METADATA_FILE,
     RUN_ARTIFACTS,
     WEIGHTS_FILE,
+    save_calibration,
     update_readme,
 )
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, describe_layout
 from fedkd.models.training import trainer
-from fedkd.models.training.calibration import calibrate, estimate_temperature, temper
+from fedkd.models.training.calibration import apply_calibration
 
 MIN_SAMPLES = 20
-_NOTE = """Calibrated by temperature scaling on {num_samples} labeled samples from {source}.
+_NOTE = """The temperature and intercepts were fitted to {num_samples} samples from {source}.
 Accuracy on them is {accuracy:.0%}; mean confidence changed from {confidence_before:.0%} to
-{confidence_after:.0%}. NLL and ECE elsewhere on this page were measured before calibration."""
+{confidence_after:.0%}. Metrics elsewhere on this page were measured before calibration."""
 
 
 @dataclass(frozen=True)
 class CalibrationResult:
-    """Accuracy and confidence of a student before and after temperature scaling.
+    """Accuracy and confidence of a student before and after calibration.
 
     Attributes:
         num_samples: Size of the calibration set.
         temperature: Fitted temperature that divides the logits.
-        accuracy: Accuracy on the calibration set.
+        accuracy: Accuracy after calibration, estimated by two-fold cross-validation.
         confidence_before: Mean probability of the predicted class before calibration.
-        confidence_after: The same after calibration, estimated by two-fold cross-validation.
+        confidence_after: The same after calibration, estimated likewise.
     """
 
     num_samples: int
@@ -58,7 +60,7 @@ class CalibrationResult:
 def calibrate_student(
     student: Path, source: str, target: Path, text: str, label: str
 ) -> tuple[CalibrationResult, tuple[str, ...]]:
-    """Write a temperature-scaled copy of a saved student; return the result and data warnings.
+    """Write a calibrated copy of a saved student; return the result and data warnings.
 
     Args:
         student: Directory of the student. It is not modified.
@@ -69,7 +71,7 @@ def calibrate_student(
 
     Raises:
         DataError: If there are too few samples or classes, or ``target`` cannot be written.
-        ModelError: If the student is corrupted or the temperature cannot be folded into it.
+        ModelError: If the student is corrupted or the calibration cannot be folded into it.
     """
     check_writable(target, is_dir=True)
     overwrite = _is_calibrated(target) and not student.resolve().is_relative_to(target.resolve())
@@ -108,20 +110,20 @@ def calibrate_student(
             model = classifier.load_classifier(student)
             inputs = trainer.as_inputs(model, dataset.inputs)
             probs = trainer.predict_proba(model, inputs)
-            calibrated, temperature = calibrate(model, inputs, dataset.label)
+            fitted = fit_to_labels(probs, dataset.label)
+            calibrated = apply_calibration(model, fitted, inputs, probs)
             calibrated.save(saved, names)
         shutil.copytree(student, staging, ignore=shutil.ignore_patterns(*RUN_ARTIFACTS))
         for file in saved.iterdir():
             if file.name in (WEIGHTS_FILE, LAYOUT_FILE) or not (staging / file.name).exists():
                 shutil.copyfile(file, staging / file.name)
-        previous = (read_json_or_none(student / HISTORY_FILE) or {}).get("temperature", 1.0)
-        write_json(staging / HISTORY_FILE, {"temperature": previous * temperature})
-        result = _evaluate(probs, dataset.label, temperature)
+        result = _evaluate(probs, dataset.label, fitted.temperature)
         note = _NOTE.format(source=f"`{Path(source).name}`", **vars(result))
-        sections = {"Calibration": note}
+        weights = tuple(fit_class_weights(fitted.apply(probs)).tolist())
+        rule = replace(DecisionRule.load(student), class_weights=weights)
+        save_calibration(staging, Calibration.load(student).then(fitted), rule, note)
         if isinstance(calibrated, MarginalizedClassifier):
-            sections["Subclasses"] = describe_layout(calibrated.layout)
-        update_readme(staging, sections, {})
+            update_readme(staging, {"Subclasses": describe_layout(calibrated.layout)}, {})
         make_standalone(staging)
         if overwrite:
             shutil.rmtree(target)
@@ -131,20 +133,19 @@ def calibrate_student(
 
 def _evaluate(probs: Float64Array, label: Int64Array, temperature: float) -> CalibrationResult:
     halves = np.arange(len(label)) % 2 == 0
-    confidence_sum = 0.0
+    held_out = np.empty_like(probs)
     for half in (halves, ~halves):
-        fold_temperature = estimate_temperature(probs[~half], label[~half])
-        confidence_sum += temper(probs[half], fold_temperature).max(axis=1).sum()
+        held_out[half] = fit_to_labels(probs[~half], label[~half]).apply(probs[half])
     return CalibrationResult(
         num_samples=len(label),
         temperature=temperature,
-        accuracy=float((probs.argmax(axis=1) == label).mean()),
+        accuracy=float((held_out.argmax(axis=1) == label).mean()),
         confidence_before=float(probs.max(axis=1).mean()),
-        confidence_after=float(confidence_sum / len(label)),
+        confidence_after=float(held_out.max(axis=1).mean()),
     )
 
 
 def _is_calibrated(folder: Path) -> bool:
     """Return whether a model was written by ``fedkd calibrate`` and may thus be overwritten."""
-    history = read_json_or_none(folder / HISTORY_FILE) or ()
-    return (folder / METADATA_FILE).is_file() and set(history) == {"temperature"}
+    is_copy = (folder / METADATA_FILE).is_file() and not (folder / HISTORY_FILE).exists()
+    return is_copy and Calibration.load(folder).prior_source == "labels"

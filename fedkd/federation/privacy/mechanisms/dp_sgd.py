@@ -5,6 +5,10 @@ adding or removing one record (the privacy unit) changes the sum by at most C. N
 deviation σC makes the step a Gaussian mechanism, and the steps compose exactly. All later
 predictions are post-processing. The learning rate and the trained subspace depend only on public
 samples and a public, declared dataset size.
+
+If the classes are large enough, the last n steps are replaced with one noisy sum of the residuals
+onehot(y) − p(x), which corrects the intercepts. A residual has norm at most √2, and the noise is
+√2 σ / √n, so this Gaussian mechanism costs exactly as much as those steps.
 """
 
 from __future__ import annotations

@@ -1,0 +1,152 @@
+"""A fitted calibration, softmax(logits / T + b), and its record in ``calibration.json``.
+
+This is bias-corrected temperature scaling (Alexandari et al., ICML 2020).
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Literal
+
+import numpy as np
+import scipy
+
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
+from fedkd._utils.files import read_json, write_json
+from fedkd.calibration.intercepts import INTERCEPT_STD
+from fedkd.errors import ModelError
+
+PriorSource = Literal["class-counts", "estimated", "labels", "none"]
+TemperatureSource = Literal["logit-spread", "labels", "none"]
+
+CALIBRATION_FILE = "calibration.json"
+MIN_TEMPERATURE = 0.05  # with many classes, correct predictions can have a confidence of 0.1
+MAX_TEMPERATURE = 10.0
+LOG_TEMPERATURE_STD = 0.5  # Gaussian prior that keeps T near 1 on small samples
+TINY = float(np.finfo(np.float64).tiny)
+PRIOR_DESCRIPTIONS: dict[PriorSource, str] = {
+    "class-counts": "Probabilities are calibrated to the pooled class frequencies, from class "
+    "counts that were already released.",
+    "estimated": "Probabilities are calibrated to class frequencies estimated from the teachers' "
+    "predictions, so they share any bias of the teachers.",
+    "labels": "Probabilities are calibrated on labeled data.",
+    "none": "Probabilities are not calibrated to the class frequencies.",
+}
+TEMPERATURE_DESCRIPTIONS: dict[TemperatureSource, str] = {
+    "logit-spread": "The temperature was estimated without labels, so it is approximate.",
+    "labels": "",
+    "none": "Confidence is that of the teachers, and was not checked against labels.",
+}
+
+
+@dataclass(frozen=True)
+class Calibration:
+    """The map from logits z to softmax(z / temperature + intercepts), and where it comes from.
+
+    A student's output layer already includes it, so do not apply it to a student's predictions.
+
+    Attributes:
+        temperature: Divisor of the logits.
+        intercepts: One offset per class, or () for none.
+        prior_source: What the intercepts were fitted to: released "class-counts", frequencies
+            "estimated" from the teachers, "labels", or "none".
+        temperature_source: Likewise: the student's "logit-spread", "labels", or "none".
+
+    Example:
+        >>> Calibration(1.0, (np.log(3), 0.0)).apply(np.array([[0.5, 0.5]])).round(2)
+        array([[0.75, 0.25]])
+    """
+
+    temperature: float = 1.0
+    intercepts: tuple[float, ...] = ()
+    prior_source: PriorSource = "none"
+    temperature_source: TemperatureSource = "none"
+
+    def apply(self, probs: FloatArray) -> Float64Array:
+        """Calibrate probabilities of shape (num_samples, num_classes)."""
+        logits = np.log(np.maximum(probs, TINY, dtype=np.float64))
+        return softmax(logits / self.temperature + self._offsets)
+
+    def inverse(self) -> Calibration:
+        """Return the map that undoes this one."""
+        intercepts = tuple(-self.temperature * value for value in self.intercepts)
+        return Calibration(1 / self.temperature, intercepts)
+
+    def then(self, other: Calibration) -> Calibration:
+        """Return the map that applies this one and then ``other``, with the latter's sources."""
+        offsets = self._offsets / other.temperature + other._offsets
+        return replace(
+            other,
+            temperature=self.temperature * other.temperature,
+            intercepts=tuple(offsets.tolist()) if offsets.ndim else (),
+        )
+
+    def describe(self) -> str:
+        """Say what the probabilities were calibrated to, for reports and model cards."""
+        prior = PRIOR_DESCRIPTIONS[self.prior_source]
+        return f"{prior} {TEMPERATURE_DESCRIPTIONS[self.temperature_source]}".strip()
+
+    def save(self, folder: Path) -> None:
+        """Write ``calibration.json`` to a model's directory."""
+        write_json(folder / CALIBRATION_FILE, asdict(self))
+
+    @classmethod
+    def load(cls, folder: Path) -> Calibration:
+        """Read the calibration that a saved model includes, which is the identity if it has none.
+
+        Raises:
+            ModelError: If the file is corrupt.
+        """
+        file = folder / CALIBRATION_FILE
+        if not file.is_file():
+            return cls()
+        try:
+            content = read_json(file)
+            return cls(
+                float(content["temperature"]),
+                tuple(map(float, content["intercepts"])),
+                content["prior_source"],
+                content["temperature_source"],
+            )
+        except (ValueError, KeyError, TypeError) as error:
+            message = f"Cannot read the calibration record in $value: {error!r}."
+            hint = "Restore or delete the file. Predictions do not depend on it."
+            raise ModelError(message, key=CALIBRATION_FILE, value=str(file), hint=hint) from error
+
+    @property
+    def _offsets(self) -> Float64Array:
+        return np.array(self.intercepts or 0.0)
+
+
+def fit_to_labels(probs: FloatArray, labels: Int64Array) -> Calibration:
+    """Fit a temperature and intercepts by maximum likelihood, regularized toward no change.
+
+    Args:
+        probs: Predictions on held-out samples, shape (num_samples, num_classes).
+        labels: Their class indices, shape (num_samples,). The class frequencies must be those of
+            the population that the model is for, since the intercepts follow them.
+
+    Example:
+        >>> probs, labels = np.full((1000, 2), 0.5), np.repeat([0, 1], [900, 100])
+        >>> fit_to_labels(probs, labels).apply(probs[:1]).round(2)
+        array([[0.9, 0.1]])
+    """
+    num_classes = probs.shape[1]
+    logits = np.log(np.maximum(probs, TINY, dtype=np.float64))
+    rows = np.arange(len(labels))
+    precision = np.append(LOG_TEMPERATURE_STD, np.full(num_classes, INTERCEPT_STD)) ** -2
+
+    def loss(parameters: Float64Array) -> tuple[float, Float64Array]:
+        scaled = logits / np.exp(parameters[0])
+        log_probs = scipy.special.log_softmax(scaled + parameters[1:], axis=1)
+        errors = np.exp(log_probs)
+        errors[rows, labels] -= 1
+        gradient = np.append(-np.vdot(errors, scaled), errors.sum(axis=0))
+        value = precision @ np.square(parameters) / 2 - log_probs[rows, labels].sum()
+        return float(value), gradient + precision * parameters
+
+    bounds = [(np.log(MIN_TEMPERATURE), np.log(MAX_TEMPERATURE)), *[(None, None)] * num_classes]
+    start = np.zeros(1 + num_classes)
+    best = scipy.optimize.minimize(loss, start, jac=True, method="L-BFGS-B", bounds=bounds).x
+    return Calibration(float(np.exp(best[0])), tuple(best[1:].tolist()), "labels", "labels")

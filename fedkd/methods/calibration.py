@@ -1,0 +1,151 @@
+"""Calibration of a student from what the server already has: no labels and no further queries."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd.aggregation.ensemble import Ensemble
+from fedkd.aggregation.means import mixture
+from fedkd.aggregation.open_set import fit_instance_weights, reported_priors
+from fedkd.aggregation.priors import mean_predictions
+from fedkd.calibration.decisions import is_uniform_cost
+from fedkd.calibration.intercepts import match_prior
+from fedkd.calibration.scaling import Calibration, PriorSource
+from fedkd.calibration.temperature import temperature_from_spread
+from fedkd.methods.base import Method
+from fedkd.transport.ground_cost import LabelSpace
+
+MANY_CLASSES = 10
+WEIGHT_NOISE_VARIANCE = 0.05  # of instance weights on a transfer set from the pooled distribution
+
+
+@dataclass(frozen=True)
+class PooledPrior:
+    """The class frequencies of all clients' data together.
+
+    Attributes:
+        frequencies: Frequencies or counts, shape (num_classes,).
+        source: Whether they come from released class counts or from predictions.
+        variance: Their squared standard error, shape (num_classes,), or 0.
+    """
+
+    frequencies: Float64Array
+    source: PriorSource
+    variance: Float64Array | float = 0.0
+
+
+@dataclass(frozen=True)
+class Population:
+    """The clients' pooled data, as far as the server knows it from the teachers' predictions.
+
+    Attributes:
+        predictions: The ensemble, with its aggregation settings applied.
+        rows: The transfer samples that stand in for the clients' data, shape (count,).
+    """
+
+    predictions: Ensemble
+    rows: Int64Array
+
+    @cached_property
+    def weights(self) -> Float64Array | None:
+        """Importance weights of ``rows`` toward the pooled data, shape (count,), if there are odds.
+
+        These are the summed instance weights. If they hardly vary, the transfer set resembles the
+        pooled data and their variation is mostly error, so they are shrunk toward 1.
+        """
+        instance_weights = self._uncorrected.instance_weights
+        if instance_weights is None or self.predictions.class_scales is None:
+            return None
+        weights: Float64Array = (self._shares @ instance_weights)[self.rows]
+        deviations = weights / weights.mean() - 1
+        variance = float(deviations.var())
+        return 1 + deviations * variance / (variance + WEIGHT_NOISE_VARIANCE)
+
+    @cached_property
+    def prior(self) -> PooledPrior:
+        """The class frequencies: from class counts if any were released, and else estimated."""
+        predictions = self.predictions
+        if predictions.class_prior is not None:
+            return PooledPrior(predictions.class_prior, "class-counts")
+        if predictions.removes_bias:  # The uncorrected predictions are known to have a wrong prior.
+            return self._mean_soft_label(predictions)
+        # Averaged counts would bypass a robust estimator, and coarse labels count no fine classes.
+        if predictions.robust != "none" or predictions.groups is not None:
+            return self._mean_soft_label(self._uncorrected)
+        shares = self._shares
+        priors = reported_priors(predictions)
+        is_counted = priors.any(axis=1)
+        if is_counted.all():
+            return PooledPrior(shares @ priors, "class-counts")
+        if not is_counted.any() and predictions.instance_weights is not None:
+            return self._mean_soft_label(self._uncorrected)
+        priors[~is_counted] = mean_predictions(self._raw)[~is_counted]
+        frequencies = shares @ priors
+        # The more the teachers differ, the less their mean predictions say about their classes.
+        variance = np.square(shares * ~is_counted) @ np.square(priors - frequencies)
+        source: PriorSource = "class-counts" if shares @ is_counted > 0.5 else "estimated"
+        return PooledPrior(frequencies, source, variance)
+
+    @property
+    def _raw(self) -> Ensemble:
+        """The teachers' own predictions on the samples up to the last of ``rows``."""
+        return replace(self.predictions, prior_factors=None, num_samples=int(self.rows.max()) + 1)
+
+    @cached_property
+    def _uncorrected(self) -> Ensemble:
+        """The ensemble with instance weights, but without prior correction."""
+        raw = replace(self.predictions, prior_factors=None)
+        return raw if raw.class_scales is None else fit_instance_weights(raw)
+
+    @property
+    def _shares(self) -> Float64Array:
+        """Each teacher's capped and trusted fraction of the data, shape (num_teachers,)."""
+        sizes = self.predictions.client_sizes
+        if self.predictions.trust_weights is not None:
+            sizes = sizes * self.predictions.trust_weights
+        return sizes / sizes.sum() if sizes.any() else np.full(len(sizes), 1 / len(sizes))
+
+    def _mean_soft_label(self, predictions: Ensemble) -> PooledPrior:
+        soft_labels = mixture(predictions)[self.rows].astype(np.float64)
+        return PooledPrior(np.average(soft_labels, axis=0, weights=self.weights), "estimated")
+
+
+def fit_calibration(
+    probs: Float64Array,
+    population: Population,
+    *,
+    method: Method,
+    space: LabelSpace,
+    keep_temperature: bool = False,
+) -> Calibration:
+    """Fit a student's intercepts, and its temperature if needed, without labels.
+
+    Args:
+        probs: The student's predictions on ``population.rows``, shape (count, num_classes).
+        population: The ensemble that the student was distilled from, and representative samples.
+        method: The distillation method.
+        space: Class names and the ground cost.
+        keep_temperature: Whether to fit only intercepts, whatever ``method`` asks for.
+    """
+    predictions = population.predictions
+    is_distorted = predictions.has_arbitrary_scale and predictions.num_classes >= MANY_CLASSES
+    # A ground cost says that classes overlap, as the bins of a continuous target do.
+    is_needed = method.calibration == "auto" and is_distorted and is_uniform_cost(space.cost)
+    scaling = Calibration()
+    if (is_needed or method.calibration == "full") and not keep_temperature:
+        temperature = temperature_from_spread(probs)
+        if temperature != 1:
+            scaling = Calibration(temperature, temperature_source="logit-spread")
+    if method.requirements.predictions == "individual":
+        # Such a loss departs from the teachers' mean on purpose, for example to outvote a biased
+        # teacher. The student only gets the shift that the mean would need.
+        probs = mixture(predictions)[population.rows].astype(np.float64)
+    prior = population.prior
+    intercepts = match_prior(
+        scaling.apply(probs), prior.frequencies, population.weights, prior.variance
+    )
+    return replace(scaling, intercepts=tuple(intercepts.tolist()), prior_source=prior.source)

@@ -1,0 +1,62 @@
+"""What a run knows about its teachers that helps to calibrate the students."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import read_json_or_none
+from fedkd.aggregation.open_set import reported_priors
+from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism, uses_prototypes
+from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.generators import EmbeddingKind
+from fedkd.generators.base import log_prior
+from fedkd.methods.base import Method
+
+from ..task import RunContext
+from .prototypes import PRIOR_FILE
+from .synthetic import FittedGenerator
+
+
+def with_calibration_facts(
+    predictions: TeacherPredictions,
+    context: RunContext,
+    generator: FittedGenerator | None,
+    methods: Sequence[Method],
+) -> TeacherPredictions:
+    """Attach the class frequencies in the clients' statistics, and whether DP set the confidence.
+
+    Args:
+        predictions: The clients' predictions on the transfer set.
+        context: The run.
+        generator: The generator of a synthetic transfer set, if any.
+        methods: The distillation methods.
+    """
+    privacy = context.scenario.privacy or PrivacyConfig()
+    protection = get_mechanism(privacy).protection
+    has_embeddings = generator is not None and isinstance(generator.generator.kind, EmbeddingKind)
+    is_distorted = protection == "dp-training" or (protection == "noisy-sums" and has_embeddings)
+    is_shared = not any(override.mechanism for override in privacy.override)
+    prior = None
+    if uses_prototypes(privacy):
+        prior = np.load(predictions.folder / PRIOR_FILE)
+    elif generator is not None and _counts_every_client(context, methods):
+        prior = _generator_prior(predictions, generator)
+    return replace(predictions, class_prior=prior, has_arbitrary_scale=is_distorted and is_shared)
+
+
+def _counts_every_client(context: RunContext, methods: Sequence[Method]) -> bool:
+    """Return whether the aggregation neither drops nor limits clients, like a sum of statistics."""
+    excluded = (read_json_or_none(context.folder.origin) or {}).get("excluded")
+    settings = (context.scenario.aggregation.for_method(method.aggregation) for method in methods)
+    return not excluded and all(s.robust == "none" and s.max_client_weight == 1 for s in settings)
+
+
+def _generator_prior(predictions: TeacherPredictions, generator: FittedGenerator) -> Float64Array:
+    priors = reported_priors(predictions)
+    if priors.any(axis=1).all():  # Unlike the statistics, these withhold no rare class.
+        return predictions.client_sizes @ priors
+    return np.exp(log_prior(generator.generator.class_counts))

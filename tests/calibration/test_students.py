@@ -1,0 +1,156 @@
+"""Students return calibrated probabilities, which survive saving."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import fedkd
+from fedkd._utils.files import read_json
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.aggregation.priors import fit_ensemble
+from fedkd.calibration import Calibration, DecisionRule
+from fedkd.errors import ArgumentError
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd
+from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
+from fedkd.methods.calibration import Population
+from fedkd.metrics.scores import decision_scores
+from fedkd.models.base import DenseNetwork
+from fedkd.models.bow.model import BagOfWords
+from fedkd.models.inputs import VectorInputs
+from fedkd.models.output_layout import OutputLayout
+from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.training.calibration import apply_calibration
+from fedkd.models.training.trainer import predict_proba
+from tests.errors import raises
+from tests.models.conftest import sentences
+
+X = np.random.default_rng(0).normal(size=(600, 2)).astype(np.float32)
+
+
+def risks(x, intercept=-4.0):
+    risk = 1 / (1 + np.exp(-intercept - x[:, 0]))
+    return np.stack([1 - risk, risk], axis=1)
+
+
+def distill(teacher, student=None, **options):
+    torch.manual_seed(0)
+    student = nn.Linear(2, 2) if student is None else student
+    options = {"method": "cross-entropy", "epochs": 8, "learning_rate": 0.1} | options
+    return fedkd.distill([teacher], X, student, class_names=[0, 1], **options)
+
+
+def test_prior_correction_does_not_inflate_the_risk_of_a_rare_class():
+    """Case 101."""
+    rate = risks(X)[:, 1].mean()
+    raw = distill(risks(X), calibration="none")
+    assert raw.predict_proba(X)[:, 1].mean() > 2 * rate
+    result = distill(risks(X))
+    assert result.calibration.prior_source == "estimated"
+    own_module = result.student(torch.from_numpy(X)).softmax(dim=1)
+    assert own_module[:, 1].mean().item() == pytest.approx(rate, rel=0.02)
+
+
+@pytest.mark.parametrize("counts", [{"class_counts": [[95, 5]]}, {"class_prior": [95, 5]}])
+def test_class_counts_override_a_biased_teacher_and_are_saved(counts, tmp_path):
+    distill(risks(X), "mlp", learning_rate=None, **counts).save(tmp_path)
+    assert fedkd.load_student(tmp_path).predict_proba(X)[:, 1].mean() == pytest.approx(0.05, 0.03)
+    calibration = Calibration.load(tmp_path)
+    assert calibration.prior_source == "class-counts"
+    assert calibration.describe() in (tmp_path / "README.md").read_text()
+
+
+@pytest.mark.parametrize("prior", [[1, 2, 3], [0, 0], [-1, 2]])
+def test_invalid_class_prior_is_refused(prior):
+    with raises(ArgumentError, key="class_prior"):
+        distill(risks(X), class_prior=prior)
+
+
+def test_student_without_a_bias_is_reported_as_uncalibrated():
+    with pytest.warns(RuntimeWarning) as caught:
+        result = distill(risks(X, 0), nn.Linear(2, 2, bias=False), class_prior=[9, 1])
+    assert "calibration_failed" in [warning.message.args[0].code for warning in caught]
+    assert result.calibration == Calibration()
+
+
+def test_robust_aggregation_ignores_the_class_counts_of_an_attacker():
+    probs = np.stack([risks(X), risks(X), np.tile([0.0, 1.0], (len(X), 1))], axis=1)
+    ensemble = ArrayEnsemble(len(X), 2, np.ones(3), class_counts=probs.sum(axis=0), probs=probs)
+    view = fit_ensemble(ensemble, prior_strength=0, robust="median", max_client_weight=1)
+    prior = Population(view, np.arange(len(X))).prior
+    np.testing.assert_allclose(prior.frequencies, risks(X).mean(axis=0), atol=1e-3)
+
+
+@pytest.mark.parametrize("layout", [OutputLayout(2, 3, 4.0), OutputLayout(2, 3, 4.0, True)])
+def test_calibration_is_folded_into_subclass_outputs(layout):
+    texts, _ = sentences(20)
+    size = layout.num_outputs(3)
+    inner = BagOfWords().build(size, seed=0, public_inputs=texts, fit_inputs=texts)
+    for weight in inner.module.parameters():
+        weight.detach().normal_(generator=torch.Generator().manual_seed(0))
+    student = MarginalizedClassifier(3, inner, layout)
+    probs = predict_proba(student, texts)
+    calibration = Calibration(0.5, (1.0, 0.0, -1.0))
+    calibrated = apply_calibration(student, calibration, student.featurize(texts), probs)
+    expected = probs**2 * np.exp([1, 0, -1])
+    expected /= expected.sum(axis=1, keepdims=True)
+    np.testing.assert_allclose(predict_proba(calibrated, texts), expected, atol=1e-5)
+
+
+def test_dp_sgd_estimates_a_rare_class_within_its_budget(monkeypatch):
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(8000, 2)).astype(np.float32)
+    label = (rng.random(len(x)) < risks(x, -3)[:, 1]).astype(np.int64)
+    torch.manual_seed(0)
+    layers = nn.Sequential(nn.Linear(2, 2))
+    network = DenseNetwork(layers, lambda inputs, rows: inputs.batch(rows)["vectors"])
+    draws = []
+    normal = NoiseStream.normal
+    monkeypatch.setattr(NoiseStream, "normal", lambda s, shape: draws.append(0) or normal(s, shape))
+    event = PrivacyEvent("gaussian", 20.0, 30)
+    inputs = VectorInputs(x), label, VectorInputs(X)
+    fit_dp_sgd(network, *inputs, event=event, max_grad_norm=0.5, key=NoiseKey(0, "a"))
+    mean = layers(torch.from_numpy(x)).softmax(dim=1)[:, 1].mean().item()
+    assert mean == pytest.approx(label.mean(), rel=0.15)
+    assert len(draws) == 27 + 1
+    spent = [PrivacyEvent("gaussian", 20.0, 27), PrivacyEvent("gaussian", 20 / 3**0.5)]
+    assert compute_epsilon(spent, 1e-5) == pytest.approx(compute_epsilon([event], 1e-5), rel=1e-3)
+
+
+def test_decision_scores_by_hand():
+    probs = np.array([[0.4, 0.25, 0.35], [0.6, 0.1, 0.3]])
+    cost = np.abs(np.subtract.outer(range(3), range(3))).astype(float)
+    scores = decision_scores(probs, np.array([2, 0]), cost, DecisionRule(class_weights=(1, 1, 1.5)))
+    assert scores == {"balanced_macro_f1": 1.0, "argmax_cost": 1.0, "min_cost": 0.5}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("privacy", [{}, {"privacy": {"epsilon": 8.0}}], ids=["exact", "dp"])
+def test_run_without_public_data_matches_the_class_frequencies(privacy, tmp_path):
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(3000, 2)).round(2)
+    label = rng.random(len(x)) < risks(x, -2.5)[:, 1]
+    rows = (f"{a},{b},{int(y)}" for (a, b), y in zip(x, label, strict=True))
+    (tmp_path / "data.csv").write_text("\n".join(["a,b,label", *rows]))
+    data = {"source": str(tmp_path / "data.csv"), "input_type": "table"}
+    model = {"model": "mlp", "epochs": 5}
+    scenario = {
+        "name": "rare",
+        "seeds": [0],
+        "data": data | {"transfer": {"from": "synthetic", "max_samples": 1000}},
+        "clients": {"count": 2},
+        "teacher": model,
+        "student": model,
+        "method": [{"name": "cross-entropy"}],
+        "run": {"output_dir": str(tmp_path / "runs"), "baselines": False},
+    }
+    results = fedkd.run(scenario | privacy)
+    result = read_json(results.seeds[0].result)
+    assert result["calibration"]["cross-entropy"]["prior_source"] == "class-counts"
+    scores = result["methods"]["cross-entropy"]
+    assert scores["balanced_macro_f1"] > scores["macro_f1"]
+    risk = fedkd.load_student(results.folder).predict_proba(x)[:, 1]
+    assert risk.mean() == pytest.approx(label.mean(), rel=0.1)
+    sentence = Calibration.load(results.seeds[0].student("cross-entropy")).describe()
+    assert sentence[:40] in (results.folder / "report.html").read_text()
