@@ -46,6 +46,7 @@ nav:
       - Several rows per person: groups.md
       - Continuous targets: regression.md
       - Non-IID clients: non-iid.md
+      - Calibration and decision rules: calibration.md
       - Comparing with FedAvg: fedavg.md
       - Different label sets: label-sets.md
       - The transfer set: transfer-set.md

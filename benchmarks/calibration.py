@@ -1,4 +1,4 @@
-"""Measure student confidence and accuracy with and without temperature scaling.
+"""Measure student confidence and accuracy with and without calibration on labeled data.
 
     python -m benchmarks.calibration measure benchmarks/results/calibration.json
     python -m benchmarks.calibration table benchmarks/results/calibration.json
@@ -68,7 +68,6 @@ def run(name: str, seed: int, *, calibrate: bool) -> dict[str, float]:
 def measure(name: str, seed: int) -> dict[str, Any]:
     """Return the metrics before and after calibration for one dataset and seed."""
     before, after = (run(name, seed, calibrate=enabled) for enabled in (False, True))
-    assert abs(before["accuracy"] - after["accuracy"]) < 1e-3, "Calibration changed the accuracy."
     return {
         **{"data": name, "seed": seed, **before},
         **{f"{key}_calibrated": after[key] for key in ("confidence", "nll")},

@@ -27,6 +27,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 from benchmarks.clinical_schemas import LABELS, SCHEMAS
 from benchmarks.evidence import read_results, write_results
 from benchmarks.suite.comparison import DATASETS, MINILM, PARTITIONS
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_json, write_text
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import SeedResult, read_result
@@ -155,6 +156,11 @@ def score(case: Case, result: SeedResult, model: str | None = None) -> float:
 
 def pooled_logistic_regression(scenario: Scenario, seed: int) -> float:
     """Return the test AUROC of scikit-learn's logistic regression on all sites' training rows."""
+    return float(roc_auc_score(*pooled_risks(scenario, seed)))
+
+
+def pooled_risks(scenario: Scenario, seed: int) -> tuple[Int64Array, Float64Array]:
+    """Return the test labels and that regression's risks, both of shape (num_samples,)."""
     clients = split_federation(scenario.data, scenario.labels, scenario.clients, seed).clients
     splits = []
     for parts in ([c.train for c in clients], [c.test for c in clients]):
@@ -170,7 +176,7 @@ def pooled_logistic_regression(scenario: Scenario, seed: int) -> float:
     )
     train, (x_test, y_test) = splits
     model = make_pipeline(features, LogisticRegression(max_iter=1000)).fit(*train)
-    return float(roc_auc_score(y_test, model.predict_proba(x_test)[:, 1]))
+    return y_test, model.predict_proba(x_test)[:, 1]
 
 
 def measure(case: Case, seed: int, folder: Path) -> dict[str, float]:

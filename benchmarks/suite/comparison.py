@@ -55,7 +55,7 @@ def _students(*methods: dict[str, Any], **tables: Any) -> dict[str, Any]:
 
 def _published(*names: str) -> dict[str, Any]:
     """Configure co-distillation with the papers' unweighted mean of the clients."""
-    methods = (method(name, weights="uniform") for name in names)
+    methods = (method(name, weights="uniform", calibration="none") for name in names)
     return _students(*methods, aggregation=UNCORRECTED, rounds={"count": NUM_ROUNDS})
 
 
@@ -63,7 +63,7 @@ def _published(*names: str) -> dict[str, Any]:
 GROUPS = (
     _students(method("knot"), method("cross-entropy"), method("feddf", "feddf/open-set")),
     _students(
-        method("cross-entropy", "averaging", weights="uniform"),
+        method("cross-entropy", "averaging", weights="uniform", calibration="none"),
         method("cross-entropy", "cross-entropy/size"),
         method("knot", "knot/paper", objective="sum"),
         method(

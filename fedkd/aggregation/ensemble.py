@@ -73,7 +73,8 @@ class Ensemble(ABC):
         class_prior: Pooled class counts or frequencies, shape (num_classes,), if they are known
             apart from the teachers. Students are calibrated to them.
         removes_bias: Whether the prior correction divides by ``bias`` instead of class priors.
-        has_arbitrary_scale: Whether clipping and DP noise have set the teachers' confidence.
+        logit_std: If clipping and DP noise have set the teachers' confidence, the spread that
+            calibrated logits typically have; see :mod:`fedkd.calibration.temperature`.
     """
 
     num_samples: int
@@ -94,7 +95,7 @@ class Ensemble(ABC):
     label_sets: dict[str, tuple[int, ...]] = field(default_factory=dict)
     class_prior: Float64Array | None = None
     removes_bias: bool = False
-    has_arbitrary_scale: bool = False
+    logit_std: float | None = None
 
     @property
     def num_teachers(self) -> int:

@@ -12,14 +12,15 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
 from fedkd.calibration.scaling import MAX_TEMPERATURE, MIN_TEMPERATURE, TINY
 
-# Both were chosen on Banking77 and CLINC150; see docs/calibration.md.
-LOGIT_STD = 2.2  # of calibrated classifiers with well-separated classes
+# These three were chosen on Banking77 and CLINC150; see docs/calibration.md.
+LOGIT_STD = 2.5  # of calibrated classifiers with well-separated classes, on real samples
+SYNTHETIC_LOGIT_STD = 2.0  # the same on Gaussian embeddings from noisy class means
 MIXTURE_DISCOUNT = 0.7  # Similar classes give real logits heavier tails than Gaussians have.
 MIN_CLASSES = 3  # With fewer, the logits of wrong classes have no spread to measure.
 NUM_EM_STEPS = 30
 
 
-def temperature_from_spread(probs: FloatArray) -> float:
+def temperature_from_spread(probs: FloatArray, logit_std: float = LOGIT_STD) -> float:
     """Estimate the temperature from the spread of the logits, without labels.
 
     The logits are scaled to a standard deviation that is typical of calibrated classifiers, or less
@@ -28,6 +29,7 @@ def temperature_from_spread(probs: FloatArray) -> float:
 
     Args:
         probs: Predictions on unlabeled samples, shape (num_samples, num_classes).
+        logit_std: The standard deviation to scale each sample's centered logits to.
 
     Returns:
         The divisor of the logits. It is 1 for two classes or constant predictions.
@@ -41,7 +43,7 @@ def temperature_from_spread(probs: FloatArray) -> float:
     deviations = logits - logits.mean(axis=0)
     if probs.shape[1] < MIN_CLASSES or deviations.std() < 1e-6:
         return 1.0
-    scale = min(LOGIT_STD / logits.std(), MIXTURE_DISCOUNT * _mixture_scale(deviations))
+    scale = min(logit_std / logits.std(), MIXTURE_DISCOUNT * _mixture_scale(deviations))
     return 1 / float(np.clip(scale, 1 / MAX_TEMPERATURE, 1 / MIN_TEMPERATURE))
 
 

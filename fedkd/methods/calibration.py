@@ -15,7 +15,7 @@ from fedkd.aggregation.priors import mean_predictions
 from fedkd.calibration.decisions import is_uniform_cost
 from fedkd.calibration.intercepts import match_prior
 from fedkd.calibration.scaling import Calibration, PriorSource
-from fedkd.calibration.temperature import temperature_from_spread
+from fedkd.calibration.temperature import LOGIT_STD, temperature_from_spread
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -132,12 +132,14 @@ def fit_calibration(
         keep_temperature: Whether to fit only intercepts, whatever ``method`` asks for.
     """
     predictions = population.predictions
-    is_distorted = predictions.has_arbitrary_scale and predictions.num_classes >= MANY_CLASSES
+    is_distorted = predictions.logit_std is not None and predictions.num_classes >= MANY_CLASSES
     # A ground cost says that classes overlap, as the bins of a continuous target do.
     is_needed = method.calibration == "auto" and is_distorted and is_uniform_cost(space.cost)
     scaling = Calibration()
     if (is_needed or method.calibration == "full") and not keep_temperature:
-        temperature = temperature_from_spread(probs)
+        temperature = temperature_from_spread(probs, predictions.logit_std or LOGIT_STD)
+        if predictions.logit_std is None:  # Averaging and regularization only lower confidence.
+            temperature = min(temperature, 1.0)
         if temperature != 1:
             scaling = Calibration(temperature, temperature_source="logit-spread")
     if method.requirements.predictions == "individual":

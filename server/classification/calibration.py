@@ -10,6 +10,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json_or_none
 from fedkd.aggregation.open_set import reported_priors
+from fedkd.calibration.temperature import LOGIT_STD, SYNTHETIC_LOGIT_STD
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism, uses_prototypes
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.generators import EmbeddingKind
@@ -36,16 +37,23 @@ def with_calibration_facts(
         methods: The distillation methods.
     """
     privacy = context.scenario.privacy or PrivacyConfig()
-    protection = get_mechanism(privacy).protection
-    has_embeddings = generator is not None and isinstance(generator.generator.kind, EmbeddingKind)
-    is_distorted = protection == "dp-training" or (protection == "noisy-sums" and has_embeddings)
-    is_shared = not any(override.mechanism for override in privacy.override)
     prior = None
     if uses_prototypes(privacy):
         prior = np.load(predictions.folder / PRIOR_FILE)
     elif generator is not None and _counts_every_client(context, methods):
         prior = _generator_prior(predictions, generator)
-    return replace(predictions, class_prior=prior, has_arbitrary_scale=is_distorted and is_shared)
+    return replace(predictions, class_prior=prior, logit_std=_logit_std(privacy, generator))
+
+
+def _logit_std(privacy: PrivacyConfig, generator: FittedGenerator | None) -> float | None:
+    """Return the spread to scale logits to, or None if the teachers' confidence is meaningful."""
+    if any(override.mechanism for override in privacy.override):
+        return None
+    protection = get_mechanism(privacy).protection
+    if protection == "dp-training":
+        return LOGIT_STD
+    has_embeddings = generator is not None and isinstance(generator.generator.kind, EmbeddingKind)
+    return SYNTHETIC_LOGIT_STD if protection == "noisy-sums" and has_embeddings else None
 
 
 def _counts_every_client(context: RunContext, methods: Sequence[Method]) -> bool:
