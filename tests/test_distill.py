@@ -196,7 +196,8 @@ def test_warns_if_student_predictions_are_constant():
 def test_knot_minimizes_the_wasserstein_distance_for_a_named_cost():
     cost = pd.DataFrame([[0, 1, 2], [1, 0, 1], [2, 1, 0]], NAMES, NAMES).iloc[[1, 2, 0], [2, 0, 1]]
     student = {"model": network(), "max_steps": 2}
-    result = fedkd.distill(FRAME, X, student, class_names=NAMES, cost=cost, ce_weight=0)
+    options = {"cost": cost, "ce_weight": 0, "calibration": "none"}  # It follows the last epoch.
+    result = fedkd.distill(FRAME, X, student, class_names=NAMES, **options)
     gaps = (result.output_probabilities(X) - result.soft_labels).cumsum(axis=1)
     assert result.history.val_loss[-1] == pytest.approx(abs(gaps).sum(axis=1).mean() / 2, abs=1e-5)
 
@@ -222,7 +223,7 @@ def test_plugin_method_trains_a_module(name, options, monkeypatch):
 
 
 def test_tuning_leaves_a_module_as_if_the_choice_had_been_given():
-    tuned = fedkd.distill(PROBS, X, network(), method="kd", epochs=3)
+    tuned = fedkd.distill(PROBS, X, network(), method="kd", epochs=3, calibration="none")
     assert tuned.method.temperature in (1, 2, 4, 8)
     fixed = fedkd.distill(PROBS, X, network(), method=tuned.method, epochs=3)
     torch.testing.assert_close(tuned.student[:-1].state_dict(), fixed.student[:-1].state_dict())

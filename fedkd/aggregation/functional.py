@@ -377,7 +377,8 @@ def _ensemble(
 
 def _with_odds(ensemble: ArrayEnsemble, odds: object, counts: object) -> ArrayEnsemble:
     if odds is None and counts is not None:
-        raise ArgumentError("$key requires `odds`.", key="class_counts")
+        hint = "To only calibrate a student, pass their sum to `distill` as `class_prior`."
+        raise ArgumentError("$key requires `odds`.", key="class_counts", hint=hint)
     if odds is None:
         return ensemble
     shape = ensemble.probs.shape

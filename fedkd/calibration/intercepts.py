@@ -45,7 +45,7 @@ def match_prior(
     weights = weights / weights.sum()
     prior = np.maximum(prior, MIN_PROB)
     prior = prior / prior.sum()
-    bayes = np.log(prior / (weights @ probs))
+    bayes = _bayes_adjustment(probs, prior, weights, prior_variance)
     adjusted = probs * np.exp(bayes)
     adjusted /= adjusted.sum(axis=1, keepdims=True)
     curvature = np.maximum(weights @ (adjusted * (1 - adjusted)), MIN_PROB)
@@ -66,8 +66,25 @@ def match_prior(
         np.zeros(len(prior)),
         jac=True,
         method="L-BFGS-B",
-        bounds=np.column_stack([-limit, limit]),
+        bounds=scipy.optimize.Bounds(-limit, limit),
         options={"ftol": 1e-13, "gtol": 1e-8},
     )
     intercepts = bayes + solution.x * unit
     return np.asarray(intercepts - intercepts.mean(), np.float64)
+
+
+def _bayes_adjustment(
+    probs: Float64Array,
+    prior: Float64Array,
+    weights: Float64Array,
+    prior_variance: Float64Array | float,
+) -> Float64Array:
+    """Return log(prior / mean prediction), times the share of their difference that is not chance.
+
+    On a few dozen samples, the mean prediction differs from the prior even if it is calibrated.
+    """
+    mean = weights @ probs
+    chance = ((np.square(weights) @ np.square(probs - mean) + prior_variance) / mean).sum()
+    observed = (np.square(prior - mean) / mean).sum()
+    shrinkage = 1 - chance / observed if observed > chance else 0.0  # James–Stein
+    return np.asarray(shrinkage * np.log(prior / mean), np.float64)

@@ -161,10 +161,14 @@ def fit_head(
     return weight, bias - weight @ projection.mean
 
 
-def estimate_prior(total: Float64Array | Int64Array, stddev: float) -> Float64Array:
-    """Estimate the class frequencies, shape (num_classes,), from the arguments of ``fit_head``."""
-    counts = shrink_counts(total[:, 0] / max(stddev, MIN_STDDEV))
-    return counts / counts.sum()
+def estimate_prior(total: Float64Array | Int64Array, stddev: float) -> tuple[Float64Array, float]:
+    """Estimate the class frequencies from the first two arguments of :func:`fit_head`.
+
+    Returns:
+        The frequencies, shape (num_classes,), and the variance of the noise in each.
+    """
+    counts = shrink_counts(total[:, 0] / max(stddev, MIN_STDDEV))  # in units of the noise
+    return np.asarray(counts / counts.sum(), np.float64), float(counts.sum() ** -2)
 
 
 def shrink_counts(counts: Float64Array) -> Float64Array:

@@ -63,14 +63,15 @@ class Population:
         weights: Float64Array = (self._shares @ instance_weights)[self.rows]
         deviations = weights / weights.mean() - 1
         variance = float(deviations.var())
-        return 1 + deviations * variance / (variance + WEIGHT_NOISE_VARIANCE)
+        return np.asarray(1 + deviations * variance / (variance + WEIGHT_NOISE_VARIANCE))
 
     @cached_property
     def prior(self) -> PooledPrior:
         """The class frequencies: from class counts if any were released, and else estimated."""
         predictions = self.predictions
         if predictions.class_prior is not None:
-            return PooledPrior(predictions.class_prior, "class-counts")
+            noise = predictions.class_prior_variance
+            return PooledPrior(predictions.class_prior, "class-counts", noise)
         if predictions.removes_bias:  # The uncorrected predictions are known to have a wrong prior.
             return self._mean_soft_label(predictions)
         # Averaged counts would bypass a robust estimator, and coarse labels count no fine classes.

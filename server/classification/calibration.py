@@ -39,7 +39,9 @@ def with_calibration_facts(
     privacy = context.scenario.privacy or PrivacyConfig()
     prior = None
     if uses_prototypes(privacy):
-        prior = np.load(predictions.folder / PRIOR_FILE)
+        stored = np.load(predictions.folder / PRIOR_FILE)
+        prior = stored[:-1]
+        predictions = replace(predictions, class_prior_variance=float(stored[-1]))
     elif generator is not None and _counts_every_client(context, methods):
         prior = _generator_prior(predictions, generator)
     return replace(predictions, class_prior=prior, logit_std=_logit_std(privacy, generator))

@@ -33,7 +33,7 @@ from .protocol import ClientReplies, ProtocolSettings
 from .secure_aggregation import eligible_members, store_aggregate
 
 HEAD_FILE = f"{AGGREGATE_NAME}/head.npy"  # weights, with the biases in the last column
-PRIOR_FILE = f"{AGGREGATE_NAME}/pooled_prior.npy"
+PRIOR_FILE = f"{AGGREGATE_NAME}/pooled_prior.npy"  # class frequencies, then their noise variance
 
 
 def save_statistics(context: RunContext) -> None:
@@ -91,8 +91,8 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     replies = store_classifier(dispatcher.folder, settings, predict, num_samples)
     head = np.column_stack([weight, bias]).astype(np.float32)
     write_array(replies.transfer.folder / HEAD_FILE, head)
-    prior = estimate_prior(total.arrays["sums"], total.stddev)
-    write_array(replies.transfer.folder / PRIOR_FILE, prior)
+    prior, variance = estimate_prior(total.arrays["sums"], total.stddev)
+    write_array(replies.transfer.folder / PRIOR_FILE, np.append(prior, variance))
     return replies
 
 

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 import fedkd
-from fedkd._utils.files import read_json
+from fedkd._utils.files import read_json, write_json
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.priors import fit_ensemble
 from fedkd.calibration import Calibration, DecisionRule
@@ -52,7 +52,9 @@ def test_prior_correction_does_not_inflate_the_risk_of_a_rare_class():
     assert own_module[:, 1].mean().item() == pytest.approx(rate, rel=0.02)
 
 
-@pytest.mark.parametrize("counts", [{"class_counts": [[95, 5]]}, {"class_prior": [95, 5]}])
+@pytest.mark.parametrize(
+    "counts", [{"class_counts": [[95, 5]], "odds": np.ones((len(X), 1))}, {"class_prior": [95, 5]}]
+)
 def test_class_counts_override_a_biased_teacher_and_are_saved(counts, tmp_path):
     distill(risks(X), "mlp", learning_rate=None, **counts).save(tmp_path)
     assert fedkd.load_student(tmp_path).predict_proba(X)[:, 1].mean() == pytest.approx(0.05, 0.03)
@@ -133,7 +135,11 @@ def test_run_without_public_data_matches_the_class_frequencies(privacy, tmp_path
     label = rng.random(len(x)) < risks(x, -2.5)[:, 1]
     rows = (f"{a},{b},{int(y)}" for (a, b), y in zip(x, label, strict=True))
     (tmp_path / "data.csv").write_text("\n".join(["a,b,label", *rows]))
-    data = {"source": str(tmp_path / "data.csv"), "input_type": "table"}
+    bounds = {"minimum": -5, "maximum": 5}
+    fields = [{"name": name, "type": "number", "constraints": bounds} for name in "ab"]
+    write_json(tmp_path / "schema.json", {"fields": fields})
+    data = {"source": str(tmp_path / "data.csv"), "schema": str(tmp_path / "schema.json")}
+    data["input_type"] = "table"
     model = {"model": "mlp", "epochs": 5}
     scenario = {
         "name": "rare",

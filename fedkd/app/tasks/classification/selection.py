@@ -21,6 +21,7 @@ from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import AGREEMENT_SPECS, METRIC_SPECS
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.transfer import student_samples
+from fedkd.calibration import Calibration
 from fedkd.data.server_config import GENERATOR_TEACHER, SERVER
 from fedkd.data.server_data import ServerDataset
 from fedkd.federation.protocol.encoding import prediction_mask
@@ -81,7 +82,10 @@ def evaluate_students(
         inputs, teachers = _validation_targets(scenario, seed, folder, sizes)
         if inputs:
             for key, values in metrics.items():
-                values.update(_compare(_predict(folder, key, inputs), teachers))
+                probs = _predict(folder, key, inputs)
+                if scenario.data.has_test_set:  # The targets are prior-corrected, as in training.
+                    probs = Calibration.load(folder.student(key)).inverse().apply(probs)
+                values.update(_compare(probs, teachers))
                 values["transfer/num_samples"] = len(inputs)
     if "server" in splits:
         validation = ServerDataset.read(folder.server).validation
