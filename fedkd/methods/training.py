@@ -74,7 +74,7 @@ class StudentSetup:
         samples: Which transfer samples to train and validate on.
         fit_inputs: Samples to fit the featurizer on, if not ``transfer``.
         validation: Labeled data for model selection. If None, held-out soft labels are used.
-        calibrate_on_validation: Whether the calibration is refined on ``validation``.
+        calibration_set: Labeled data on which the calibration is refined, if any.
         init_from: Directory of a saved classifier to warm-start from, if any.
         cache_dir: Directory for caching expensive features, such as embeddings.
         device: Device to move the student to. By default, the model chooses.
@@ -88,7 +88,7 @@ class StudentSetup:
     samples: StudentSamples = field(default_factory=StudentSamples)
     fit_inputs: Sequence[Any] | None = None
     validation: Samples | None = None
-    calibrate_on_validation: bool = False
+    calibration_set: Samples | None = None
     init_from: Path | None = None
     cache_dir: Path | None = None
     device: str | torch.device | None = None
@@ -229,10 +229,10 @@ def _calibrate(
         calibration = fit_calibration(
             probs, population, method=trained.method, space=space, keep_temperature=is_fixed
         )
-    if setup.calibrate_on_validation and setup.validation is not None:
-        inputs = setup.featurize(student, "validation", setup.validation.inputs)
+    if setup.calibration_set is not None:
+        inputs = setup.featurize(student, "calibration", setup.calibration_set.inputs)
         held_out = calibration.apply(predict_proba(student, inputs))
-        calibration = calibration.then(fit_to_labels(held_out, setup.validation.label))
+        calibration = calibration.then(fit_to_labels(held_out, setup.calibration_set.label))
     if calibration != Calibration():
         inputs = setup.transfer_inputs(student, rows[:MAX_VERIFIED_SAMPLES])
         try:

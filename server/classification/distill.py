@@ -65,7 +65,7 @@ class StudentTrainer:
         test: Texts of the public test set.
         init_from: Directory of a saved classifier to warm-start from, if any.
         validation: Labeled data for model selection. If None, held-out soft labels are used.
-        calibrate_on_validation: Whether the calibration is refined on ``validation``.
+        calibration_set: Labeled data on which the calibration is refined, if any.
         previous_round: Directory of the previous round, whose students are trained further.
         fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
         input_columns: The columns that saved students read.
@@ -82,7 +82,7 @@ class StudentTrainer:
     test: Sequence[str]
     init_from: Path | None = None
     validation: Samples | None = None
-    calibrate_on_validation: bool = False
+    calibration_set: Samples | None = None
     previous_round: RunDirectory | None = None
     fit_inputs: Sequence[Any] | None = None
     samples: StudentSamples = field(default_factory=StudentSamples)
@@ -111,7 +111,7 @@ class StudentTrainer:
             samples=self.samples,
             fit_inputs=self.fit_inputs,
             validation=self.validation,
-            calibrate_on_validation=self.calibrate_on_validation,
+            calibration_set=self.calibration_set,
             init_from=self.init_from,
             cache_dir=self.folder.cache.root,
             features=self._inputs,
@@ -180,7 +180,8 @@ class StudentTrainer:
         save_reference(folder, to_inputs(self.transfer)[:num_original].summarize())
         self._log_history(method, folder, trained.history)
         for warning in trained.warnings:
-            self.folder.warn(Notice(f"{method.key}: {warning}", code=getattr(warning, "code", "")))
+            code = getattr(warning, "code", "")
+            self.folder.warn(Notice(f"{method.key}: {warning}", code=code, method=method.key))
         if not trained.improved and self.init_from is None:
             message = (
                 f"The {method.key} student is untrained: no epoch improved the validation loss. "

@@ -54,7 +54,7 @@ class ServerTeacher:
             trainer,
             init_from=self.model_dir if self.settings.warm_start else None,
             validation=self.validation if self.settings.select_on_validation else None,
-            calibrate_on_validation=self.settings.calibrate,
+            calibration_set=self.validation if self.settings.calibrate else None,
         )
 
     @property

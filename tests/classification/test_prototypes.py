@@ -145,6 +145,7 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
     table.to_csv(tmp_path / "data.csv", index=False)
     model = {"model": "mlp", "hidden_sizes": [], "epochs": 1}
     changes = {"data.input_type": "table", "teacher": model, "student": model}
+    changes["method.0.calibration"] = "none"  # It would shift the head's intercepts.
     result = outcome(complete(tiny(tmp_path, PRIVATE, changes)))
     head, student = result["baselines"]["teachers-mean"], result["methods"]["cross-entropy"]
     assert student["nll"] == pytest.approx(head["nll"], abs=0.01) and student["accuracy"] > 0.8
