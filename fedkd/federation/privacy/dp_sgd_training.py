@@ -21,7 +21,7 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.progress import Progress
-from fedkd.calibration.intercepts import match_prior
+from fedkd.calibration import Calibration, match_prior
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.public_features import latent_basis, sample_features
@@ -45,6 +45,7 @@ MAX_DENSE_DIM = 1024  # A larger covariance matrix is slow to decompose.
 STEPS_PER_INTERCEPT_STEP = 10
 MIN_INTERCEPT_SNR = 10.0  # Mean class size over the noise in its residual.
 RESIDUAL_SENSITIVITY = math.sqrt(2)  # L2 distance between two distributions
+NUM_MATCHING_STEPS = 5  # Each is bounded, and an overconfident teacher needs a large shift.
 MIN_FREQUENCY_RATIO = 0.1  # Noise can make the corrected frequency of a class negative.
 
 
@@ -138,7 +139,11 @@ def _fit_intercepts(public: Float64Array, residuals: Float64Array, stddev: float
     residuals *= max(0, 1 - noise / (np.square(residuals).sum() or 1))  # James–Stein shrinkage
     mean = public.mean(axis=0)
     target = np.maximum(mean + residuals, MIN_FREQUENCY_RATIO * mean)
-    return match_prior(public, target, prior_variance=stddev**2)
+    intercepts = np.zeros(len(target))
+    for _ in range(NUM_MATCHING_STEPS):
+        shifted = Calibration(1.0, tuple(intercepts.tolist())).apply(public)
+        intercepts += match_prior(shifted, target)
+    return intercepts
 
 
 def _train(
