@@ -74,7 +74,7 @@ def match_prior(
 
 
 def _bayes_adjustment(
-    probs: Float64Array,
+    probs: FloatArray,
     prior: Float64Array,
     weights: Float64Array,
     prior_variance: Float64Array | float,

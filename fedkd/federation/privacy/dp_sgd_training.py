@@ -98,7 +98,8 @@ def fit_dp_sgd(
         # One query with the noise divided by √n costs exactly as much as n steps.
         stddev = RESIDUAL_SENSITIVITY * event.noise / math.sqrt(num_reserved)
         noise = key.stream("residuals", "dp-sgd intercepts").normal((num_classes,))
-        residuals = (_residual_sum(layers, batches) + stddev * noise) / size
+        with _flush_denormals():
+            residuals = (_residual_sum(layers, batches) + stddev * noise) / size
         public_probs = _predict(layers, adapter.precompute(public_features)).numpy()
         bias = [*network.layers.parameters()][-1].detach()
         bias += torch.from_numpy(_fit_intercepts(public_probs, residuals, stddev / size))
