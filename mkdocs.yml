@@ -85,6 +85,7 @@ nav:
       - Byzantine robustness: evidence/adversaries.md
       - Privacy-utility trade-off: evidence/privacy.md
       - Attacks on statistics: evidence/statistics.md
+      - The topic paper's experiment: evidence/topic-paper.md
       - Performance: performance.md
 extra_css: [assets/site.css]
 extra:
