@@ -42,6 +42,7 @@ from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.serialization import README_FILE
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
+from fedkd.models.training.label_loss import teacher_loss
 from fedkd.models.training.linear import fit_single_class
 from fedkd.models.training.subclass_distillation import subclass_training_loss
 
@@ -324,7 +325,7 @@ class ClassifierClient:
                 teacher.save(client.round_dir / "teacher", config.class_names)
                 return {"epochs": 0, "num_samples": len(label)}
             loss = (
-                trainer.hard_label_loss(label)
+                teacher_loss(model, label, config.ground_cost)
                 if no_subclasses
                 else subclass_training_loss(label, layout)
             )

@@ -30,6 +30,7 @@ from fedkd.models import Classifier, TrainableModel, classifier, is_trainable, p
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import Subset, take_rows
 from fedkd.models.training import trainer
+from fedkd.models.training.label_loss import teacher_loss
 from fedkd.models.training.trainer import LossFunction
 
 from ..client import Client
@@ -161,9 +162,9 @@ def train_on_consensus(
         len(label), model.validation_fraction, setup.seed, setup.groups
     )
     inputs = trainer.as_inputs(teacher, data["inputs"])
-    full_loss = trainer.hard_label_loss(label)
+    full_loss = teacher_loss(model, label, config.ground_cost)
     val_loss = partial(trainer.mean_loss, teacher, inputs, full_loss, validation)
-    loss = trainer.hard_label_loss(label[train])
+    loss = teacher_loss(model, label[train], config.ground_cost)
     trainer.fit(teacher, Subset(inputs, train), loss, settings, seed=seed, val_loss_fn=val_loss)
     return teacher
 

@@ -20,6 +20,7 @@ from fedkd.models import Classifier, classifier, parse_model
 from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
+from fedkd.models.training.label_loss import teacher_loss
 
 from ..client import Client
 
@@ -50,7 +51,7 @@ def pretrain(client: Client) -> Path | None:
         trainer.fit(
             teacher,
             labeled.inputs,
-            trainer.hard_label_loss(labeled.label),
+            teacher_loss(model, labeled.label, config.ground_cost),
             model,
             seed=derive_seed(config.seed, config.name, 0, "pretraining"),
             progress=f"pretraining teacher {config.name}",

@@ -61,10 +61,23 @@ class ClientsConfig(BaseConfig):
     names: tuple[str, ...] | None = Field(
         None, description="Domains to use as clients when partitioning by domain. Defaults to all."
     )
+    label_shifts: tuple[int, ...] | None = Field(
+        None,
+        description="Simulate biased raters of ordered classes: for each client, the number of "
+        "classes by which its training labels are moved up (or down, if negative), stopping at the "
+        "last (or first) class. Test labels are unchanged.",
+    )
     evaluate_student: bool = Field(
         False,
         description="Send the first method's student to the clients for federated evaluation.",
     )
+
+    @model_validator(mode="after")
+    def _check_label_shifts(self) -> Self:
+        if self.label_shifts is not None and len(self.label_shifts) != self.count:
+            message = f"$key must have one number for each of {self.count} clients, got $value."
+            raise ScenarioError(message, key="label_shifts", value=list(self.label_shifts))
+        return self
 
     @model_validator(mode="after")
     def _check_quorum_and_names(self) -> Self:

@@ -156,6 +156,11 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         ClientDataset(part.name, private.select(part.train), test.select(part.test))
         for part in partitions
     )
+    if clients.label_shifts:
+        datasets = tuple(
+            _shift_labels(client, shift, len(corpus.class_names))
+            for client, shift in zip(datasets, clients.label_shifts, strict=True)
+        )
     if len(test) and not any(len(client.test) for client in datasets):
         domains = format_truncated(sorted(set(test.domain)))
         message = f"No client has test samples: their domains in $key are {domains or 'empty'}."
@@ -186,6 +191,12 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
         server=server_data,
         sites=_group_by_site(corpus, data),
     )
+
+
+def _shift_labels(client: ClientDataset, shift: int, num_classes: int) -> ClientDataset:
+    """Move a client's training labels by ``shift`` classes, as a biased rater would."""
+    label = (client.train.label + shift).clip(0, num_classes - 1)
+    return replace(client, train=replace(client.train, label=label))
 
 
 def _group_by_site(corpus: Corpus, data: DataConfig) -> dict[str, Samples]:

@@ -257,6 +257,11 @@ class TrainableModel(ModelConfig):
     num_subclasses: Annotated[int, Field(ge=2)] | None = Field(
         None, description="Within-class clusters that a teacher learns per class, for LELP."
     )
+    loss: Literal["cross-entropy", "transport"] = Field(
+        "cross-entropy",
+        description="Training loss of a teacher. `transport` adds the optimal transport cost to the "
+        "label under `labels.geometry`, as in KNOT's reference implementation.",
+    )
 
     @property
     def step_config(self) -> StepConfig:

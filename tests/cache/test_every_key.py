@@ -106,6 +106,7 @@ VALUES: dict[str, Any] = {
     "*.label_map": {"c": "c"},
     "*.positions": {"high": 1.5},
     "clients.names": list("zyx"),
+    "clients.label_shifts": [0, 0, 1],
     "clients.partition.by": "quantity",
     "*.domain": "x",
     "topics*.encoder": "lsa:5",

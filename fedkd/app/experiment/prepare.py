@@ -210,7 +210,7 @@ def with_attack(
         config: The client's configuration.
         attack: The attack to simulate, or None.
         labels_config: The scenario's ``[labels]`` table. Its ground cost is added too if the attack
-            needs it.
+            or the teacher's loss needs it.
         source: The dataset, whose classes define that ground cost.
     """
     config = replace(config, adversary=attack)
@@ -222,8 +222,9 @@ def with_attack(
 
 
 def needs_ground_cost(config: ClientConfig) -> bool:
-    """Return whether a client's attack uses the cost between classes."""
-    return config.adversary is not None and config.adversary.kind == "farthest"
+    """Return whether a client's attack or its teacher's loss uses the cost between classes."""
+    is_farthest = config.adversary is not None and config.adversary.kind == "farthest"
+    return is_farthest or config.teacher.settings.get("loss") == "transport"
 
 
 def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:

@@ -164,9 +164,10 @@ class Scenario(BaseConfig):
 
     @model_validator(mode="after")
     def _check_student(self) -> Self:
-        if (value := self.student.settings.get("num_subclasses")) is not None:
-            message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
-            raise ScenarioError(message, key="student.num_subclasses", value=value)
+        message = "$key does not apply to students. Configure it in [teacher] or [[method]]."
+        for key in ("num_subclasses", "loss"):
+            if (value := self.student.settings.get(key)) is not None:
+                raise ScenarioError(message, key=f"student.{key}", value=value)
         return self
 
     @model_validator(mode="after")

@@ -236,6 +236,13 @@ def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:
             value=mechanism.name,
             hint="Use a trainable teacher.",
         )
+    if mechanism.trains_teacher and teacher.settings.get("loss") == "transport":
+        raise PolicyError(
+            "$key is $value, which trains teachers with cross-entropy only.",
+            key="mechanism",
+            value=mechanism.name,
+            hint="Remove `teacher.loss`.",
+        )
 
 
 def check_statistics(policy: PrivacyPolicy, *, deployed: bool) -> None:

@@ -73,7 +73,7 @@ class ClientConfig:
             so that runs are reproducible.
         plugins: Python files to import, chosen by the operator or by a simulated scenario.
         adversary: Poisoning attack to apply to the predictions, if any.
-        ground_cost: Cost matrix between classes, for the "farthest" attack.
+        ground_cost: Cost matrix between classes, for the "farthest" attack and the teacher's loss.
         instance_weights: Whether the scenario asks for open-set odds and class frequencies.
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
         student: Model settings of the student that the client agrees to evaluate, if any.

@@ -158,8 +158,9 @@ def parse_student(
     """
     given = student if isinstance(student, Mapping) else {"model": student}
     table = {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
-    if "num_subclasses" in table:
-        raise ArgumentError("$key only applies to teachers.", key="student.num_subclasses")
+    for key in ("num_subclasses", "loss"):
+        if key in table:
+            raise ArgumentError("$key only applies to teachers.", key=f"student.{key}")
     model = table.get("model")
     if isinstance(model, nn.Module) and any(p.requires_grad for p in model.parameters()):
         if isinstance(data, TableRows) and data.data_schema:

@@ -253,6 +253,11 @@ PREDICTIONS_FILE = Feature(
 SUBCLASS_TEACHER = Feature(
     "a teacher with subclasses", keys("teacher.num_subclasses", "teacher.override.*.num_subclasses")
 )
+TRANSPORT_TEACHER = Feature(
+    "the transport loss for teachers",
+    keys("teacher.loss", "teacher.override.*.loss", where=lambda loss: loss == "transport"),
+)
+LABEL_SHIFTS = Feature("simulated label shifts", keys("clients.label_shifts"))
 LABEL_SETS = Feature("per-client label sets", tables("labels.override"), Probabilities)
 ADVERSARIES = Feature("simulated adversaries", tables("adversary"), MaskedPredictions)
 BACKDOOR = Feature("a backdoor attack", keys("adversary.*.trigger"))

@@ -87,6 +87,8 @@ _TRAINING = (
     Rule(f.ENSEMBLE_MECHANISM, f.PRETRAINING, _NO_ENSEMBLE),
     Rule(f.SUBCLASS_TEACHER, f.ROUNDS, _NO_SUBCLASSES),
     Rule(f.SUBCLASS_TEACHER, f.PRETRAINING, _NO_SUBCLASSES),
+    Rule(f.TRANSPORT_TEACHER, f.SUBCLASS_TEACHER, "subclasses have no ground cost"),
+    Rule(f.TRANSPORT_TEACHER, f.LABEL_SETS, "a client's own classes have no ground cost"),
     Rule(f.LARGE_QUORUM, f.ROUNDS, "no round could reach it", "Lower it, or sample more clients."),
     Rule(
         f.SAMPLES_PER_ROUND,
@@ -125,6 +127,7 @@ _DATA = (
     Rule(f.BASELINES, f.NO_TEST_SET, "there is nothing to evaluate them on"),
     Rule(f.CLIENT_EVALUATION, f.NO_TEST_SET, "the clients have no test data either"),
     Rule(f.LABELED_DATA_OPTIONS, f.UNLABELED, "all of the data is the transfer set"),
+    Rule(f.LABEL_SHIFTS, f.UNLABELED, "there are no labels to shift"),
     Rule(f.TRANSFER_HASH, f.UNLABELED, "the indices would be mistaken for rows of the file"),
     Rule(f.SERVER_SPLIT, f.UNLABELED, "the server needs labels", "Set it to a labeled file."),
 )
@@ -169,6 +172,7 @@ _TOPICS = (
             f.PRIOR_CORRECTION,
             f.ROBUST,
             f.ADVERSARIES,
+            f.LABEL_SHIFTS,
             f.LABEL_SETS,
             f.STATISTICS,
             f.AUGMENTATION,
@@ -196,6 +200,7 @@ _DEPLOYMENT = (
     Rule(f.PLUGINS, f.DEPLOYMENT, "clients never run the coordinator's code"),
     Rule(f.BASELINES, f.DEPLOYMENT, "they need all private data or weights"),
     Rule(f.CENTRALIZED_TOPICS, f.DEPLOYMENT, "it needs the private documents"),
+    Rule(f.LABEL_SHIFTS, f.DEPLOYMENT, "clients have their own labels"),
     Rule(f.CLIENT_INDICES, f.DEPLOYMENT, "clients have no order", "List them by name."),
     Rule(
         f.ADVERSARIES,
