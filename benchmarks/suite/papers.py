@@ -76,7 +76,10 @@ def _lelp_runs() -> Iterator[Run]:
     classes = dict.fromkeys(LEISURE, "leisure") | dict.fromkeys(BUSINESS, "business")
     yield from _runs("lelp-paper", "subclasses", scenario | {"labels": {"rename": classes}})
     # Tuning would fine-tune each student several times, so both get the same temperature.
-    untuned = [method("kd", temperature=4.0), method("lelp", label_head="none")]
+    untuned = [
+        method("kd", temperature=4.0),
+        method("lelp", objective="decoupled", temperature=4.0, splitter="pca"),
+    ]
     scenario = _small("sst2", FINE_TUNED, 1500, 500) | {"method": untuned}
     yield from _runs("lelp-paper", "fine-tuned", scenario)
 

@@ -55,7 +55,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.config import BaseConfig
-from fedkd.errors import ArgumentError
+from fedkd.errors import ArgumentError, Notice
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.models.inputs import take_rows
@@ -187,6 +187,18 @@ class Method(BaseConfig):
             indices: Transfer set indices of the batch, int64 on the CPU, shape (batch_size,).
         """
         return cross_entropy(logits, take_rows(targets.probs, indices))
+
+    def limitations(
+        self, *, num_classes: int, num_teachers: int, has_hidden_layer: bool
+    ) -> tuple[Notice, ...]:
+        """Return the reasons why this method cannot help in a setting, to show before training.
+
+        Args:
+            num_classes: Number of classes.
+            num_teachers: Number of teachers.
+            has_hidden_layer: Whether the student learns a representation, rather than being linear.
+        """
+        return ()
 
     def iter_chunks(self, predictions: Ensemble) -> Iterator[tuple[Float32Array, Float32Array]]:
         """Yield chunks of probs (samples, teachers, classes) and weights (samples, teachers)."""

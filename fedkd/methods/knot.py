@@ -32,6 +32,7 @@ from fedkd.transport.solver import EntropicTransport, Solver, build_transport
 
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
 TEMPERATURE_GRID = (2.0, 1.0, 4.0)  # the first is used if tuning is skipped
+MIN_TEACHERS_FOR_MAJORITY = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,6 +194,18 @@ class KNOT(Method, TunableMixin):
             ground_cost=True,
             geometry=self.geometry,
         )
+
+    def limitations(
+        self, *, num_classes: int, num_teachers: int, has_hidden_layer: bool
+    ) -> tuple[Notice, ...]:
+        """Warn if an objective that acts like a median has too few teachers for a majority."""
+        if self.objective == "mixture" or num_teachers >= MIN_TEACHERS_FOR_MAJORITY:
+            return ()
+        text = (
+            f"{self.key}: the `{self.objective}` objective helps by outvoting a biased teacher, "
+            f"which takes at least {MIN_TEACHERS_FOR_MAJORITY} teachers. Use the default objective."
+        )
+        return (Notice(text, code="no_majority", method=self.key),)
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> Targets:
         """Build optimal transport targets: the teachers' predictions or their barycenters."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Annotated, Any, Literal, Self
+from itertools import product
+from typing import Annotated, Literal, Self
 
 import numpy as np
 from pydantic import Field, model_validator
@@ -13,7 +14,7 @@ from fedkd._utils.arrays import BoolArray, Float64Array
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import Notice, ScenarioError
-from fedkd.losses.lelp import decoupled_cross_entropy, joint_cross_entropy
+from fedkd.losses.lelp import Objective, decoupled_cross_entropy, joint_cross_entropy
 from fedkd.losses.subclass.assignment import Splitter, SubclassConfig
 from fedkd.losses.subclass.basis import Rotation
 from fedkd.methods.base import (
@@ -37,7 +38,17 @@ from fedkd.methods.subclass.targets import (
 from fedkd.models.output_layout import OutputLayout
 from fedkd.transport.ground_cost import LabelSpace
 
-SUBCLASS_WEIGHT_GRID = (1.0, 0.3, 0.1, 0.0)
+TUNED_SPLITTERS: tuple[Splitter, ...] = ("pca", "k-means")
+# If the objective is tuned too, only each one's first temperature is tried.
+TEMPERATURE_GRID: dict[Objective, tuple[float, ...]] = {
+    "decoupled": (4.0, 2.0),
+    "joint": (1.0, 4.0),
+}
+NUM_AXES = 5  # default subclasses per class, if they are soft
+NUM_CLUSTERS = 20  # the same if they are hard, so that each carries less information
+SOFT_BETA = 0.25
+HARD_BETA = 1e-6  # releases only the nearest center, and not the distances to all of them
+MAX_FEW_CLASSES = 10
 
 
 class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
@@ -53,10 +64,12 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     averaged over heads. The ``joint`` objective is the paper's τ² KL(q ‖ softmax(f/τ)), with
     a = τ logsumexp_s(f/τ). The student predicts softmax(a), which equals p̄ at a perfect fit.
 
+    By default, the splitter, objective and temperature are selected together, without labels, on
+    held-out transfer samples. Clients therefore release two splits of each class: soft PCA
+    subclasses and the index of the nearest k-means center. Both are declared in ``requirements``.
+
     Summing subclass outputs makes the student a mixture model, which helps if the classes have real
-    subclasses and hurts otherwise. With ``label_head = "separate"``, subclasses only train the
-    hidden layers, so a linear student gets standard distillation. Options set to ``"tuned"`` are
-    selected without labels on a validation split of the transfer set.
+    subclasses. With ``label_head = "separate"``, subclasses only train the hidden layers.
 
     ``splitter = "learned"`` is subclass distillation (Müller et al., arXiv 2002.03936): teachers
     are trained with ``teacher.num_subclasses`` outputs per class and release those. With the joint
@@ -70,28 +83,40 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         description="Compute pseudo-subclasses on the clients, which send their probabilities "
         "(`client`), or on the server, which receives embeddings (`server`).",
     )
-    objective: Literal["decoupled", "joint"] = Field(
-        "decoupled",
-        description="Use separate class and LELP pseudo-subclass losses, or a single joint loss.",
-    )
-    label_head: Literal["none", "separate", "tuned"] = Field(
+    objective: Literal["tuned", "decoupled", "joint"] = Field(
         "tuned",
-        description="Predict classes by summing pseudo-subclass outputs (`none`), with a separate "
-        "head (`separate`), or select by validation (`tuned`). `objective = 'joint'` needs `none`.",
+        description="Use separate class and LELP pseudo-subclass losses (`decoupled`), the paper's "
+        "single loss (`joint`), or select one on held-out transfer samples (`tuned`).",
     )
-    num_subclasses: PositiveInt = Field(5, description="Number of pseudo-subclasses per class.")
-    beta: PositiveFloat = Field(
-        0.25, description="Pseudo-subclass temperature. For the `joint` loss, try temperature / 4."
+    label_head: Literal["none", "separate"] = Field(
+        "none",
+        description="Predict classes by summing pseudo-subclass outputs (`none`), or with a "
+        "separate head (`separate`), which needs the `decoupled` objective.",
     )
-    temperature: PositiveFloat = Field(4.0, description="Softmax temperature of the class targets.")
-    subclass_weight: Annotated[float, Field(ge=0)] | Literal["tuned"] = Field(
-        1.0, description="LELP pseudo-subclass loss weight, or `tuned` to select it by validation."
+    num_subclasses: PositiveInt | None = Field(
+        None,
+        description="Number of pseudo-subclasses per class. The default is 20 for the `k-means` "
+        "and `random` splitters and 5 for the others.",
     )
-    balanced: bool = Field(
-        True, description="Scale down the LELP pseudo-subclass loss if teacher confidence is low."
+    beta: PositiveFloat | None = Field(
+        None,
+        description="Pseudo-subclass temperature. By default, `k-means` assigns each sample to one "
+        "cluster, and the other splitters use 0.25. For the `joint` loss, try temperature / 4.",
     )
-    splitter: Splitter | Literal["oracle"] = Field(
-        "pca", description="Within-class clustering algorithm. The LELP paper uses `pca`."
+    temperature: PositiveFloat | None = Field(
+        None,
+        description="Softmax temperature of the class targets. By default, it is 4 for the "
+        "`decoupled` and 1 for the `joint` candidate. If `objective` is set, 2 or 4 is also tried.",
+    )
+    subclass_weight: Annotated[float, Field(ge=0)] = Field(
+        1.0,
+        description="Weight of the LELP pseudo-subclass loss in the `decoupled` objective. It is "
+        "scaled down further if the teachers' confidence is low.",
+    )
+    splitter: Splitter | Literal["tuned", "oracle"] = Field(
+        "tuned",
+        description="Within-class clustering algorithm. The LELP paper uses `pca`. With `tuned`, "
+        "clients release both `pca` and `k-means` subclasses, and the server selects one.",
     )
     null_projection: bool = Field(
         True, description="Project embeddings onto the null space of the teacher's output layer."
@@ -100,20 +125,12 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         "random", description="Rotation of pseudo-subclass PCA axes. `random` evens out variances."
     )
 
-    @model_validator(mode="before")
-    @classmethod
-    def _default_label_head(cls, settings: dict[str, Any]) -> dict[str, Any]:
-        joint = settings.get("objective") == "joint"
-        return {"label_head": "none"} | settings if joint else settings
-
     @model_validator(mode="after")
     def _check_combination(self) -> Self:
-        if self.label_head != "none" and self.objective == "joint":
-            raise ScenarioError(
-                "$key must be 'none' with `objective = 'joint'`, but it is $value.",
-                key="label_head",
-                value=self.label_head,
-            )
+        if self.objective == "joint" and self._decoupled_keys:
+            key = self._decoupled_keys[0]
+            message = "$key cannot be $value with `objective = 'joint'`."
+            raise ScenarioError(message, key=key, value=getattr(self, key), hint="Remove it.")
         if self.splitter in ("oracle", "learned") and self.split_at != "client":
             message = f"$key must be 'client' with `splitter = {self.splitter!r}`, not $value."
             raise ScenarioError(message, key="split_at", value=self.split_at)
@@ -122,43 +139,52 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
     @property
     def _default_key(self) -> str:
         """Default name in results, built from the LELP settings, starting with ``lelp/``."""
-        default_head = "none" if self.objective == "joint" else "tuned"
         extras = (
-            self.splitter if self.splitter != "pca" else None,
+            self.objective if self.objective != "tuned" else None,
+            self.splitter if self.splitter != "tuned" else None,
             self.weights if self.weights != "size" else None,
             self.class_targets if self.class_targets != "mean" else None,
-            "tuned" if self.subclass_weight == "tuned" else None,
-            None if self.label_head == default_head else f"label-head-{self.label_head}",
+            None if self.label_head == "none" else f"label-head-{self.label_head}",
         )
-        return "/".join(("lelp", self.split_at, self.objective, *(e for e in extras if e)))
+        return "/".join(("lelp", self.split_at, *(e for e in extras if e)))
 
     @property
     def tuning_candidates(self) -> tuple[Method, ...]:
-        """Method variants for a grid search over the hyperparameters that are set to "tuned"."""
-        grid = SUBCLASS_WEIGHT_GRID if self.subclass_weight == "tuned" else (self.subclass_weight,)
-        heads = ("none", "separate") if self.label_head == "tuned" else (self.label_head,)
-        choices = [{"subclass_weight": w, "label_head": head} for head in heads for w in grid]
-        return tuple(self.model_copy(update=choice) for choice in choices)
+        """One copy of this method per splitter, objective and temperature to try: at most four."""
+        return tuple(
+            self.model_copy(update={"splitter": splitter, "objective": loss, "temperature": tau})
+            for splitter, (loss, tau) in product(self._splitters, self._losses)
+        )
 
     @property
     def requirements(self) -> Requirements:
         """LELP needs teacher pseudo-subclasses or embeddings, and a logit per pseudo-subclass."""
-        server_pca = (self.split_at, self.splitter) == ("server", "pca")
+        server_pca = self.split_at == "server" and "pca" in self._splitters
         return replace(
             super().requirements,
             follow_ups=self._follow_ups,
-            min_embedding_dim=self.num_subclasses if server_pca else 1,
+            min_embedding_dim=self._split("pca").subclasses if server_pca else 1,
             one_output_per_class=False,
         )
 
-    @property
-    def _follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
-        """Teacher outputs that LELP requires: pseudo-subclass probabilities, embeddings or none."""
-        if self.splitter == "oracle":
-            return ()
-        if self.split_at == "server":  # clients only apply the null projection
-            return (("embeddings", SubclassConfig(1, 1.0, "pca", self.null_projection, "none")),)
-        return (("subclasses", self._split),)
+    def limitations(
+        self, *, num_classes: int, num_teachers: int, has_hidden_layer: bool
+    ) -> tuple[Notice, ...]:
+        """Warn about a linear student and about a task with many classes."""
+        notes = []
+        if not has_hidden_layer:
+            text = (
+                f"{self.key}: the student has no hidden layer for the subclasses to shape, so "
+                "expect little gain over `kd`. Set `student.hidden_size`, or use `kd`."
+            )
+            notes.append(Notice(text, code="no_hidden_layer", method=self.key))
+        if num_classes > MAX_FEW_CLASSES:
+            text = (
+                f"{self.key}: with {num_classes} classes, soft labels already carry most of what "
+                "subclasses would add. `kd` should do as well, and clients would release less."
+            )
+            notes.append(Notice(text, code="too_many_classes", method=self.key))
+        return tuple(notes)
 
     def follow_up_queries(
         self, predictions: Ensemble, space: LabelSpace
@@ -170,16 +196,21 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         return tuple(FollowUpQuery(kind, split, membership) for kind, split in self._follow_ups)
 
     def build_targets(self, predictions: Ensemble, space: LabelSpace) -> SubclassTargets:
-        """Split the teachers' average class probabilities among LELP pseudo-subclasses."""
+        """Split the teachers' average class probabilities among LELP pseudo-subclasses.
+
+        Settings that have not been tuned yet are those of the first candidate.
+        """
+        objective, temperature = self._losses[0]
         consensus = self.consensus(predictions).astype(np.float64)
         conditional, notes = self._conditionals(predictions, space, consensus)
         flat = conditional.reshape(*conditional.shape[:2], -1)
         present: BoolArray = np.logical_and.reduce(np.isfinite(flat), axis=2)
         head_weights = present / np.maximum(present.sum(axis=1, keepdims=True), 1)
-        soft = SoftTargets.from_consensus(consensus, self.temperature)
+        soft = SoftTargets.from_consensus(consensus, temperature)
         scale = head_weights[:, :, None, None]
         if self._tempers_subclasses:
-            conditional = tempered_subclasses(consensus, conditional, self.beta, self.temperature)
+            beta = self._split("learned").beta
+            conditional = tempered_subclasses(consensus, conditional, beta, temperature)
         else:
             scale = soft.soft_probs.double().numpy()[:, None, :, None] * scale
         masses = np.where(present[:, :, None, None], conditional, 0.0) * scale
@@ -188,12 +219,10 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
             text = f"{incomplete} samples are missing the subclasses of at least one teacher."
             notes = (*notes, Notice(text, code="missing_subclasses", count=incomplete))
         subclasses = concat_chunks([masses])
-        weight = 1.0 if self.subclass_weight == "tuned" else self.subclass_weight
-        if self.balanced:
-            weight *= subclass_balance(soft.soft_probs, subclasses, self.temperature)
+        weight = self.subclass_weight * subclass_balance(soft.soft_probs, subclasses, temperature)
         # The temperature at which subclass probabilities sum to class probabilities.
-        factorized = self.objective == "joint" and not self._tempers_subclasses
-        sum_temperature = self.temperature if factorized else 1.0
+        factorized = objective == "joint" and not self._tempers_subclasses
+        sum_temperature = temperature if factorized else 1.0
         separate = self.label_head == "separate"
         return SubclassTargets(
             probs=soft.probs,
@@ -216,7 +245,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         if not len(logits):
             return logits.sum()
         outputs = targets.layout.subclass_logits(logits)
-        temperature = self.temperature
+        objective, temperature = self._losses[0]
         p = targets.soft_probs[indices].to(outputs)
         q = targets.subclasses[indices].to(outputs)
         if targets.layout.label_head:
@@ -224,7 +253,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
             within = -(q * outputs.log_softmax(dim=3)).sum() / len(outputs)
             class_loss = soft_cross_entropy(class_logits, targets, indices, temperature)
             return class_loss + targets.weight * within
-        if self.objective == "joint":
+        if objective == "joint":
             return joint_cross_entropy(outputs, q, temperature).mean()
         return decoupled_cross_entropy(outputs, p, q, temperature, targets.weight).mean()
 
@@ -232,25 +261,57 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         self, predictions: Ensemble, space: LabelSpace, consensus: Float64Array
     ) -> tuple[Float64Array, tuple[str, ...]]:
         """Return LELP's p(pseudo-subclass | class) per sample and head (or NaN), and warnings."""
-        if self.splitter == "oracle":
+        splitter = self._splitters[0]
+        if splitter == "oracle":
             return oracle_subclasses(predictions, consensus)
-        (query,) = self.follow_up_queries(predictions, space)
+        query = self.follow_up_queries(predictions, space)[0]
         if self.split_at == "server":
-            return split_embeddings(predictions, query, consensus, self._split), ()
+            return split_embeddings(predictions, query, consensus, self._split(splitter)), ()
         replies = read_follow_ups(predictions, query)
-        return np.stack(replies, axis=1), missing_subclass_warnings(predictions, replies)
+        return np.stack(replies, axis=1), missing_subclass_warnings(replies, space.names)
+
+    @property
+    def _follow_ups(self) -> tuple[tuple[FollowUpKind, SubclassConfig], ...]:
+        """Teacher outputs that LELP requires: pseudo-subclass probabilities, embeddings or none."""
+        if self.split_at == "server":  # clients only apply the null projection
+            return (("embeddings", SubclassConfig(1, 1.0, "pca", self.null_projection, "none")),)
+        return tuple(("subclasses", self._split(s)) for s in self._splitters if s != "oracle")
+
+    @property
+    def _splitters(self) -> tuple[Splitter | Literal["oracle"], ...]:
+        """The splitters to try."""
+        return TUNED_SPLITTERS if self.splitter == "tuned" else (self.splitter,)
+
+    @property
+    def _losses(self) -> list[tuple[Objective, float]]:
+        """The pairs of objective and temperature to try."""
+        if self.objective == "tuned" and not self._decoupled_keys:
+            return [(name, self.temperature or grid[0]) for name, grid in TEMPERATURE_GRID.items()]
+        objective: Objective = "joint" if self.objective == "joint" else "decoupled"
+        grid = TEMPERATURE_GRID[objective] if self.temperature is None else (self.temperature,)
+        return [(objective, temperature) for temperature in grid]
+
+    @property
+    def _decoupled_keys(self) -> list[str]:
+        """The keys whose values only the decoupled objective supports."""
+        is_used = {
+            "label_head": self.label_head != "none",
+            "subclass_weight": self.subclass_weight != 1,
+        }
+        return [key for key, used in is_used.items() if used]
 
     @property
     def _tempers_subclasses(self) -> bool:
         """Whether the KD temperature softens classes and LELP pseudo-subclasses jointly."""
         return self.objective == "joint" and self.splitter == "learned"
 
-    @property
-    def _split(self) -> SubclassConfig:
+    def _split(self, splitter: Splitter) -> SubclassConfig:
+        """Return a splitter's settings, with its defaults filled in."""
+        default_count = NUM_CLUSTERS if splitter in ("k-means", "random") else NUM_AXES
         return SubclassConfig(
-            self.num_subclasses,
-            self.beta,
-            "pca" if self.splitter == "oracle" else self.splitter,
+            self.num_subclasses or default_count,
+            self.beta or (HARD_BETA if splitter == "k-means" else SOFT_BETA),
+            splitter,
             self.null_projection,
             self.rotation,
         )

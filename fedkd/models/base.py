@@ -259,9 +259,14 @@ class TrainableModel(ModelConfig):
     )
     loss: Literal["cross-entropy", "transport"] = Field(
         "cross-entropy",
-        description="Training loss of a teacher. `transport` adds the optimal transport cost to the "
-        "label under `labels.geometry`, as in KNOT's reference implementation.",
+        description="Training loss of a teacher. `transport` adds the optimal transport cost to "
+        "the label under `labels.geometry`, as in KNOT's reference implementation.",
     )
+
+    @property
+    def has_hidden_layer(self) -> bool:
+        """Whether the model learns a representation, rather than being linear in fixed features."""
+        return True
 
     @property
     def step_config(self) -> StepConfig:
@@ -362,6 +367,11 @@ class ShallowModel(TrainableModel):
             hint = "Remove it, or choose the other solver."
             raise ScenarioError(message, key=key, value=getattr(self, key), hint=hint)
         return self
+
+    @property
+    def has_hidden_layer(self) -> bool:
+        """Whether ``hidden_size`` is set."""
+        return self.feature_dim is not None
 
     @property
     def uses_lbfgs(self) -> bool:

@@ -22,11 +22,11 @@ TASK = {"transfer": RNG.normal(size=(40, 4)), "class_names": ["no", "yes"]}
 PROBS, EMBEDDINGS = RNG.dirichlet(np.ones(2), size=(3, 40)), RNG.normal(size=(3, 40, 6))
 CLIENTS = [partial(reply_with_predictions, model=p, num_examples=10, **TASK) for p in PROBS]
 METHODS = {
-    "subclasses": {"method": "lelp", "num_subclasses": 2, "label_head": "none"},
+    "subclasses": {"method": "lelp", "num_subclasses": 2, "splitter": "pca"},
     "embeddings": {
         "method": "lelp",
         "num_subclasses": 2,
-        "label_head": "none",
+        "splitter": "pca",
         "split_at": "server",
     },
 }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
@@ -15,6 +17,8 @@ from fedkd.methods.base import follow_up_queries
 from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
 from fedkd.methods.spec import MethodSpec
+from fedkd.methods.subclass.query import answer_query
+from fedkd.methods.subclass.targets import missing_subclass_warnings
 from fedkd.models.output_layout import OutputLayout
 from tests.errors import raises
 
@@ -70,14 +74,16 @@ def test_lelp_with_one_subclass_equals_vanilla_kd(with_follow_ups, space, object
 
 def test_lelp_joint_and_factorized_losses_match_at_temperature_one(with_follow_ups, space):
     joint = LELP(objective="joint", temperature=1)
-    decoupled = LELP(objective="decoupled", temperature=1, balanced=False)
+    decoupled = LELP(objective="decoupled", temperature=1)
     predictions, logits, indices = (
         with_follow_ups(joint, 1),
         outputs(NUM_CLASSES * 5),
         torch.arange(NUM_SAMPLES),
     )
     first = joint.loss(logits, joint.build_targets(predictions, space), indices)
-    second = decoupled.loss(logits, decoupled.build_targets(predictions, space), indices)
+    second = decoupled.loss(
+        logits, replace(decoupled.build_targets(predictions, space), weight=1.0), indices
+    )
     assert abs(first - second).item() < 1e-6
 
 
@@ -90,9 +96,9 @@ def test_lelp_pseudo_subclass_targets_sum_to_class_probabilities(with_follow_ups
 
 def test_lelp_loss_matches_reference_class_plus_within_class_terms(with_follow_ups, space):
     """Subclass targets are class probabilities times conditionals, divided by the head count."""
-    method = LELP(temperature=3, subclass_weight=0.7, balanced=False)
+    method = LELP(temperature=3, subclass_weight=0.7)
     predictions, indices = with_follow_ups(method, 3), torch.arange(NUM_SAMPLES)
-    targets = method.build_targets(predictions, space)
+    targets = replace(method.build_targets(predictions, space), weight=0.7)
     logits = outputs(3 * NUM_CLASSES * 5)
     heads = logits.reshape(NUM_SAMPLES, 3, NUM_CLASSES, 5)
     soft, fine = targets.soft_probs.double(), targets.subclasses.double()
@@ -174,7 +180,7 @@ def test_lelp_with_learned_pseudo_subclasses_is_tempered_kl(make_predictions, sp
     )
     fine = torch.softmax(teacher.flatten(1), dim=1).reshape(teacher.shape)
     predictions = make_predictions(fine.sum(dim=2).numpy()[None])
-    (query,) = follow_up_queries(method, predictions, space)
+    query = follow_up_queries(method, predictions, space)[0]
     sent = torch.softmax(teacher / 2.0, dim=2).numpy()
     np.save(predictions.folder / predictions.clients[0] / f"{query.name}.npy", sent)
     student, indices = outputs(NUM_CLASSES * 5), torch.arange(NUM_SAMPLES)
@@ -188,7 +194,7 @@ def test_lelp_with_learned_pseudo_subclasses_is_tempered_kl(make_predictions, sp
 def test_uniform_lelp_pseudo_subclasses_preserve_vanilla_kd_optimum(with_follow_ups, space):
     method = LELP(objective="joint", beta=1e9, temperature=1)
     predictions, indices = with_follow_ups(method, 1), torch.arange(NUM_SAMPLES)
-    (query,) = follow_up_queries(method, predictions, space)
+    query = follow_up_queries(method, predictions, space)[0]
     flat = np.full((NUM_SAMPLES, NUM_CLASSES, 5), 0.2, np.float32)
     np.save(predictions.folder / predictions.clients[0] / f"{query.name}.npy", flat)
     targets = method.build_targets(predictions, space)
@@ -235,7 +241,7 @@ def test_kd_temperature_is_tuned_unless_set():
     assert (KD().key, fixed.key) == ("kd", "kd/3")
 
 
-def test_lelp_within_class_loss_weight_is_confidence_scaled_and_tunable(make_predictions, space):
+def test_lelp_within_class_loss_weight_is_confidence_scaled(make_predictions, space):
     """The balanced weight λ is 1 for confident teachers and decreases with their confidence."""
     rng, result = np.random.default_rng(0), []
     conditional = np.eye(5, dtype=np.float32)[rng.integers(5, size=(NUM_SAMPLES, 2))]
@@ -243,21 +249,57 @@ def test_lelp_within_class_loss_weight_is_confidence_scaled_and_tunable(make_pre
         logits = gap * np.sign(rng.normal(size=NUM_SAMPLES))
         probs = np.stack([1 / (1 + np.exp(logits)), 1 / (1 + np.exp(-logits))], axis=1)
         predictions, method = make_predictions(probs[None]), LELP()
-        (query,) = follow_up_queries(method, predictions, space)
+        query = follow_up_queries(method, predictions, space)[0]
         np.save(predictions.folder / predictions.clients[0] / f"{query.name}.npy", conditional)
         result.append(method.build_targets(predictions, space).weight)
-        half = LELP(subclass_weight=0.5, balanced=False).build_targets(predictions, space)
-        assert half.weight == 0.5
+        half = LELP(subclass_weight=0.5).build_targets(predictions, space)
+        assert half.weight == pytest.approx(result[-1] / 2)
     assert result[0] == pytest.approx(0, abs=1e-6) and result[3] == 1
     assert result[0] < result[1] < result[2] < 1
     # For small gaps, the class term is gap²/8 at any τ and the subclass term is about log 5.
     assert result[1] == pytest.approx(0.3**2 / 8 / np.log(5), rel=0.1)
-    tuned = LELP(subclass_weight="tuned", label_head="none")
-    assert [m.subclass_weight for m in tuned.tuning_candidates] == [1, 0.3, 0.1, 0]
-    assert [m.label_head for m in LELP().tuning_candidates] == ["none", "separate"]
-    assert tuned.key == "lelp/client/decoupled/tuned/label-head-none"
-    joint = LELP(objective="joint")
-    assert joint.tuning_candidates == (joint,)
+
+
+@pytest.mark.parametrize(
+    ("options", "splitters", "losses"),
+    [
+        ({}, ["pca", "k-means"], [("decoupled", 4), ("joint", 1)]),
+        ({"splitter": "random"}, ["random"], [("decoupled", 4), ("joint", 1)]),
+        ({"temperature": 3}, ["pca", "k-means"], [("decoupled", 3), ("joint", 3)]),
+        ({"label_head": "separate"}, ["pca", "k-means"], [("decoupled", 4), ("decoupled", 2)]),
+        ({"splitter": "pca", "objective": "joint", "temperature": 2}, ["pca"], [("joint", 2)]),
+    ],
+    ids=str,
+)
+def test_lelp_tunes_what_is_unset_within_its_declared_releases(options, splitters, losses):
+    method = LELP(**options)
+    candidates = method.tuning_candidates
+    settings = [(m.splitter, m.objective, m.temperature) for m in candidates]
+    assert settings == [(splitter, *loss) for splitter in splitters for loss in losses]
+    needed = {query for m in candidates for query in m.requirements.follow_ups}
+    assert needed == set(method.requirements.follow_ups)
+    assert [kind for kind, _ in needed] == ["subclasses"] * len(splitters)
+
+
+def test_default_kmeans_release_is_only_the_cluster_of_each_sample(make_predictions, space):
+    rng = np.random.default_rng(0)
+    cluster = np.arange(120) % 3
+    embeddings = 10 * np.eye(WIDTH)[cluster] + rng.normal(size=(120, WIDTH))
+    predictions = make_predictions(np.full((1, 120, NUM_CLASSES), 0.5))
+    (query,) = follow_up_queries(LELP(splitter="k-means", num_subclasses=3), predictions, space)
+    answer = answer_query(query, embeddings, None, "teacher", 0)
+    assert set(np.unique(answer)) == {0, 1}
+    found = answer[:, 0].argmax(axis=1)
+    np.testing.assert_array_equal(found[:, None] == found, cluster[:, None] == cluster)
+    constant = answer_query(query, np.ones((120, WIDTH)), None, "teacher", 0)
+    assert (constant == [1, 0, 0]).all()
+
+
+def test_classes_with_too_few_samples_give_one_warning_for_all_teachers():
+    reply = np.full((4, 3, 2), 0.5)
+    reply[:, [0, 2]] = [1, 0]
+    (note,) = missing_subclass_warnings([reply] * 10, ("a", "b", "c"))
+    assert (note.code, note.details["classes"]) == ("too_few_subclasses", ["a", "c"])
 
 
 @pytest.mark.parametrize(
@@ -268,6 +310,7 @@ def test_lelp_within_class_loss_weight_is_confidence_scaled_and_tunable(make_pre
         ({"num_subclasses": 0}, "num_subclasses"),
         ({"splitter": "oracle", "split_at": "server"}, "split_at"),
         ({"objective": "joint", "label_head": "separate"}, "label_head"),
+        ({"objective": "joint", "subclass_weight": 0.5}, "subclass_weight"),
         ({"splitter": "learned", "split_at": "server"}, "split_at"),
         ({"normalize_weights": False}, "normalize_weights"),
     ],
@@ -286,8 +329,6 @@ def test_lelp_oracle_subclasses_require_fine_grained_labels(make_predictions, sp
     )
     with raises(ScenarioError, key="splitter", value="oracle"):
         method.build_targets(predictions, space)
-    from dataclasses import replace
-
     labeled = replace(predictions, fine_labels=np.arange(NUM_SAMPLES) % 6)
     fine = method.build_targets(labeled, space).subclasses[:, 0]
     assert fine.shape == (NUM_SAMPLES, 2, 3)

@@ -8,16 +8,19 @@ import torch
 from scipy.special import softmax
 
 from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.data.types import to_inputs
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
 from fedkd.methods.distillation.options import label_space
 from fedkd.methods.knot import KNOT
+from fedkd.methods.lelp import LELP
 from fedkd.methods.spec import MethodSpec
 from fedkd.methods.training import StudentSetup, train_student
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_proba
-from tests.errors import raises
+from tests.errors import codes, raises
+from tests.system.small import small
 
 CLASSES = ("a", "b", "c")
 SPACE = label_space(None, CLASSES)
@@ -78,6 +81,29 @@ def test_default_temperature_does_not_make_the_student_overconfident():
         confidence = predict_proba(student, to_inputs(features)).max(axis=1).mean()
         errors.append(abs(confidence - truth.max(axis=1).mean()))
     assert errors[0] < 0.05 < errors[1]
+
+
+@pytest.mark.parametrize(
+    ("method", "setting", "expected"),
+    [
+        (LELP(), {}, []),
+        (LELP(), {"has_hidden_layer": False}, ["no_hidden_layer"]),
+        (LELP(), {"num_classes": 77}, ["too_many_classes"]),
+        (KNOT(), {"num_teachers": 1}, []),
+        (KNOT(objective="sum"), {}, []),
+        (KNOT(objective="sum"), {"num_teachers": 2}, ["no_majority"]),
+    ],
+)
+def test_methods_name_the_settings_in_which_they_cannot_help(method, setting, expected):
+    suitable = {"num_classes": 2, "num_teachers": 3, "has_hidden_layer": True}
+    assert [note.code for note in method.limitations(**suitable | setting)] == expected
+
+
+@pytest.mark.parametrize("hidden_size", [0, 8])
+def test_check_warns_about_lelp_with_a_linear_student(hidden_size, tmp_path):
+    models = {"teacher": {"hidden_size": 16}, "student": {"hidden_size": hidden_size}}
+    federation = build_federation(small(tmp_path, method=[{"name": "lelp"}], **models), 0)
+    assert ("no_hidden_layer" in codes(federation.warnings)) == (hidden_size == 0)
 
 
 def test_warns_about_a_class_that_only_the_teachers_predict():

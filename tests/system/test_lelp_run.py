@@ -35,8 +35,8 @@ pytestmark = pytest.mark.slow  # Each test compares several runs.
 BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
 METHODS = [
     {"name": "kd", "temperature": 4},
-    {"name": "lelp", "num_subclasses": 3},
-    {"name": "lelp", "num_subclasses": 3, "objective": "joint"},
+    {"name": "lelp", "num_subclasses": 3, "splitter": "pca"},
+    {"name": "lelp", "num_subclasses": 3, "splitter": "pca", "objective": "joint"},
     {"name": "lelp", "num_subclasses": 3, "split_at": "server"},
 ]
 FOLLOW_UP_FIELDS = {
@@ -73,7 +73,7 @@ def traffic(tmp_path_factory):
 def test_each_lelp_variant_trains_a_usable_student(traffic):
     folder, _ = traffic
     result = read_json(folder.result)
-    expected = {"kd/4", "lelp/client/decoupled", "lelp/client/joint", "lelp/server/decoupled"}
+    expected = {"kd/4", "lelp/client/pca", "lelp/client/joint/pca", "lelp/server"}
     assert set(result["methods"]) == expected
     for key in expected:
         probs = trainer.predict_proba(

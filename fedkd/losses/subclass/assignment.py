@@ -30,7 +30,7 @@ from fedkd.losses.subclass.basis import (
 from fedkd.losses.subclass.statistics import class_moments
 
 Splitter = Literal["pca", "random-projection", "k-means", "random", "uniform", "learned"]
-KMEANS_N_INIT = 4
+MIN_KMEANS_WEIGHT = 0.01  # relative to the largest; skipping the rest keeps many classes fast
 
 
 @dataclass(frozen=True)
@@ -234,14 +234,18 @@ def kmeans_scores(
     Args:
         embeddings: Teacher embeddings, shape (num_samples, dim).
         weights: Non-negative sample weights, shape (num_samples,).
-        num_clusters: Number of subclasses.
+        num_clusters: Number of subclasses. There are fewer if the class has few distinct points.
         generator: Source of the seed for k-means.
     """
     from sklearn.cluster import KMeans  # noqa: PLC0415  # slow to import
 
-    seed = int(generator.integers(2**31))
-    clusters = KMeans(num_clusters, n_init=KMEANS_N_INIT, random_state=seed)
-    clusters.fit(embeddings, sample_weight=weights)
+    is_member = weights >= MIN_KMEANS_WEIGHT * weights.max()
+    members = embeddings[is_member]
+    num_clusters = min(num_clusters, len(np.unique(members, axis=0)))
+    if num_clusters == 1:
+        return np.zeros((len(embeddings), 1))
+    clusters = KMeans(num_clusters, n_init=1, random_state=int(generator.integers(2**31)))
+    clusters.fit(members, sample_weight=weights[is_member])
     distance = clusters.transform(embeddings) ** 2
     scale = float(np.average(distance.min(axis=1), weights=weights)) or 1.0
     return np.asarray(-distance / (2 * scale))

@@ -62,7 +62,7 @@ from fedkd.methods.distillation.teachers import (
     infer_classes,
     predict_teacher,
 )
-from fedkd.methods.lelp import LELP
+from fedkd.methods.lelp import LELP, NUM_AXES
 from fedkd.methods.training import StudentSetup, TrainedStudent, student_seed, train_student
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
@@ -250,6 +250,13 @@ def distill(
             label_sets=label_sets or {},
             order_matters=cost is not None,
         )
+        _warn(
+            method.limitations(
+                num_classes=len(classes),
+                num_teachers=len(teachers),
+                has_hidden_layer=config.has_hidden_layer,
+            )
+        )
         ensemble = as_ensemble(probs, **arrays)
         if odds is None:  # with odds, even a one-class teacher is informative
             _warn(check_variation(ensemble, [f"teachers[{name!r}]" for name in teachers]))
@@ -364,10 +371,10 @@ def _check_prior(class_prior: Any, classes: Sequence[Any] | None) -> Float64Arra
 
 
 def _adapt_method(method: Method, student: TrainableModel) -> Method:
-    """Drop LELP's label head for a user's module, whose outputs are fixed."""
-    has_head = isinstance(method, LELP) and method.label_head == "tuned"
-    if has_head and isinstance(student, ModuleConfig):
-        return method.model_copy(update={"label_head": "none"})
+    """Give all of LELP's candidates the same number of outputs, if a user's module fixes it."""
+    is_tuned = isinstance(method, LELP) and method.splitter == "tuned" and not method.num_subclasses
+    if is_tuned and student.fixed_outputs:
+        return method.model_copy(update={"num_subclasses": NUM_AXES})
     return method
 
 

@@ -9,6 +9,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax
 from fedkd.aggregation.ensemble import Ensemble
+from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice, ScenarioError
 from fedkd.losses.subclass.assignment import SubclassConfig, subclass_conditionals
 from fedkd.methods.subclass.query import FollowUpQuery
@@ -102,22 +103,23 @@ def oracle_subclasses(
 
 
 def missing_subclass_warnings(
-    predictions: Ensemble, replies: Sequence[Float64Array]
+    replies: Sequence[Float64Array], class_names: Sequence[str]
 ) -> tuple[str, ...]:
-    """Return a warning per teacher and class with too few samples for LELP's pseudo-subclasses.
+    """Return one warning if any classes have too few samples for all LELP pseudo-subclasses.
 
     Args:
-        predictions: The ensemble, which names the teachers.
         replies: Each teacher's subclass probabilities,
             shape (num_samples, num_classes, num_subclasses).
+        class_names: Class names, in index order.
     """
-    notes = []
-    for client, reply in zip(predictions.teacher_names, replies, strict=True):
-        counts = (np.nan_to_num(reply).max(axis=0) > 0).sum(axis=1)
-        for label in np.flatnonzero((counts > 0) & (counts < reply.shape[2])):
-            text = (
-                f"{client}: class {label} only has enough samples for {counts[label]} of "
-                f"{reply.shape[2]} subclasses."
-            )
-            notes.append(Notice(text, code="too_few_subclasses"))
-    return tuple(notes)
+    num_subclasses = replies[0].shape[2]
+    counts = np.stack([(np.nan_to_num(reply).max(axis=0) > 0).sum(axis=1) for reply in replies])
+    is_short = ((counts > 0) & (counts < num_subclasses)).any(axis=0)
+    names = [class_names[label] for label in np.flatnonzero(is_short)]
+    if not names:
+        return ()
+    text = (
+        f"These classes have too few transfer samples for {num_subclasses} subclasses, and get "
+        f"fewer: {format_truncated(names)}. Lower `num_subclasses` or use a larger transfer set."
+    )
+    return (Notice(text, code="too_few_subclasses", classes=names),)

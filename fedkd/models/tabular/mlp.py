@@ -56,6 +56,11 @@ class MLP(TrainableModel):
         """Size of the last hidden layer, or None for a linear model."""
         return self.hidden_sizes[-1] if self.hidden_sizes else None
 
+    @property
+    def has_hidden_layer(self) -> bool:
+        """Whether ``hidden_sizes`` is not empty."""
+        return bool(self.hidden_sizes)
+
     def for_client(self, num_samples: int, num_classes: int) -> Self:
         """Return a teacher's settings. A small client with few classes would soon overfit."""
         settings = super().for_client(num_samples, num_classes)

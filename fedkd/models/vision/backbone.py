@@ -85,6 +85,11 @@ class BackboneModel(TrainableModel):
         defaults = {"epochs": 4, "learning_rate": 1e-5, "batch_size": 16}
         return defaults | settings if settings.get("fine_tune") else settings
 
+    @property
+    def has_hidden_layer(self) -> bool:
+        """Whether the backbone is fine-tuned or its head has a hidden layer."""
+        return self.fine_tune or self.hidden_size > 0
+
     def files(self) -> tuple[Path, ...]:
         """Return the directory of the pretrained weights."""
         return (hub.locate(self.name),)

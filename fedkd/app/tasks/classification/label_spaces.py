@@ -76,4 +76,5 @@ def describe_labels(space: LabelSpace) -> str:
         rows = space.coordinates.tolist()
         positions = [f" ({', '.join(f'{value:g}' for value in row)})" for row in rows]
     names = ", ".join(f"{name}{at}" for name, at in zip(space.names, positions, strict=True))
-    return f"{names}; ground cost {space.geometry}"
+    hint = " (all errors cost the same, so KNOT acts like KD)" if space.geometry == "onehot" else ""
+    return f"{names}; ground cost {space.geometry}{hint}"

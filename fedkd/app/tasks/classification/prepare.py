@@ -182,6 +182,13 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
             timeout=None if scenario.run.backend == "inline" else scenario.run.timeout,
         )
     ]
+    has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
+    for method in methods:
+        notes += method.limitations(
+            num_classes=num_classes,
+            num_teachers=len(names) + has_server_teacher,
+            has_hidden_layer=student.has_hidden_layer,
+        )
     coverage = check_federation(scenario, federation, teachers, student)
     return replace(federation, warnings=(*federation.warnings, *notes)).with_coverage(coverage)
 
