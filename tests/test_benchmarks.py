@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from benchmarks import __main__ as command
-from benchmarks import problems, synthetic
+from benchmarks import methods, problems, synthetic
 from benchmarks.suite import comparison, plots, tables
 from benchmarks.suite.papers import paper_runs
 from benchmarks.suite.runs import RESULTS, load_records
@@ -55,6 +55,12 @@ def test_page_and_plots_match_the_committed_results():
 
 def test_page_without_public_data_matches_the_committed_results():
     assert synthetic.PAGE.read_text("utf-8") == synthetic.render()
+
+
+@pytest.mark.parametrize("page", methods.PAGES)
+def test_method_pages_and_plots_match_the_committed_results(page):
+    assert methods.page_file(page).read_text("utf-8") == methods.render(page)
+    assert methods.plotted_hash(page) in (methods.DOCS / f"assets/{page}.svg").read_text("utf-8")
 
 
 def test_committed_results_are_exactly_those_of_the_benchmark():

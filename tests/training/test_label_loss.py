@@ -9,6 +9,7 @@ import torch
 
 from fedkd._utils.files import read_json
 from fedkd.app.tasks.classification.prepare import build_federation
+from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.training.label_loss import teacher_loss
@@ -47,7 +48,7 @@ def test_transport_loss_is_refused_where_it_would_be_ignored(tmp_path):
         tiny(tmp_path, {"student.loss": "transport"})
     privacy = {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}
     with raises(FedkdError, value="dp-sgd"):
-        build_federation(tiny(tmp_path, {"teacher.loss": "transport", "privacy": privacy}), 0)
+        make_plan(tiny(tmp_path, {"teacher.loss": "transport", "privacy": privacy}))
 
 
 def test_label_shifts_move_only_training_labels_and_stop_at_the_ends(tmp_path):

@@ -115,7 +115,7 @@ def missing_subclass_warnings(
     num_subclasses = replies[0].shape[2]
     counts = np.stack([(np.nan_to_num(reply).max(axis=0) > 0).sum(axis=1) for reply in replies])
     is_short = ((counts > 0) & (counts < num_subclasses)).any(axis=0)
-    names = [class_names[label] for label in np.flatnonzero(is_short)]
+    names = [class_names[label] for label in np.flatnonzero(is_short).tolist()]
     if not names:
         return ()
     text = (
