@@ -39,6 +39,7 @@ RESULTS = Path(__file__).parent / "results" / "methods.json"
 DOCS = Path(__file__).parents[1] / "docs"
 SEEDS = (0, 1, 2, 3, 4)
 WITHIN_DOMAIN_COST = 0.25
+MIN_AXIS_RANGE = 0.06  # so that a negligible difference looks small
 TITLES = {
     "knot/sum": "KNOT, `sum`",
     "knot": "KNOT",
@@ -205,7 +206,9 @@ def render(page: str) -> str:
     text = page_file(page).read_text(encoding="utf-8")
     for marker, names in PAGES[page].items():
         pattern = rf"(?<=<!-- results:{marker} -->\n).*?(?=<!-- end -->)"
-        text = re.sub(pattern, "\n".join(["", *table_lines(names), "", ""]), text, flags=re.DOTALL)
+        table = "\n".join(["", *table_lines(names), "", ""])
+        # After an empty match, a second one would extend to the end of the next table.
+        text = re.sub(pattern, table, text, count=1, flags=re.DOTALL)
     return text
 
 
@@ -231,6 +234,9 @@ def _draw(ax: Axes, name: str, students: list[str]) -> None:
     ax.set_yticks(range(len(students)), [TITLES[student].replace("`", "") for student in students])
     ax.set_ylim(len(students) - 0.5, -0.7)
     ax.margins(x=0.15)
+    low, high = ax.get_xlim()
+    padding = max(0.0, MIN_AXIS_RANGE - (high - low)) / 2
+    ax.set_xlim(low - padding, high + padding, auto=None)
     ax.locator_params(axis="x", nbins=4)
 
 
