@@ -38,6 +38,7 @@ class SeedResult:
         rounds: Metrics of each round. Empty for a single round.
         per_class: Per-class precision, recall, F1 and support of each classifier.
         client_evaluation: The student that clients evaluated, and those that reported nothing.
+        sites: With a natural partition, each client's own model compared with the student.
         vocab_size: Vocabulary size of a topic model.
         devices: The devices that computed the teachers, their predictions and the students.
         mechanism_selection: Why fedkd selected the privacy mechanism, if it did.
@@ -63,6 +64,7 @@ class SeedResult:
     rounds: Sequence[Mapping[str, Any]] = ()
     per_class: Mapping[str, Mapping[str, Mapping[str, float]]] = field(default_factory=dict)
     client_evaluation: Mapping[str, Any] = field(default_factory=dict)
+    sites: Mapping[str, Any] = field(default_factory=dict)
     vocab_size: int | None = None
     mechanism_selection: str = ""
     num_held_out: int | None = None

@@ -16,6 +16,7 @@ from fedkd.app.report.results import read_result
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
+from fedkd.app.tasks.classification.sites import compare_sites
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
@@ -133,7 +134,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         if key in averaging:
             scores[key] = {**scores[key], **read_json(folder.baselines / f"{key}.json")}
         per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
-    replace(result, baselines=scores, per_class=per_class).write()
+    sites = compare_sites(scenario, folder, result)
+    replace(result, baselines=scores, per_class=per_class, sites=sites).write()
 
 
 def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:

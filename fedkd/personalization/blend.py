@@ -1,0 +1,167 @@
+"""Adapt a student's probabilities to one site: an intercept, then a blend with the site's model.
+
+The intercept corrects for the site's class frequencies (recalibration in the large; Steyerberg et
+al., Statistics in Medicine 23(16), 2004). The weight of the site's own model is selected on its
+out-of-fold predictions, as in stacking (Wolpert, Neural Networks 5(2), 1992).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import scipy
+
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd.errors import ArgumentError
+from fedkd.metrics.checks import check_predictions
+from fedkd.metrics.risk import squared_errors
+
+MIN_SAMPLES = 20
+NUM_FOLDS = 5
+WEIGHTS = (0.0, 0.25, 0.5, 0.75, 1.0)
+INTERCEPT_STDDEV = 2.0  # of the Gaussian prior, which keeps the logit of an absent class finite
+MIN_PROBABILITY = 1e-6  # No model can veto a class.
+
+
+@dataclass(frozen=True)
+class Blend:
+    """A site's logits: (1 − weight) · (student's + intercept) + weight · own model's.
+
+    Attributes:
+        intercept: One offset per class, or () to leave the student unchanged.
+        weight: Weight of the site's own model, from 0 to 1.
+        num_samples: Number of samples that it was fitted on.
+    """
+
+    intercept: tuple[float, ...] = ()
+    weight: float = 0.0
+    num_samples: int = 0
+
+    def apply(self, student: FloatArray, own: FloatArray | None = None) -> Float64Array:
+        """Return personalized probabilities, shape (num_samples, num_classes).
+
+        Args:
+            student: The student's probabilities, shape (num_samples, num_classes).
+            own: Those of the site's own model, which are needed unless ``weight`` is 0.
+
+        Raises:
+            ValueError: If ``own`` is needed but missing.
+        """
+        if not self.intercept:
+            return student.astype(np.float64)
+        logits = _log(student) + self.intercept
+        if self.weight:
+            if own is None:
+                raise ArgumentError("This blend needs the probabilities $key.", key="own")
+            logits = (1 - self.weight) * logits + self.weight * _log(own)
+        probs: Float64Array = scipy.special.softmax(logits, axis=1)
+        return probs
+
+    def describe(self) -> str:
+        """Say in one sentence what the personalized model is."""
+        if not self.intercept:
+            return (
+                f"It is the global student: personalization needs {MIN_SAMPLES} labeled samples, "
+                f"but there are {self.num_samples}."
+            )
+        if self.weight == 1:
+            return "It is the site's own model: the student did not help in cross-validation."
+        blend = f", blended with the site's own model at weight {self.weight:g}"
+        return f"It is the student with the site's intercept{blend if self.weight else ''}."
+
+
+def fit_blend(
+    student: FloatArray,
+    y_true: Int64Array,
+    own: FloatArray | None = None,
+    folds: Int64Array | None = None,
+) -> Blend:
+    """Fit a site's intercept, and select the weight of its own model by the Brier score.
+
+    Args:
+        student: The student's probabilities on the site's data, shape (num_samples, num_classes).
+        y_true: The site's labels, shape (num_samples,).
+        own: Out-of-fold probabilities of the site's own model, shape (num_samples, num_classes),
+            as from ``cross_val_predict``. Rows of NaN are skipped. None fits only the intercept.
+        folds: The fold of each sample, shape (num_samples,). The default is :func:`assign_folds`.
+
+    Returns:
+        The blend, which leaves the student unchanged if there are fewer than 20 samples.
+
+    Raises:
+        DataError: If the probabilities or labels are invalid.
+
+    Example:
+        >>> student = np.full((1000, 2), 0.5)
+        >>> blend = fit_blend(student, np.repeat([0, 1], [900, 100]))
+        >>> blend.apply(student[:1]).round(2)
+        array([[0.9, 0.1]])
+    """
+    if len(y_true) < MIN_SAMPLES:
+        return Blend(num_samples=len(y_true))
+    check_predictions(student.astype(np.float64), y_true)
+    weight = 0.0
+    if own is not None:
+        folds = assign_folds(y_true) if folds is None else folds
+        weight = _select_weight(student, y_true, own, folds)
+    return Blend(fit_intercept(student, y_true), weight, len(y_true))
+
+
+def fit_intercept(probs: FloatArray, y_true: Int64Array) -> tuple[float, ...]:
+    """Return the most probable offset of each class's logit, given the labels.
+
+    Args:
+        probs: Predicted probabilities, shape (num_samples, num_classes).
+        y_true: True labels, shape (num_samples,).
+    """
+    logits = _log(probs)
+    counts = np.bincount(y_true, minlength=probs.shape[1])
+
+    def loss(intercept: Float64Array) -> tuple[float, Float64Array]:
+        shifted = logits + intercept
+        normalizer = scipy.special.logsumexp(shifted, axis=1, keepdims=True)
+        penalty = intercept / INTERCEPT_STDDEV**2
+        value = normalizer.sum() - counts @ intercept + penalty @ intercept / 2
+        return value, np.exp(shifted - normalizer).sum(axis=0) - counts + penalty
+
+    result = scipy.optimize.minimize(loss, np.zeros(len(counts)), jac=True, method="L-BFGS-B")
+    return tuple(result.x.tolist())
+
+
+def assign_folds(y_true: Int64Array, groups: Sequence[str] = (), seed: int = 0) -> Int64Array:
+    """Assign each sample to one of five stratified folds, shape (num_samples,).
+
+    Unlike ``StratifiedGroupKFold``, this accepts classes of any size, and fewer groups than folds.
+
+    Args:
+        y_true: Labels, shape (num_samples,).
+        groups: The ID of each sample's person, if any. A group stays in one fold.
+        seed: Seed for the shuffling.
+    """
+    ids = np.asarray(groups) if len(groups) else np.arange(len(y_true))
+    _, first, unit = np.unique(ids, return_index=True, return_inverse=True)
+    order = np.lexsort((np.random.default_rng(seed).random(len(first)), y_true[first]))
+    return (np.argsort(order) % NUM_FOLDS)[unit].astype(np.int64)
+
+
+def _select_weight(
+    student: FloatArray, y_true: Int64Array, own: FloatArray, folds: Int64Array
+) -> float:
+    has_prediction = np.isfinite(own).all(axis=1)
+    if has_prediction.sum() < MIN_SAMPLES:
+        return 0.0
+    check_predictions(own[has_prediction].astype(np.float64), y_true[has_prediction])
+    errors = np.zeros(len(WEIGHTS))
+    for fold in np.unique(folds[has_prediction]):
+        intercept = fit_intercept(student[folds != fold], y_true[folds != fold])
+        rows = has_prediction & (folds == fold)
+        for index, weight in enumerate(WEIGHTS):
+            probs = Blend(intercept, weight).apply(student[rows], own[rows])
+            errors[index] += squared_errors(probs, y_true[rows]).sum()
+    return WEIGHTS[int(errors.argmin())]
+
+
+def _log(probs: FloatArray) -> Float64Array:
+    return np.log(np.maximum(probs.astype(np.float64), MIN_PROBABILITY))

@@ -1,0 +1,87 @@
+"""Train the model that a site would have on its own, and predict its samples out of fold."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd.data.samples import Samples
+from fedkd.models.base import Classifier, EstimatorModel, ShallowModel, TrainableModel
+from fedkd.models.determinism import single_thread
+from fedkd.models.training import trainer
+from fedkd.models.training.linear import fit_single_class
+from fedkd.personalization.blend import MIN_SAMPLES
+
+ENOUGH_PREDICTIONS = 1000  # to choose among five weights, so that large sites skip folds
+
+
+@dataclass(frozen=True)
+class OwnModel:
+    """The recipe of a site's own model. It never leaves the site, so it needs no privacy mechanism.
+
+    Attributes:
+        config: The model's settings, usually those of the site's teacher.
+        num_classes: Number of classes in the federation.
+        seed: Seed for training.
+        cache_dir: Directory for the features of frozen encoders.
+    """
+
+    config: TrainableModel | EstimatorModel
+    num_classes: int
+    seed: int = 0
+    cache_dir: Path | None = None
+
+    @property
+    def is_expensive(self) -> bool:
+        """Whether it is a deep network, as opposed to a small model or a head on fixed features."""
+        return not (self.config.cpu_only or isinstance(self.config, ShallowModel | EstimatorModel))
+
+    def fit(self, data: Samples) -> Classifier:
+        """Train on labeled samples, which also determine the preprocessing."""
+        config = self.config
+        if isinstance(config, EstimatorModel):
+            return config.fit(
+                data.inputs, data.label, self.num_classes, public=data.inputs, seed=self.seed
+            )
+        with single_thread():
+            model = config.build(
+                self.num_classes,
+                seed=self.seed,
+                public_inputs=data.inputs,
+                fit_inputs=data.inputs,
+                cache_dir=self.cache_dir,
+            )
+            if not fit_single_class(model, data.label):
+                loss = trainer.hard_label_loss(data.label)
+                settings = config.for_client(len(data), self.num_classes)
+                trainer.fit(model, data.inputs, loss, settings, seed=self.seed, groups=data.group)
+        return model
+
+    def predict_out_of_fold(self, data: Samples, folds: Int64Array) -> Float64Array:
+        """Predict samples with models that were trained on the other folds.
+
+        It stops after 1,000 predictions, and after one fold if the model is expensive.
+
+        Args:
+            data: The site's training samples.
+            folds: The fold of each sample, shape (num_samples,).
+
+        Returns:
+            Probabilities of shape (num_samples, num_classes), with NaN in the skipped rows. All
+            are skipped if there is one class or too few samples.
+        """
+        probs = np.full((len(data), self.num_classes), np.nan)
+        if len(data) < MIN_SAMPLES or min(len(set(data.label)), len(set(folds))) < 2:
+            return probs
+        needed = MIN_SAMPLES if self.is_expensive else ENOUGH_PREDICTIONS
+        for fold in np.unique(folds):
+            model = self.fit(data.select(np.flatnonzero(folds != fold)))
+            rows = np.flatnonzero(folds == fold)
+            with single_thread():
+                probs[rows] = trainer.predict_proba(model, data.select(rows).inputs)
+            if np.count_nonzero(folds <= fold) >= needed:
+                break
+        return probs
