@@ -45,6 +45,7 @@ nav:
       - Data schema: schema.md
       - Several rows per person: groups.md
       - Continuous targets: regression.md
+      - What each site gains: sites.md
       - Non-IID clients: non-iid.md
       - Calibration and decision rules: calibration.md
       - Comparing with FedAvg: fedavg.md

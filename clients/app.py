@@ -39,7 +39,7 @@ from fedkd.models.training.checkpoints import checkpointing
 from .classification.client import ClassifierClient
 from .classification.follow_up import store_consensus
 from .classification.secure_aggregation import release_masked
-from .classification.student import read_student_metrics, store_student_chunk
+from .classification.student import store_student_chunk
 from .client import Client, load_client
 from .faults import ClientCrashError, inject_fault, sample_fault
 from .gate import open_gate
@@ -214,13 +214,6 @@ def follow_up(client: Client, fields: Fields) -> Release:
 def receive_student(client: Client, fields: Fields) -> RecordDict:
     """Store a chunk of the student's weights, and evaluate the student after the last chunk."""
     return metrics_content(store_student_chunk(client, fields))
-
-
-@app.evaluate("student")
-@gated
-def evaluate_student(client: Client, fields: Fields) -> RecordDict:
-    """Report the student's metrics on the local test set."""
-    return metrics_content(read_student_metrics(client))
 
 
 @app.evaluate("teacher")

@@ -81,7 +81,7 @@ def check_layout(declared: ArrayRelease, release: Release) -> None:
 def _find_declaration(kind: str, policy: PrivacyPolicy) -> type[Declaration]:
     if kind in ARRAY_RELEASES:
         return ARRAY_RELEASES[kind]
-    statistics = policy.released_statistics
+    statistics = policy.served_statistics
     if kind not in statistics:
         raise _undeclared(kind, "kind")
     return type(statistics[kind])

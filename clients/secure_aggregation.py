@@ -47,7 +47,7 @@ class SecureAggregationClient:
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
         terms = Terms.parse(str(fields["terms"]))
-        subjects = "|".join(["transfer", "test", *client.policy.released_statistics])
+        subjects = "|".join(["transfer", "test", *client.policy.served_statistics])
         if not re.fullmatch(rf"({subjects})-[0-9a-f]{{12}}(-round-\d{{1,4}})?", terms.session):
             raise ReleaseError("Invalid session ID $value.", key="session", value=terms.session)
         if client.config.deployed and not terms.masked:

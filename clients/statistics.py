@@ -15,11 +15,13 @@ from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query, Statistic
 from fedkd.generators import Suppression
 
 from .client import Client
 from .declarations import check_layout
+from .evaluation import check_evaluation, load_test_data
 from .gate import get_gate
 from .public_sets import read_template
 from .secure_aggregation import SecureAggregationClient
@@ -41,12 +43,14 @@ class StatisticRequest:
         """Read a request, raising ``PolicyError`` unless the policy lists and covers it."""
         name = str(fields["statistic"])
         policy = client.policy
-        statistic = policy.released_statistics.get(name)
+        statistic = policy.served_statistics.get(name)
         if statistic is None:
             message = "This client has not agreed to release the statistic $value."
             raise PolicyError(message, key="statistic", value=name[:100])
         check_statistics(policy, deployed=client.config.deployed)
         parameters = {key: fields[key] for key in statistic.parameter_names if key in fields}
+        if name == EVALUATION:
+            check_evaluation(client, parameters.get("sha256"))
         public_id = str(fields["transfer_id"])
         num_classes = len(client.config.class_names)
         sampling = client.config.sampling
@@ -82,17 +86,7 @@ class StatisticRequest:
         declared = self.statistic.declare(self.query)
         if client.config.deployed:
             self._pin_query()
-        sampling = client.config.sampling
-        columns = client.load_private_data("private")
-        data = PrivateData(
-            inputs=columns["inputs"],
-            labels=np.asarray(columns["label"], np.int64),
-            teacher=(sampling and sampling.encoder) or client.config.teacher,
-            cache_dir=client.cache_dir,
-            public_cache_dir=client.public_cache_dir,
-            groups=columns.get("group", ()),
-            suppression=None if mechanism.unit else Suppression(num_masked=num_masked),
-        )
+        data = self._read_data(None if mechanism.unit else Suppression(num_masked=num_masked))
         arrays = {
             name: array.astype(np.int64) if array.dtype.kind in "biu" else array
             for name, array in self.statistic.compute(data, self.query).items()
@@ -111,6 +105,22 @@ class StatisticRequest:
         if mechanism.unit:  # There is no teacher. Later jobs see this file and plan for a replay.
             write_json(client.teacher_dir / "teacher.json", {})
         return self.statistic.encode(arrays, self.query, client_level=mechanism.unit == "client")
+
+    def _read_data(self, suppression: Suppression | None) -> PrivateData:
+        client = self.client
+        if self.statistic.name == EVALUATION:
+            return load_test_data(client, suppression)
+        sampling = client.config.sampling
+        columns = client.load_private_data("private")
+        return PrivateData(
+            inputs=columns["inputs"],
+            labels=np.asarray(columns["label"], np.int64),
+            teacher=(sampling and sampling.encoder) or client.config.teacher,
+            cache_dir=client.cache_dir,
+            public_cache_dir=client.public_cache_dir,
+            groups=columns.get("group", ()),
+            suppression=suppression,
+        )
 
     def _pin_query(self) -> None:
         """Refuse a run's second query before reading any data. The operator approved only one."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from statistics import median_low
 
 import numpy as np
@@ -34,11 +34,13 @@ class Total:
         arrays: The declared arrays, in the units that the statistic computes.
         stddev: Standard deviation of the noise in each value, or 0 if the sum is exact.
         clients: The clients in the sum.
+        parts: Each client's own arrays, unless they were masked.
     """
 
     arrays: Mapping[str, Float64Array]
     stddev: float
     clients: list[str]
+    parts: Mapping[str, Mapping[str, Float64Array]] = field(default_factory=dict)
 
 
 def collect(
@@ -107,7 +109,9 @@ def collect(
         typical = float(np.median(noise)) or sensitivity
         weights = typical / np.maximum(noise, typical)
     total = np.tensordot(weights, [values[client] for client in clients], 1)
-    return _decode(statistic, query, total, float(np.linalg.norm(weights * noise)), clients)
+    parts = {name: _decode(statistic, query, values[name], 0, [name]).arrays for name in clients}
+    stddev = float(np.linalg.norm(weights * noise))
+    return replace(_decode(statistic, query, total, stddev, clients), parts=parts)
 
 
 def _num_units(context: RunContext, client: str, num_samples: int) -> int:

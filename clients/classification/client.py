@@ -396,6 +396,15 @@ class ClassifierClient:
         return cached_outputs(self.client, name, compute)
 
 
+def merge_classes(probs: Float64Array, own: LabelSet | None) -> Float64Array:
+    """Sum probabilities, shape (num_samples, num_classes), within a label set's groups."""
+    if own is None:
+        return probs
+    merged: Float64Array = probs @ np.equal.outer(own.groups, range(len(own.groups)))
+    merged /= merged.sum(axis=1, keepdims=True).clip(min=np.finfo(float).tiny)
+    return merged
+
+
 def score_predictions(probs: Float64Array, label: Sequence[int], own: LabelSet | None) -> Metrics:
     """Compute classification metrics, skipping samples without a prediction (all-zero rows).
 
@@ -405,9 +414,7 @@ def score_predictions(probs: Float64Array, label: Sequence[int], own: LabelSet |
         own: The client's label set, within whose groups probabilities are summed, or None.
     """
     y_true = np.asarray(label, np.int64)
-    if own is not None:
-        probs = probs @ np.equal.outer(own.groups, range(len(own.groups)))
-        probs /= probs.sum(axis=1, keepdims=True).clip(min=np.finfo(float).tiny)
+    probs = merge_classes(probs, own)
     valid = prediction_mask(probs) & (y_true >= 0)
     if not valid.any():
         return {"num_samples": 0}

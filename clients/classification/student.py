@@ -1,7 +1,7 @@
 """Federated evaluation: receive the trained student and evaluate it on a client's test set.
 
 The server is untrusted, so a client accepts one student per configuration and seed, loads only
-weights into an architecture that it builds itself, and rounds reported metrics to three decimals.
+weights into an architecture that it builds itself. Metrics leave only as an additive statistic.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import numpy as np
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, PolicyError, ReleaseError
-from fedkd.federation.privacy.policy import check_accepts
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
@@ -26,14 +25,12 @@ from fedkd.models.safe_load import architecture_hash, load_untrusted_weights
 from fedkd.models.training import trainer
 
 from ..client import Client
+from ..evaluation import STUDENT_METRICS_FILE, check_receives_student, save_predictions
 from ..refusals import ERROR_LOG_FILE, log_error
-from .client import ClassifierClient, score_predictions
+from .client import ClassifierClient, merge_classes, score_predictions
 
 STUDENT_DIR = "student"
-# This file must survive teacher retraining, or the server could submit a second student.
-STUDENT_METRICS_FILE = "student.json"
 MAX_STUDENT_BYTES = 2**29
-_DECIMALS = 3
 
 
 def store_student_chunk(client: Client, fields: Fields) -> Metrics:
@@ -73,20 +70,10 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
     return {"bytes": stop}
 
 
-def read_student_metrics(client: Client) -> Metrics:
-    """Return the student's rounded local test metrics, if the policy still allows it."""
-    _student_config(client)
-    metrics = read_json_or_none(client.folder / STUDENT_METRICS_FILE)
-    if metrics is None:
-        raise ReleaseError("The student must be sent before it can be evaluated.", key="student")
-    return {name: round(value, _DECIMALS) for name, value in metrics["student"].items()}
-
-
 def _student_config(client: Client) -> TrainableModel:
     """Check that student evaluation is allowed, and return the student's model configuration."""
-    if client.config.student is None:
-        raise ReleaseError("This scenario does not evaluate the student on clients.", key="request")
-    check_accepts(client.policy, "allow_student_evaluation", deployed=client.config.deployed)
+    check_receives_student(client)
+    assert client.config.student is not None
     return parse_model(client.config.student, "student")
 
 
@@ -157,6 +144,8 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
                 probs = trainer.predict_proba(student, test["inputs"])
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
             metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
+            merged = merge_classes(probs, client.config.label_set)
+            save_predictions(client, merged, np.asarray(test["label"]), test.get("group", ()))
             local_only = ClassifierClient(replace(client, round=0))
             metrics["local_only"] = local_only.evaluate_round_teacher()
     except Exception as error:

@@ -153,7 +153,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=replies.StudentReceipt.protected_by,
     ),
     "evaluate": RequestSpec(
-        ("evaluate.teacher", "evaluate.topics", "evaluate.student"),
+        ("evaluate.teacher", "evaluate.topics"),
         releases=(replies.Evaluation,),
         protected_by=replies.Evaluation.protected_by,
         is_individual=True,

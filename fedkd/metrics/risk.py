@@ -77,8 +77,7 @@ def compute_risk_scores(
         >>> scores.auroc, scores.brier, scores.predicted_observed
         (0.75, 0.21875, 1.25)
     """
-    probs = np.asarray(probs, np.float64)
-    check_predictions(probs, y_true)
+    check_predictions(np.asarray(probs, np.float64), y_true)
     support = np.bincount(y_true, minlength=probs.shape[1])
     correct = np.bincount(y_true, probs.argmax(axis=1) == y_true, minlength=probs.shape[1])
     balanced_accuracy = float(np.mean(correct[support > 0] / support[support > 0]))
@@ -86,7 +85,7 @@ def compute_risk_scores(
     if probs.shape[1] != 2:
         return RiskScores(balanced_accuracy, brier)
     positive = positive_class(support) if positive is None else positive
-    scores = binary_scores(probs[:, positive], y_true == positive)
+    scores = binary_scores(probs[:, positive].astype(np.float64), y_true == positive)
     return RiskScores(balanced_accuracy, brier, **scores)
 
 

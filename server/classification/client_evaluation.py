@@ -5,24 +5,38 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from copy import copy
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import numpy as np
 from flwr.app import RecordDict
 
-from fedkd.errors import Notice, QuorumError
+from fedkd._utils.arrays import Float64Array
+from fedkd._utils.files import hash_file
+from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
+from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.protocol.fields import Fields, Scalar
-from fedkd.federation.protocol.messages import Metrics, parse_metrics
+from fedkd.federation.protocol.messages import parse_metrics
 from fedkd.federation.protocol.release import check_field
+from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases.evaluation import StudentEvaluation
+from fedkd.federation.releases.statistic import Query
+from fedkd.metrics.additive import scores_from_sums, scores_with_noise
 from fedkd.models.safe_load import architecture_hash
 from fedkd.models.serialization import WEIGHTS_FILE
 
-from ..protocol import collect_replies, discover_clients
+from ..protocol import discover_clients
 from ..requests import Request, RequestDispatcher
-from .protocol import parse_local_metrics
+from ..secure_aggregation import eligible_members
+from ..statistics import Total, collect
+from ..store import PublicSet
+from ..task import RunContext
 
 MAX_BYTES_IN_FLIGHT = 2**28  # summed over all clients
 MAX_CHUNK_BYTES = 2**23
+MAX_TEST_SAMPLES = 10**6  # per client, since clients do not declare the size of their test sets
 
 
 @dataclass(frozen=True)
@@ -30,59 +44,126 @@ class ClientEvaluation:
     """Outcome of evaluating the student on the clients.
 
     Attributes:
-        reported: Local test metrics by client. ``num_samples`` is 0 for an empty test set.
-        withheld: Clients that evaluated the student but did not report their metrics.
+        withheld: Clients that evaluated the student but are not part of ``scores``.
         absent: Clients that did not receive the student.
+        scores: Metrics over all other clients' test samples. Empty if there are no such clients.
+        noise_errors: Under DP, the 95% half-width of the noise in each metric.
+        reported: Metrics by client, if they sent exact sums without masks.
     """
 
-    reported: Mapping[str, Metrics]
     withheld: tuple[str, ...]
     absent: tuple[str, ...]
+    scores: Mapping[str, float] = field(default_factory=dict)
+    noise_errors: Mapping[str, float] | None = None
+    reported: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
     def describe(self, method: str) -> dict[str, object]:
         """Return the ``client_evaluation`` field of a result for this method's student."""
-        return {"method": method, "withheld": self.withheld, "absent": self.absent}
+        return {
+            "method": method,
+            "withheld": self.withheld,
+            "absent": self.absent,
+            "scores": self.scores,
+            "noise_errors": self.noise_errors,
+        }
 
 
 def evaluate_on_clients(
-    dispatcher: RequestDispatcher,
-    student: Path,
-    clients: Sequence[str],
-    label_id: str,
-    *,
-    report_metrics: bool,
-    generator: Fields | None = None,
+    context: RunContext, student: Path, generator: Fields | None = None
 ) -> ClientEvaluation:
-    """Send a saved student to the clients and, if ``report_metrics``, collect their metrics.
+    """Send a saved student to the clients, and compute its metrics from the sum of their replies.
 
     Client failures at this stage never abort the run.
 
     Args:
-        dispatcher: Sends the requests.
+        context: The run.
         student: Directory of the saved student.
-        clients: Names of the clients to ask.
-        label_id: Fingerprint of the class names.
-        report_metrics: Whether to ask for the metrics, which otherwise stay on the clients.
         generator: Request fields with a generator that some clients may still lack. They build
             the student's preprocessing from its samples.
     """
+    dispatcher = context.dispatcher
     if not dispatcher.nodes:  # a resumed run may not have contacted any client yet
         try:
-            discover_clients(dispatcher, clients, 1, label_id)
+            discover_clients(dispatcher, context.clients, 1, context.label_id)
         except QuorumError as error:
             message = f"No client is available to evaluate the student. {error}"
             dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
-    connected = [client for client in clients if client in dispatcher.nodes]
+    connected = [client for client in context.clients if client in dispatcher.nodes]
     received = _send_student(dispatcher, student, connected, generator or {})
-    requests = [Request(client, "evaluate.student", f"student/{client}") for client in received]
-    reported = collect_replies(
-        dispatcher, requests if report_metrics else [], parse_local_metrics, "student metrics"
-    )
+    absent = tuple(client for client in context.clients if client not in received)
+    total = _collect_sums(context, student, _covered_clients(context, received))
+    if total is None:
+        return ClientEvaluation(tuple(received), absent)
+    scores, errors = scores_with_noise(total.arrays, total.stddev)
+    if get_mechanism(context.scenario.privacy or PrivacyConfig()).unit == "client":
+        scores.pop("num_samples")  # Each client scaled its sums.
+    parts = {} if total.stddev else total.parts
     return ClientEvaluation(
-        reported,
-        tuple(client for client in received if client not in reported),
-        tuple(client for client in clients if client not in received),
+        withheld=tuple(client for client in received if client not in total.clients),
+        absent=absent,
+        scores=scores,
+        noise_errors=errors if total.stddev else None,
+        reported={client: scores_from_sums(sums) for client, sums in parts.items()},
     )
+
+
+def _covered_clients(context: RunContext, clients: Sequence[str]) -> list[str]:
+    """Return the clients whose privacy settings cover the statistic, and warn about the rest."""
+    privacy = context.scenario.privacy or PrivacyConfig()
+    policies = {name: privacy.for_client(context.clients.index(name), name) for name in clients}
+    uncovered = [name for name in clients if EVALUATION not in policies[name].served_statistics]
+    if uncovered:
+        text = (
+            f"{len(uncovered)} clients keep the student's test metrics to themselves, because no "
+            "privacy budget is left for them. To reserve a share, use the 'gaussian' mechanism "
+            "with `privacy.statistics = [{ name = 'evaluation' }]`."
+        )
+        context.folder.warn(Notice(text, code="no_evaluation_budget", clients=uncovered))
+    return [name for name in clients if name not in uncovered]
+
+
+def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) -> Total | None:
+    """Sum the evaluation statistic over some clients, or warn and return None if that fails."""
+    if not clients:
+        return None
+    scenario = context.scenario
+    secure = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    context = copy(context)
+    context.quorum = 1  # Secure aggregation has its own minimum.
+    if scenario.sampling and scenario.sampling.statistic:  # as for the generator's statistics
+        template = Template.read(context.folder.public)
+        context.transfer = PublicSet("transfer", template.inputs, 1, None, template.id)
+    parameters = {"sha256": hash_file(student / WEIGHTS_FILE)}
+    query = Query(len(context.manifest.class_names), (), parameters)
+    sizes = dict.fromkeys(clients, MAX_TEST_SAMPLES)
+    try:
+        if secure:
+            declared = discover_clients(context.dispatcher, context.clients, 1, context.label_id)
+            sizes = eligible_members(
+                context.folder, {c: declared[c] for c in clients if c in declared}
+            )
+        total = collect(context, StudentEvaluation(), query, sizes, secure=secure)
+    except (PolicyError, QuorumError, ReleaseError) as error:
+        text = f"The student has no federated test metrics. {error}"
+        context.folder.warn(Notice(text, code="client_evaluation_skipped"))
+        return None
+    return total if secure or total.stddev else _without_impossible_sums(total)
+
+
+def _without_impossible_sums(total: Total) -> Total | None:
+    """Leave out the clients whose exact sums no test set could have."""
+
+    def is_possible(sums: Mapping[str, Float64Array]) -> bool:
+        counts = [values for name, values in sums.items() if name != "confidence"]
+        return all(((values >= 0) & (values <= sums["totals"][0])).all() for values in counts)
+
+    parts = {client: sums for client, sums in total.parts.items() if is_possible(sums)}
+    if not parts:
+        return None
+    arrays = {
+        name: np.sum([sums[name] for sums in parts.values()], axis=0) for name in total.arrays
+    }
+    return replace(total, arrays=arrays, clients=list(parts), parts=parts)
 
 
 def iter_student_chunks(student: Path, size: int) -> Iterator[dict[str, Scalar]]:

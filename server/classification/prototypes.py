@@ -18,6 +18,7 @@ from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyConfig
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.class_sums import NUM_REFERENCES, ClassSums, projection_parameters
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.run_directory import RunDirectory
@@ -46,7 +47,7 @@ def save_statistics(context: RunContext) -> None:
     statistics = {
         folder.statistic(name): statistic
         for name, statistic in privacy.released_statistics.items()
-        if name != CLASS_SUMS
+        if name not in (CLASS_SUMS, EVALUATION)
     }
     missing = [file for file in statistics if not file.is_file()]
     if not missing:

@@ -181,8 +181,8 @@ def client_metrics(
             if len(history) > 1 and "personal_accuracy" not in metrics:
                 clients[client].setdefault("local_only", metrics)
     if client_evaluation:
-        for client, metrics in client_evaluation.reported.items():
-            clients[client]["student"] = metrics
+        for client, scores in client_evaluation.reported.items():
+            clients[client]["student"] = scores
     return clients
 
 

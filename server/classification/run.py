@@ -156,17 +156,10 @@ class ClassificationServer:
         evaluation = None
         if scenario.clients.evaluate_student:
             student = history[-1].folder.student(self.methods[0].key)
-            report_metrics = scenario.privacy is None or not scenario.privacy.secure_aggregation
             all_were_trained = self.has_teachers and len(history) == 1
             with context.folder.stage("client evaluation"):
-                evaluation = evaluate_on_clients(
-                    context.dispatcher,
-                    student,
-                    context.clients,
-                    context.label_id,
-                    report_metrics=report_metrics,
-                    generator=None if all_were_trained else self.settings.generator,
-                )
+                generator = None if all_were_trained else self.settings.generator
+                evaluation = evaluate_on_clients(context, student, generator)
         baselines = self.teacher.baselines if self.teacher else {}
         has_test_set = scenario.data.has_test_set
         if self.generator is not None:

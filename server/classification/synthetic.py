@@ -23,7 +23,7 @@ from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.protocol.sampling import Template, encode_generator, no_statistics_error
-from fedkd.federation.releases import WORDS
+from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.generators import EmbeddingKind, Generator, WordSketch, load_generator
 
@@ -139,7 +139,7 @@ class _GeneratorStage:
             )
             self._collect(name, statistic.parameters(kind))
         for other in self._privacy.released_statistics:
-            if not folder.statistic(other).is_file():
+            if other != EVALUATION and not folder.statistic(other).is_file():
                 self._collect(other, {})
         total, parameters = self._read(name)
         kind = statistic.generator_kind(self.template.query(self._num_classes, parameters))

@@ -12,6 +12,7 @@ from fedkd.metrics.intervals import ROUNDING_TOLERANCE, Interval
 MINUS = "\N{MINUS SIGN}"
 DASH = "\N{EN DASH}"
 ELLIPSIS = "\N{HORIZONTAL ELLIPSIS}"
+NOT_ESTIMABLE = "not estimable"
 # Control characters, line breaks and bidirectional overrides could spoof terminal output.
 
 

@@ -37,7 +37,8 @@ class SeedResult:
         hashes: Hashes of the stored predictions and, under "student", of each student.
         rounds: Metrics of each round. Empty for a single round.
         per_class: Per-class precision, recall, F1 and support of each classifier.
-        client_evaluation: The student that clients evaluated, and those that reported nothing.
+        client_evaluation: The student that clients evaluated, its metrics over their test sets,
+            and the clients that reported nothing.
         sites: With a natural partition, each client's own model compared with the student.
         vocab_size: Vocabulary size of a topic model.
         devices: The devices that computed the teachers, their predictions and the students.
@@ -119,7 +120,7 @@ class SeedResult:
         return audit if isinstance(audit, dict) else {}
 
 
-_EVALUATION_REQUEST = re.compile(r"evaluate|(send-)?student|[\w-]+/test\b")
+_EVALUATION_REQUEST = re.compile(r"evaluat|[\w-]+/evaluation|(send-)?student|[\w-]+/test\b")
 _STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "folder"]
 
 

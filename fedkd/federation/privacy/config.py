@@ -19,7 +19,13 @@ from fedkd.config import (
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.mechanisms import MECHANISMS, check_not_removed
 from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
-from fedkd.federation.releases import ARRAY_RELEASES, GENERATOR_STATISTICS, STATISTICS, Statistic
+from fedkd.federation.releases import (
+    ARRAY_RELEASES,
+    EVALUATION,
+    GENERATOR_STATISTICS,
+    STATISTICS,
+    Statistic,
+)
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
@@ -62,7 +68,8 @@ class StatisticSpec(ExtensibleConfig):
 
     name: str = Field(
         pattern="^[a-z][a-z0-9_]{0,39}$",
-        description="'class_sums', which replaces the teachers, or a statistic from a plugin.",
+        description="'class_sums', which replaces the teachers, 'evaluation', which gives "
+        "`clients.evaluate_student` a share of a DP budget, or a statistic from a plugin.",
     )
 
     @model_validator(mode="after")
@@ -227,6 +234,17 @@ class PrivacyPolicy(BaseConfig):
         if self.mechanism.resolve().protection == "noisy-sums" and not self.generator_statistic:
             specs = (StatisticSpec(name=CLASS_SUMS), *specs)
         return {spec.name: spec.resolve() for spec in specs}
+
+    @property
+    def served_statistics(self) -> dict[str, Statistic]:
+        """The statistics that a request may name.
+
+        Without a mechanism, they include the student's evaluation, which has its own opt-in. Under
+        DP it must be listed, since it takes a share of the budget.
+        """
+        is_exact = self.mechanism.resolve().protection is None
+        implied = {EVALUATION: StatisticSpec(name=EVALUATION).resolve()} if is_exact else {}
+        return implied | self.released_statistics
 
     @property
     def generator_statistic(self) -> str:

@@ -8,6 +8,7 @@ derive from these classes. Whatever they do not declare is refused.
 :mod:`~fedkd.federation.releases.topics`        word counts and a topic model's outputs
 :mod:`~fedkd.federation.releases.statistic`     additive statistics, which plugins can add
 :mod:`~fedkd.federation.releases.generators`    the statistics behind a synthetic transfer set
+:mod:`~fedkd.federation.releases.evaluation`    the statistic behind a student's test metrics
 :mod:`~fedkd.federation.releases.replies`       scalar replies, such as metrics
 ==============================================  ================================================
 """
@@ -40,6 +41,7 @@ TABLE_STATISTICS = "table_statistics"
 EMBEDDING_STATISTICS = "embedding_statistics"
 TEXT_STATISTICS = "text_statistics"
 WORDS = "words"
+EVALUATION = "evaluation"
 # All that a generator needs, by the name of the statistic that it is fitted to.
 GENERATOR_STATISTICS: Mapping[str, tuple[str, ...]] = {
     TABLE_STATISTICS: (TABLE_STATISTICS,),
@@ -54,6 +56,7 @@ STATISTICS = Registry(
         "table_statistics": "fedkd.federation.releases.generators:TableStatistics",
         "embedding_statistics": "fedkd.federation.releases.generators:EmbeddingStatistics",
         "text_statistics": "fedkd.federation.releases.generators:TextStatistics",
+        "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
         "words": "fedkd.federation.releases.generators:Words",
     },
 )

@@ -66,7 +66,7 @@ class CodistillationMetrics(TrainingMetrics):
 
 
 class Evaluation(ScalarReply):
-    """Exact metrics of a teacher, a personalized model or the student on private test data."""
+    """Exact metrics of a teacher or a co-distilled model on private test data."""
 
     reveals = "metrics on the client's local test set"
     protected_by = WITHOUT_DP

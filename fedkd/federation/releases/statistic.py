@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.fixed_point import FIXED_POINT_NORM, scale_to_norm
 from fedkd.config import BaseConfig
 from fedkd.data.schema import DataSchema
@@ -60,6 +60,8 @@ class PrivateData:
         public_cache_dir: Directory for the features of public samples.
         groups: The ID of each sample's person, or () if each sample is another person.
         suppression: What to withhold from exact values, or None if noise will protect them.
+        predictions: Only for the student's evaluation, which is on the test set: its
+            probabilities, shape (num_samples, num_classes).
     """
 
     inputs: Sequence[Any]
@@ -69,6 +71,7 @@ class PrivateData:
     public_cache_dir: Path | None = None
     groups: Sequence[str] = ()
     suppression: Suppression | None = UNMASKED
+    predictions: Float64Array | None = None
 
 
 class Statistic(BaseConfig, Declaration):

@@ -40,6 +40,15 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
             yield Notice(f"  {kind}: {text}", code="release", kind=kind)
     for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
         yield Notice(f"  {name}: {text}", code="release", kind=name)
+    if (
+        config.student
+        and policy.allow_student_evaluation
+        and "evaluate" in policy.effective_requests
+    ):
+        implied = policy.served_statistics.keys() - policy.released_statistics.keys()
+        for name in implied:
+            text = f"  {name}: {policy.served_statistics[name].reveals}, without noise"
+            yield Notice(text, code="release", kind=name)
     yield from _describe_sampling(plan)
     if (
         config.instance_weights

@@ -2,35 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 
-from fedkd.app.report.formatting import DASH, format_number, join_words
+from fedkd.app.report.formatting import DASH, NOT_ESTIMABLE, format_number, join_words
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
+from fedkd.app.report.summary import METRIC_SPECS, RISK_SPECS
 from fedkd.errors import Notice
 
-_METRICS = ("accuracy", "macro_f1", "nll")
+_SPECS = METRIC_SPECS | RISK_SPECS
+_COLUMNS = ("accuracy", "balanced_accuracy", "macro_f1", "nll", "brier")
+_BINARY_COLUMNS = ("auroc", "average_precision", "calibration_slope", "predicted_observed")
+
+Scores = Mapping[str, float]
 
 
 def federated_headline(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """State the accuracy over all clients' test samples, if the server has no test set."""
-    reports = [
-        (name, client["student"])
-        for result in results
-        for name, client in result.clients.items()
-        if result.num_held_out and client.get("student", {}).get("num_samples")
-    ]
-    if not reports:
+    """State the metrics over all clients' test samples, if the server has no test set."""
+    evaluations = [r.client_evaluation for r in results if r.num_held_out]
+    scores = _average([evaluation.get("scores", {}) for evaluation in evaluations])
+    if "accuracy" not in scores:
         return ()
-    accuracy = fmean([m["accuracy"] for _, m in reports], [m["num_samples"] for _, m in reports])
-    sizes = {name: metrics["num_samples"] for name, metrics in reports}
+    first = evaluations[0]
+    errors = first["noise_errors"]
+    total = len(results[0].clients)
+    names = ("auroc", "brier", "accuracy") if "auroc" in scores else ("accuracy",)
+    values = [f"{_SPECS[n].noun} {_format(n, scores, errors)}" for n in names if n in scores]
+    count = f"{scores['num_samples']:,.0f} " if "num_samples" in scores else ""
     text = (
-        f"The {results[0].client_evaluation['method']} student has an accuracy of "
-        f"{format_number(accuracy)} on {sum(sizes.values()):,.0f} local test samples, as reported "
-        f"by {len(sizes)} of {len(results[0].clients)} clients."
+        f"The {first['method']} student has {join_words(values)} on "
+        f"{'about ' if errors and count else ''}{count}local test samples, as reported by "
+        f"{total - len(first['withheld']) - len(first['absent'])} of {total} clients."
     )
-    return (Notice(text, code="federated_accuracy", accuracy=accuracy),)
+    return (Notice(text, code="federated_accuracy", accuracy=scores["accuracy"]),)
 
 
 def client_evaluation_section(results: Sequence[SeedResult]) -> str:
@@ -45,27 +50,59 @@ def client_evaluation_section(results: Sequence[SeedResult]) -> str:
         clients = sorted({name for r in results for name in r.client_evaluation.get(key, ())})
         if clients:
             notes.append(f"{len(clients)} of {total} clients {reason}: {join_words(clients)}.")
+    errors = results[0].client_evaluation.get("noise_errors")
+    if errors is not None:
+        notes.append("± is the 95 % range of the privacy noise. Noisier metrics are not estimable.")
+    is_binary = len(results[0].class_names) == 2
+    columns = (*_BINARY_COLUMNS, *_COLUMNS) if is_binary else _COLUMNS
+    header = ["", "Test samples", *(_SPECS[name].title for name in columns)]
+    rows = []
+    local_only = dict(_local_accuracies(results))
+    for name, scores in _scores_by_row(results):
+        size = f"{scores['num_samples']:,.0f}" if "num_samples" in scores else DASH
+        row = [name, size, *(_format(column, scores, errors) for column in columns)]
+        rows.append([*row, local_only.get(name, DASH)] if local_only else row)
     return render_template(
         "sections/client_evaluation.html",
         method=results[0].client_evaluation["method"],
-        rows=list(_rows(results)),
+        header=[*header, "Local-only accuracy"] if local_only else header,
+        rows=rows,
         notes=notes,
     )
 
 
-def _rows(results: Sequence[SeedResult]) -> Iterator[tuple[str, ...]]:
-    """Yield each client's metrics, averaged over the seeds in which it reported them."""
+def _scores_by_row(results: Sequence[SeedResult]) -> Iterator[tuple[str, Scores]]:
+    """Yield the pooled metrics, and those of each client that reported its own."""
+    rows = {"All clients": [result.client_evaluation.get("scores", {}) for result in results]}
+    for name in results[0].clients:
+        rows[name] = [result.clients.get(name, {}).get("student", {}) for result in results]
+    for name, seeds in rows.items():
+        scores = _average(seeds)
+        if scores:
+            yield name, scores
+
+
+def _local_accuracies(results: Sequence[SeedResult]) -> Iterator[tuple[str, str]]:
     for name in results[0].clients:
         clients = [result.clients.get(name, {}) for result in results]
-        reported = [
-            client["student"] for client in clients if client.get("student", {}).get("num_samples")
-        ]
-        if reported:
-            teacher = [c.get("local_only") or c.get("local_test") or {} for c in clients]
-            local_only = [metrics["accuracy"] for metrics in teacher if "accuracy" in metrics]
-            yield (
-                name,
-                f"{fmean(metrics['num_samples'] for metrics in reported):,.0f}",
-                *(format_number(fmean(metrics[key] for metrics in reported)) for key in _METRICS),
-                format_number(fmean(local_only)) if local_only else DASH,
-            )
+        scores = _average([c.get("local_only") or c.get("local_test") or {} for c in clients])
+        if "accuracy" in scores and any("student" in client for client in clients):
+            yield name, format_number(scores["accuracy"])
+
+
+def _average(seeds: Sequence[Scores]) -> dict[str, float]:
+    """Average each metric over the seeds that have it and some test samples."""
+    seeds = [scores for scores in seeds if scores.get("num_samples") != 0]
+    names = dict.fromkeys(name for scores in seeds for name in scores)
+    return {name: fmean(scores[name] for scores in seeds if name in scores) for name in names}
+
+
+def _format(name: str, scores: Scores, errors: Scores | None) -> str:
+    if name not in scores:
+        return NOT_ESTIMABLE
+    # Exact replies round their means to three decimals.
+    decimals = min(_SPECS[name].decimals, 3)
+    text = format_number(scores[name], decimals)
+    return (
+        f"{text} ± {format_number(errors[name], decimals)}" if errors and name in errors else text
+    )

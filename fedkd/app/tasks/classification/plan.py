@@ -314,7 +314,7 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
         yield (
             "student",
             f"the {scenario.method[0].name!r} student is sent to the clients, which evaluate it on "
-            "their local test sets and report average metrics if their policies allow it",
+            "their local test sets and report summed metrics if their policies allow it",
         )
     yield "", "Clients send nothing else: no texts, model weights or private sample values."
 

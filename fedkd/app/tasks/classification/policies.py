@@ -37,6 +37,7 @@ from fedkd.federation.privacy.policy import (
     scenario_error_paths,
 )
 from fedkd.federation.protocol.sampling import no_statistics_error
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import RequestKind
 from fedkd.methods import Method, needs_bias, parse_methods
 
@@ -66,6 +67,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     resolved = ClientPolicies({}, {}, {})
     if scenario.privacy is None:
         return resolved
+    _check_evaluation_share(scenario)
     seeds = seeds_per_budget(scenario)
     required = _required_requests(scenario, parse_methods(scenario.method))
     queries = count_queries(scenario, len(federation.transfer))
@@ -112,6 +114,20 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     if scenario.privacy.generator_statistic and not any(p.generator_statistic for p in willing):
         raise no_statistics_error(list(resolved.policies))
     return resolved
+
+
+def _check_evaluation_share(scenario: Scenario) -> None:
+    """Refuse to reserve privacy budget for an evaluation that never happens."""
+    assert scenario.privacy is not None
+    is_default = scenario.run.backend == "remote" and not scenario.data.has_test_set
+    is_evaluated = scenario.clients.evaluate_student or is_default
+    if EVALUATION in scenario.privacy.released_statistics and not is_evaluated:
+        raise PolicyError(
+            "$key lists $value, but the student is not sent to the clients.",
+            key="privacy.statistics",
+            value=EVALUATION,
+            hint="Set `clients.evaluate_student = true`, or remove it.",
+        )
 
 
 def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
@@ -235,6 +251,8 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
         optional = ()
     if scenario.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
+        if EVALUATION in policy.served_statistics:
+            optional = (*optional, "statistic")
     return restrict_requests(policy, (*required, *optional))
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.engines.tasks import Task, run_tasks
@@ -30,6 +30,8 @@ from fedkd.models import Classifier, parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.personalization.blend import Blend, assign_folds, fit_blend
+from fedkd.models.personalization.own_model import OwnModel
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
     TeacherContext,
@@ -37,8 +39,6 @@ from fedkd.models.teachers.base import (
     sample_few_shot,
 )
 from fedkd.models.training.trainer import predict_proba
-from fedkd.personalization.blend import Blend, assign_folds, fit_blend
-from fedkd.personalization.own_model import OwnModel
 
 NATURAL_PARTITIONS = ("source", "domain")
 MAX_SITES = 100  # Each one trains several models.
@@ -186,7 +186,7 @@ def _personalize_all(
     student = load_classifier(student_dir, folder.cache.root)
     entries = {}
     for site, file in zip(sites, files, strict=True):
-        own = read_arrays(file)
+        own: dict[str, AnyArray] = read_arrays(file)
         train = site.train
         folds = assign_folds(train.label, train.group)
         blend = fit_blend(site.predict(student, train), train.label, own.get("out_of_fold"), folds)

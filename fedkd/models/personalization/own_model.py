@@ -11,9 +11,9 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.data.samples import Samples
 from fedkd.models.base import Classifier, EstimatorModel, ShallowModel, TrainableModel
 from fedkd.models.determinism import single_thread
+from fedkd.models.personalization.blend import MIN_SAMPLES
 from fedkd.models.training import trainer
 from fedkd.models.training.linear import fit_single_class
-from fedkd.personalization.blend import MIN_SAMPLES
 
 ENOUGH_PREDICTIONS = 1000  # to choose among five weights, so that large sites skip folds
 

@@ -1,0 +1,74 @@
+"""A received student's predictions on the client's test set, for the "evaluation" statistic.
+
+They are computed when the student arrives, so that a request for the statistic runs no model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays
+from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.policy import check_accepts
+from fedkd.federation.releases.statistic import PrivateData
+from fedkd.generators import Suppression
+
+from .client import Client
+
+# This file must survive teacher retraining, or the server could submit a second student.
+STUDENT_METRICS_FILE = "student.json"
+PREDICTIONS_FILE = "student.npz"
+
+
+def check_receives_student(client: Client) -> None:
+    """Raise an error unless the scenario sends the student and the policy accepts it."""
+    if client.config.student is None:
+        raise ReleaseError("This scenario does not evaluate the student on clients.", key="request")
+    check_accepts(client.policy, "allow_student_evaluation", deployed=client.config.deployed)
+
+
+def check_evaluation(client: Client, sha256: object) -> None:
+    """Refuse to release the evaluation unless it is allowed and of the student that arrived."""
+    check_receives_student(client)
+    policy = client.policy
+    if not get_mechanism(policy).unit and "evaluate" not in policy.effective_requests:
+        message = "The client's policy does not allow $value requests."
+        raise PolicyError(message, key="request", value="evaluate")
+    received = read_json_or_none(client.folder / STUDENT_METRICS_FILE)
+    if received is None or received["sha256"] != sha256:
+        raise ReleaseError("The student must be sent before it can be evaluated.", key="student")
+
+
+def save_predictions(
+    client: Client, probs: Float64Array, labels: Int64Array, groups: Sequence[str]
+) -> None:
+    """Save the student's test predictions, without the samples of classes that the client lacks.
+
+    Args:
+        client: The client.
+        probs: Probabilities, shape (num_samples, num_classes).
+        labels: True labels, shape (num_samples,).
+        groups: The ID of each sample's person, or ().
+    """
+    is_valid = (labels >= 0) & (labels < probs.shape[1]) & probs.any(axis=1)
+    people = np.array(groups, str)[is_valid] if len(groups) else np.empty(0, str)
+    arrays = {"probs": probs[is_valid], "labels": labels[is_valid], "groups": people}
+    write_arrays(client.folder / PREDICTIONS_FILE, arrays)
+
+
+def load_test_data(client: Client, suppression: Suppression | None) -> PrivateData:
+    """Return the saved predictions, or no samples if there are none: failing would tell why."""
+    file = client.folder / PREDICTIONS_FILE
+    saved: dict[str, AnyArray] = read_arrays(file) if file.is_file() else {}
+    return PrivateData(
+        inputs=(),
+        labels=saved.get("labels", np.empty(0, np.int64)),
+        teacher=client.config.teacher,
+        groups=saved.get("groups", np.empty(0)).tolist(),
+        suppression=suppression,
+        predictions=saved.get("probs", np.empty((0, len(client.config.class_names)))),
+    )

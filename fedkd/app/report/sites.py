@@ -1,0 +1,176 @@
+"""Aggregate the per-site comparisons of a run over seeds, and judge what each site gains."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean, stdev
+from typing import Any, Literal
+
+from fedkd.metrics.intervals import NORMAL_QUANTILE, Interval
+from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
+
+MODELS = {OWN: "Own model", STUDENT: "Student", PERSONALIZED: "Personalized"}
+LOWER_IS_BETTER = ("brier",)
+CALIBRATED_RATIOS = (0.8, 1.25)  # of predicted over observed events
+_TIE = 5e-5  # a gain that would be displayed as zero
+
+Verdict = Literal["gains", "may gain", "no gain", "loses", "not estimable"]
+Intervals = Mapping[str, Mapping[str, Interval]]
+
+
+@dataclass(frozen=True)
+class SiteRow:
+    """One site's results, or their mean over sites. Metrics that are not estimable are absent.
+
+    Attributes:
+        name: Name of the site.
+        num_samples: Size of its test set.
+        scores: Means over seeds by model and metric, with their 95% half-widths if known.
+        gains: The same for paired improvements over the site's own model, positive if better.
+        weight: Mean weight of its own model, or None if it has too few samples to personalize.
+        limitation: Why the gains are not estimable, or "".
+    """
+
+    name: str
+    num_samples: float
+    scores: Intervals
+    gains: Intervals
+    weight: float | None = None
+    limitation: str = ""
+
+    def score(self, model: str, metric: str) -> Interval | None:
+        """Return a model's metric, if it is estimable."""
+        return self.scores.get(model, {}).get(metric)
+
+    def gain(self, model: str, metric: str) -> Interval | None:
+        """Return a model's improvement over the site's own model, if it is estimable."""
+        return self.gains.get(model, {}).get(metric)
+
+    def verdict(self, model: str, metric: str) -> Verdict:
+        """Judge a gain. "gains" and "loses" mean that its interval excludes zero."""
+        gain = self.gain(model, metric)
+        if gain is None:
+            return "not estimable"
+        if abs(gain.mean) > max(gain.half_width or 0.0, _TIE):
+            return "gains" if gain.mean > 0 else "loses"
+        return "may gain" if gain.mean > _TIE else "no gain"
+
+    def is_miscalibrated(self, model: str) -> bool:
+        """Whether a model predicts clearly too many or too few events, beyond chance."""
+        ratio = self.score(model, "predicted_observed")
+        if ratio is None or ratio.half_width is None:
+            return False
+        low, high = CALIBRATED_RATIOS
+        # A ratio is skewed, so the test is on its logarithm.
+        is_significant = ratio.mean * abs(math.log(max(ratio.mean, _TIE))) >= ratio.half_width
+        return is_significant and not low <= ratio.mean <= high
+
+
+@dataclass(frozen=True)
+class SiteSummary:
+    """The comparison on all sites.
+
+    Attributes:
+        rows: One row per site.
+        method: The method of the student.
+        event: Name of the positive class, or None with more than two classes.
+    """
+
+    rows: tuple[SiteRow, ...]
+    method: str
+    event: str | None
+
+    @property
+    def metric(self) -> str:
+        """The metric that decides whether a site gains."""
+        return "accuracy" if self.event is None else "brier"
+
+    @property
+    def columns(self) -> tuple[str, str]:
+        """The two metrics to show first, ending with :attr:`metric`."""
+        return ("brier" if self.event is None else "auroc", self.metric)
+
+    @property
+    def mean(self) -> SiteRow:
+        """The unweighted mean over the sites with an estimable gain."""
+        rows = [row for row in self.rows if row.gain(PERSONALIZED, self.metric)]
+        scores = _mean_over_sites([row.scores for row in rows])
+        gains = _mean_over_sites([row.gains for row in rows])
+        name = "mean" if len(rows) == len(self.rows) else f"mean of {len(rows)}"
+        return SiteRow(name, fmean([row.num_samples for row in rows] or [0]), scores, gains)
+
+    def names(self, model: str, *verdicts: Verdict) -> list[str]:
+        """Return the sites at which a model has one of these verdicts."""
+        return [row.name for row in self.rows if row.verdict(model, self.metric) in verdicts]
+
+
+def summarize_sites(
+    seeds: Sequence[Mapping[str, Any]], class_names: Sequence[str]
+) -> SiteSummary | None:
+    """Aggregate the ``sites`` of each seed's result, or return None if no seed has any."""
+    seeds = [seed for seed in seeds if seed]
+    if not seeds:
+        return None
+    names = dict.fromkeys(name for seed in seeds for name in seed["clients"])
+    rows = tuple(
+        _site_row(name, [seed["clients"][name] for seed in seeds if name in seed["clients"]])
+        for name in names
+    )
+    event = class_names[seeds[0]["positive"]] if len(class_names) == 2 else None
+    return SiteSummary(rows, seeds[0].get("method", ""), event)
+
+
+def _site_row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SiteRow:
+    """Average the seeds with intervals if they are at least half of all, and else the others."""
+    usable = [seed for seed in seeds if not seed["limitation"]]
+    limitation = ""
+    if 2 * len(usable) < len(seeds):
+        limitation = next(seed["limitation"] for seed in seeds if seed["limitation"])
+        usable = [seed for seed in seeds if seed["scores"]]
+    scores: dict[str, dict[str, Interval]] = {}
+    gains: dict[str, dict[str, Interval]] = {}
+    for model, metric in _shared_keys([seed["scores"] for seed in usable]):
+        values = [seed["scores"][model][metric] for seed in usable]
+        errors = [] if limitation else [seed["errors"][model][metric] for seed in usable]
+        scores.setdefault(model, {})[metric] = _over_seeds(values, errors)
+    for model, metric in _shared_keys([seed["paired_errors"] for seed in usable]):
+        sign = -1 if metric in LOWER_IS_BETTER else 1
+        values = [sign * (s["scores"][model][metric] - s["scores"][OWN][metric]) for s in usable]
+        errors = [seed["paired_errors"][model][metric] for seed in usable]
+        gains.setdefault(model, {})[metric] = _over_seeds(values, errors)
+    weights = [seed["weight"] for seed in seeds if seed["weight"] is not None]
+    return SiteRow(
+        name=name,
+        num_samples=fmean(seed["num_samples"] for seed in seeds),
+        scores=scores,
+        gains=gains,
+        weight=fmean(weights) if weights else None,
+        limitation=limitation or ("" if gains else "no own model"),
+    )
+
+
+def _over_seeds(values: Sequence[float], errors: Sequence[float]) -> Interval:
+    """Average over seeds. They share test samples, so they do not narrow the test-set interval."""
+    if not errors:
+        return Interval(fmean(values), None, len(values))
+    between = NORMAL_QUANTILE * stdev(values) / math.sqrt(len(values)) if len(values) > 1 else 0.0
+    return Interval(fmean(values), max(fmean(errors), between), len(values))
+
+
+def _mean_over_sites(sites: Sequence[Intervals]) -> Intervals:
+    """Average over sites, whose test sets are independent."""
+    means: dict[str, dict[str, Interval]] = {}
+    for model, metric in _shared_keys(sites):
+        intervals = [site[model][metric] for site in sites]
+        error = math.hypot(*(interval.half_width or 0.0 for interval in intervals)) / len(sites)
+        mean = fmean(interval.mean for interval in intervals)
+        means.setdefault(model, {})[metric] = Interval(mean, error, intervals[0].num_seeds)
+    return means
+
+
+def _shared_keys(tables: Sequence[Mapping[str, Mapping[str, Any]]]) -> list[tuple[str, str]]:
+    """Return the (model, metric) pairs that all tables have."""
+    keys = [(model, metric) for table in tables[:1] for model in table for metric in table[model]]
+    return [key for key in keys if all(key[1] in table.get(key[0], ()) for table in tables)]

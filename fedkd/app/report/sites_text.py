@@ -1,0 +1,184 @@
+"""Sentences and terminal tables that say what each site gains, and whether its risks are right."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from fedkd.app.report.formatting import (
+    DASH,
+    NOT_ESTIMABLE,
+    format_interval,
+    format_number,
+    join_words,
+    shorten,
+)
+from fedkd.app.report.sites import MODELS, SiteRow, SiteSummary
+from fedkd.app.report.summary import METRIC_SPECS, RISK_SPECS
+from fedkd.app.report.terminal.table import print_notes, print_table
+from fedkd.errors import Notice
+from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
+
+SITE_SPECS = RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
+MAX_NAMES = 5
+SLOPE_TOLERANCE = 0.25
+MAX_TERMINAL_ROWS = 24
+_NAME_WIDTH = 15  # leaves the terminal table within 80 columns
+_SHORT_NAMES = {OWN: "own", STUDENT: "global", PERSONALIZED: "pers."}
+
+
+def site_headline(sites: SiteSummary) -> tuple[str, ...]:
+    """Say whether joining pays on average, and then name the sites for which it does not."""
+    mean = sites.mean
+    metric = sites.metric
+    gain = mean.gain(PERSONALIZED, metric)
+    if gain is None:
+        reasons = join_words(dict.fromkeys(row.limitation for row in sites.rows))
+        text = f"What the sites gain over their own models is not estimable ({reasons})."
+        return (Notice(text, code="site_gain", gain=None),)
+    count = len(sites.names(PERSONALIZED, "gains", "may gain"))
+    answer = {
+        "gains": "Joining pays on average",
+        "loses": "On average, the sites do better alone",
+    }.get(mean.verdict(PERSONALIZED, metric), "Joining brings no clear gain on average")
+    changes = [
+        f"{SITE_SPECS[name].noun} {format_score(mean, PERSONALIZED, name)} against "
+        f"{format_score(mean, OWN, name)}"
+        for name in (sites.columns if sites.event else [metric])
+    ]
+    text = (
+        f"{answer}. On their own test data, the personalized student beats the site’s own model "
+        f"at {count} of {len(sites.rows)} sites, with a mean {join_words(changes)}."
+    )
+    return (Notice(text, code="site_gain", gain=gain.mean, count=count), *_exceptions(sites))
+
+
+def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
+    """Say at which sites the predicted number of events is off. Empty for many classes."""
+    rows = [row for row in sites.rows if row.score(STUDENT, "predicted_observed")]
+    if not rows:
+        return ()
+    off = {
+        model: [row for row in rows if row.is_miscalibrated(model)]
+        for model in (STUDENT, PERSONALIZED)
+    }
+
+    def ratios(model: str) -> str:
+        return _list(
+            [
+                f"{row.name} ({format_score(row, model, 'predicted_observed')}×)"
+                for row in off[model]
+            ]
+        )
+
+    subject = f"rate of class “{sites.event}”"
+    if off[PERSONALIZED]:
+        text = f"Even when personalized, the predicted {subject} is off at {ratios(PERSONALIZED)}."
+    elif off[STUDENT]:
+        text = f"Personalize before using the risks: the {subject} is off at {ratios(STUDENT)}."
+    else:
+        text = f"At no site is the predicted {subject} clearly off."
+    names = {model: [row.name for row in found] for model, found in off.items()}
+    return (Notice(text, code="site_calibration", **names), *_describe_slope(sites))
+
+
+def _describe_slope(sites: SiteSummary) -> Iterator[str]:
+    """Warn if the personalized risks have the right mean, but are too extreme or too moderate."""
+    slope = sites.mean.score(PERSONALIZED, "calibration_slope")
+    if slope and abs(slope.mean - 1) > max(slope.half_width or 0.0, SLOPE_TOLERANCE):
+        fault = "extreme" if slope.mean < 1 else "moderate"
+        text = f"The personalized risks are too {fault} (calibration slope {slope.mean:.2f})."
+        yield Notice(text, code="site_slope", slope=slope.mean)
+
+
+def format_score(row: SiteRow, model: str, metric: str, missing: str = NOT_ESTIMABLE) -> str:
+    """Format a model's metric at a site, without its interval."""
+    score = row.score(model, metric)
+    return missing if score is None else format_number(score.mean, SITE_SPECS[metric].decimals)
+
+
+def format_gain(row: SiteRow, model: str, metric: str) -> str:
+    """Format a model's improvement over the site's own model, with its interval."""
+    gain = row.gain(model, metric)
+    if gain is None:
+        return NOT_ESTIMABLE
+    return format_interval(gain, SITE_SPECS[metric].decimals, signed=True)
+
+
+def print_sites(sites: SiteSummary) -> None:
+    """Print one line per site, or the mean and the sites that gain least if there are many."""
+    metric = sites.metric
+    rows = list(sites.rows)
+    if len(rows) > MAX_TERMINAL_ROWS:
+        gains = {row.name: row.gain(PERSONALIZED, metric) for row in rows}
+        order = {name: gain.mean if gain else float("inf") for name, gain in gains.items()}
+        rows = sorted(rows, key=lambda row: order[row.name])[:MAX_TERMINAL_ROWS]
+    if sites.mean.gains:
+        rows.append(sites.mean)
+    keys = [(model, name) for name in sites.columns for model in MODELS]
+    titles = [SITE_SPECS[name].short_name if model == OWN else "" for model, name in keys]
+    lines = [["site", *(_SHORT_NAMES[model] for model, _ in keys), "of personalized"]]
+    for row in rows:
+        scores = (format_score(row, model, name, DASH) for model, name in keys)
+        lines.append(
+            [shorten(row.name, _NAME_WIDTH), *scores, format_gain(row, PERSONALIZED, metric)]
+        )
+    print_table(["", *titles, f"{SITE_SPECS[metric].short_name} gain"], lines)
+    if len(sites.rows) > MAX_TERMINAL_ROWS:
+        print_notes(f"These {MAX_TERMINAL_ROWS} sites gain least. The report has the others.")
+    print_notes("", " ".join((*site_headline(sites), *describe_calibration(sites))), "")
+
+
+def print_site(sites: SiteSummary) -> None:
+    """Print all metrics of a single site for its operator, and the verdict."""
+    (row,) = sites.rows
+    names = [name for name in SITE_SPECS if sites.event or row.score(STUDENT, name)]
+    if row.scores:
+        lines = [[SITE_SPECS[n].title, *(format_score(row, m, n) for m in MODELS)] for n in names]
+        print_table([f"{row.num_samples:,.0f} test samples", *MODELS.values()], lines)
+        print_notes("")
+    metric = sites.metric
+    noun = SITE_SPECS[metric].noun
+    if row.limitation:
+        print_notes(f"The gain of {row.name} is not estimable ({row.limitation}).")
+        return
+    answer = {
+        "gains": "gains by joining",
+        "may gain": "may gain by joining, but its test set is too small to tell",
+        "loses": "does better alone",
+    }.get(row.verdict(PERSONALIZED, metric), "gains nothing by joining")
+    text = (
+        f"{row.name} {answer}. Against its own model, the gain in {noun} is "
+        f"{format_gain(row, PERSONALIZED, metric)} for the personalized student and "
+        f"{format_gain(row, STUDENT, metric)} for the global one (95% intervals)."
+    )
+    print_notes(text, *describe_calibration(sites))
+
+
+def _exceptions(sites: SiteSummary) -> Iterator[str]:
+    clear = sites.names(PERSONALIZED, "gains")
+    if sites.names(PERSONALIZED, "may gain"):
+        where = f"Only at {_list(clear)} is the" if clear else "At no single site is the"
+        yield f"{where} gain beyond chance."
+    unpersonalized = [row.name for row in sites.rows if row.weight is None]
+    findings = {
+        "sites_without_gain": ("Nothing is gained at {}.", sites.names(PERSONALIZED, "no gain")),
+        "sites_that_lose": ("The own model is better at {}.", sites.names(PERSONALIZED, "loses")),
+        "sites_need_personalization": (
+            "Without personalization, the student is worse than the own model at {}.",
+            sites.names(STUDENT, "loses"),
+        ),
+        "not_personalized": ("With too few samples, {} keep the global student.", unpersonalized),
+        "sites_not_estimable": (
+            "The gain is not estimable at {}.",
+            [f"{row.name} ({row.limitation})" for row in sites.rows if row.limitation],
+        ),
+    }
+    for code, (template, names) in findings.items():
+        if names:
+            yield Notice(template.format(_list(names)), code=code, sites=names)
+
+
+def _list(names: Sequence[str]) -> str:
+    if len(names) > MAX_NAMES + 1:
+        names = [*names[:MAX_NAMES], f"{len(names) - MAX_NAMES} more"]
+    return join_words(names)

@@ -1,0 +1,134 @@
+"""``fedkd.personalize``: adapt a student to one site's labeled data."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import Int64Array
+from fedkd.data.samples import Samples
+from fedkd.errors import ArgumentError, Notice
+from fedkd.methods.distillation.classifier import TrainedClassifier
+from fedkd.models import parse_teacher
+from fedkd.models.base import EstimatorModel, TrainableModel
+from fedkd.models.coverage import save_reference
+from fedkd.models.determinism import single_thread
+from fedkd.models.personalization.blend import Blend, assign_folds, fit_blend
+from fedkd.models.personalization.classifier import PersonalizedClassifier
+from fedkd.models.personalization.own_model import OwnModel
+from fedkd.models.spec import ModelSpec
+from fedkd.models.training.trainer import predict_proba
+
+
+@dataclass(frozen=True, eq=False)
+class PersonalizedStudent(TrainedClassifier):
+    """A student that was adapted to one site. It is as private as that site's data."""
+
+    model: PersonalizedClassifier
+
+    @property
+    def blend(self) -> Blend:
+        """The site's intercept, and the weight of its own model."""
+        return self.model.blend
+
+    def save(self, folder: str | Path) -> None:
+        """Save it for ``fedkd.load_student`` and ``fedkd predict``."""
+        folder = Path(folder)
+        self.model.save(folder, self.class_names)
+        for part in (self.spec, self.rule, self.labels, self.bins):
+            if part is not None:
+                part.save(folder)
+        save_reference(folder, self.reference or {})
+
+
+def personalize(
+    student: TrainedClassifier,
+    inputs: Any,
+    y: Any,
+    teacher: str | Mapping[str, Any] | None = "auto",
+    *,
+    groups: Sequence[Any] | None = None,
+    seed: int = 0,
+) -> PersonalizedStudent:
+    """Add a site's own intercept to a student, and blend it with a model of the site's data.
+
+    The weight of that model is selected by cross-validation. Nothing leaves this process. With
+    fewer than 20 samples, the result predicts like ``student``, and a warning says so.
+
+    Args:
+        student: The result of ``fedkd.load_student`` or ``fedkd.distill``.
+        inputs: The site's samples, in any form that ``student.predict`` accepts.
+        y: Their labels, shape (num_samples,).
+        teacher: The site's own model, as a name or the settings of a ``[teacher]`` table. "auto"
+            is the default model of the input type, and None fits only the intercept.
+        groups: The ID of each sample's person, shape (num_samples,). Folds keep them together.
+        seed: Seed for training the site's own model.
+
+    Raises:
+        ValueError: If a label is unknown, the lengths differ or ``teacher`` cannot be trained.
+
+    Example:
+        >>> from fedkd import distill
+        >>> texts = ["fine", "poor"] * 50
+        >>> student = distill([np.full((100, 2), 0.5)], texts, class_names=["no", "yes"])
+        >>> local = personalize(student, texts, ["no"] * 90 + ["yes"] * 10, teacher=None)
+        >>> local.predict_proba(["fine"]).round(1)
+        array([[0.9, 0.1]])
+    """
+    samples = student.spec.read(inputs, "inputs")
+    labels = _class_indices(student, y)
+    ids = [] if groups is None else list(map(str, groups))
+    for key, values in {"y": labels, "groups": ids or labels}.items():
+        if len(values) != len(samples):
+            message = f"$key has $value values, but there are {len(samples)} samples."
+            raise ArgumentError(message, key=key, value=len(values))
+    recipe = None
+    if teacher is not None:
+        name = samples.default_model if teacher == "auto" else teacher
+        settings = {"model": name} if isinstance(name, str) else name
+        config = parse_teacher(ModelSpec(**settings), "teacher")
+        if not isinstance(config, TrainableModel | EstimatorModel):
+            message = "$key is $value, which cannot be trained for cross-validation."
+            raise ArgumentError(message, key="teacher", value=config.model, hint="Pass None.")
+        config.check_inputs(samples, "teacher")
+        recipe = OwnModel(config, len(student.class_names), seed)
+    result = fit_personalized(student, Samples.of(samples, labels, ids), recipe)
+    if not result.blend.intercept:
+        notice = Notice(result.blend.describe(), code="not_personalized")
+        warnings.warn(notice, RuntimeWarning, stacklevel=2)
+    return result
+
+
+def fit_personalized(
+    student: TrainedClassifier, data: Samples, recipe: OwnModel | None
+) -> PersonalizedStudent:
+    """Personalize a student on validated samples, with the site's own model if it has a recipe."""
+    blend = Blend()
+    if len(data):
+        folds = assign_folds(data.label, data.group)
+        out_of_fold = recipe.predict_out_of_fold(data, folds) if recipe else None
+        with single_thread():
+            probs = predict_proba(student.model, data.inputs)
+        blend = fit_blend(probs, data.label, out_of_fold, folds)
+    own = recipe.fit(data) if recipe and blend.weight else None
+    values = {field.name: getattr(student, field.name) for field in fields(TrainedClassifier)}
+    values["model"] = PersonalizedClassifier(student.model, own, blend)
+    return PersonalizedStudent(**values)
+
+
+def _class_indices(student: TrainedClassifier, y: Any) -> Int64Array:
+    """Convert labels, in their original type or as class names, to the model's output indices."""
+    names = student.class_names
+    indices = {name: index for index, name in enumerate(names)}
+    indices |= {label: index for index, label in enumerate(student.labels.decode(names).tolist())}
+    labels = np.asarray(y, object).ravel().tolist()
+    unknown = sorted({str(label) for label in labels if label not in indices})
+    if unknown:
+        message = f"$key has the labels $value, but the student's classes are {', '.join(names)}."
+        raise ArgumentError(message, key="y", value=unknown[:10])
+    return np.array([indices[label] for label in labels], np.int64)

@@ -1,0 +1,69 @@
+"""A personalized student as one classifier, which is saved and loaded like any other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from fedkd._utils.arrays import Int64Array
+from fedkd.models.base import Classifier
+from fedkd.models.inputs import VectorInputs
+from fedkd.models.personalization.blend import Blend
+from fedkd.models.serialization import read_metadata, save_classifier, update_readme
+from fedkd.models.training.trainer import predict_proba
+
+KIND = "personalized"
+_STUDENT_DIR = "student"
+_OWN_DIR = "own"
+_WARNING = "It was fitted on one site's private data without any protection. Do not share it."
+
+
+@dataclass(frozen=True)
+class PersonalizedClassifier:
+    """The blend of a student and a site's own model, which is None if it has no weight."""
+
+    student: Classifier
+    own: Classifier | None
+    blend: Blend
+    module: torch.nn.Module = field(default_factory=torch.nn.Identity)
+
+    @property
+    def num_classes(self) -> int:
+        """Number of output logits."""
+        return self.student.num_classes
+
+    def featurize(self, samples: Sequence[Any], /) -> VectorInputs:
+        """Run both models, each with its own preprocessing, and return the blend's logits."""
+        own = None if self.own is None else predict_proba(self.own, samples)
+        probs = self.blend.apply(predict_proba(self.student, samples), own)
+        return VectorInputs(np.log(probs.clip(min=np.finfo(float).tiny)).astype(np.float32))
+
+    def logits(self, inputs: VectorInputs, indices: Int64Array) -> torch.Tensor:
+        """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
+        return torch.from_numpy(inputs.values[indices])
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the blend, and both models in subdirectories."""
+        self.student.save(folder / _STUDENT_DIR, class_names)
+        if self.own is not None:
+            self.own.save(folder / _OWN_DIR, class_names)
+        save_classifier(self, folder, class_names, KIND, None, **asdict(self.blend))
+        update_readme(folder, {"Personalization": f"{self.blend.describe()} {_WARNING}"}, {})
+
+    @classmethod
+    def load(cls, folder: Path, load_part: Callable[[Path], Classifier]) -> PersonalizedClassifier:
+        """Load the blend, and its models with ``load_part``."""
+        values = read_metadata(folder).values
+        blend = Blend(tuple(values["intercept"]), values["weight"], values["num_samples"])
+        own = load_part(folder / _OWN_DIR) if blend.weight else None
+        return cls(load_part(folder / _STUDENT_DIR), own, blend)
