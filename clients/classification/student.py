@@ -17,6 +17,7 @@ import numpy as np
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, PolicyError, ReleaseError
+from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import Classifier, TrainableModel, classifier, parse_model
@@ -146,8 +147,9 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
             metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
             merged = merge_classes(probs, client.config.label_set)
             save_predictions(client, merged, np.asarray(test["label"]), test.get("group", ()))
-            local_only = ClassifierClient(replace(client, round=0))
-            metrics["local_only"] = local_only.evaluate_round_teacher()
+            if not sends_only_statistics(client.policy):  # Such a client has no teacher.
+                local_only = ClassifierClient(replace(client, round=0))
+                metrics["local_only"] = local_only.evaluate_round_teacher()
     except Exception as error:
         log_error(client, error)
     return metrics

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.base import Classifier, ClassifierWrapper, EstimatorModel, TrainableModel
 from fedkd.models.determinism import fork_rng
+from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
 from fedkd.models.serialization import METADATA_FILE, corrupt_model_error, read_metadata
 from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 
@@ -23,6 +25,8 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
     Raises:
         ModelError: If a file is missing or corrupt, or the model type is unknown.
     """
+    if read_metadata(folder).kind == KIND:
+        return PersonalizedClassifier.load(folder, partial(load_classifier, cache_dir=cache_dir))
     kind = _model_class(folder)
     subclasses = read_layout(folder)
     try:

@@ -29,10 +29,10 @@ from fedkd.models.serialization import WEIGHTS_FILE
 
 from ..protocol import discover_clients
 from ..requests import Request, RequestDispatcher
-from ..secure_aggregation import eligible_members
 from ..statistics import Total, collect
 from ..store import PublicSet
 from ..task import RunContext
+from .secure_aggregation import eligible_members
 
 MAX_BYTES_IN_FLIGHT = 2**28  # summed over all clients
 MAX_CHUNK_BYTES = 2**23

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +15,15 @@ from safetensors.numpy import load_file, save_file
 
 from clients.classification.student import MAX_STUDENT_BYTES
 from clients.client import Client
-from fedkd._utils.files import read_json, read_rows, write_json, write_rows
-from fedkd.errors import PolicyError, ReleaseError
+from fedkd._utils.files import hash_file, read_json, read_rows, write_json, write_rows
+from fedkd.errors import BudgetError, PolicyError, ReleaseError
 from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import write_policy
-from fedkd.federation.protocol.messages import parse_metrics, read_refusal
+from fedkd.federation.protocol.messages import parse_metrics, parse_release, read_refusal
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.metrics.additive import scores_from_sums
 from fedkd.models import classifier, parse_model
 from fedkd.models.serialization import WEIGHTS_FILE, read_metadata
 from fedkd.models.spec import ModelSpec
@@ -52,6 +54,15 @@ def student(tmp_path, run_dir) -> Path:
     return make_student(tmp_path / "student", run_dir)
 
 
+def evaluate(send_request, student: Path) -> RecordDict:
+    sha256 = hash_file(student / WEIGHTS_FILE)
+    return send_request("query.statistic", "evaluate", statistic="evaluation", sha256=sha256)
+
+
+def parse_scores(reply: RecordDict) -> dict[str, float]:
+    return scores_from_sums(parse_release(reply, "evaluate").arrays)
+
+
 def send_student(
     send_request, student: Path, chunk_size: int = 2**30, **changes: Any
 ) -> RecordDict:
@@ -68,9 +79,10 @@ def test_client_evaluates_student_and_reports_metrics_rounded_to_three_decimals(
     accuracy = (probs.argmax(axis=1) == local_test["label"]).mean()
     size = (student / WEIGHTS_FILE).stat().st_size
     assert parse_metrics(send_student(send_request, student, 5000)) == {"bytes": size}
-    metrics = parse_metrics(send_request("evaluate.student"))
+    metrics = parse_scores(evaluate(send_request, student))
     assert metrics["num_samples"] == len(local_test["text"])
-    assert metrics["accuracy"] == round(accuracy, 3) and metrics["nll"] == round(metrics["nll"], 3)
+    assert metrics["accuracy"] == pytest.approx(accuracy)
+    assert metrics["nll"] == pytest.approx(round(metrics["nll"], 3), abs=1e-4)
     saved = read_json(run_dir.client(0) / "student.json")
     assert saved["student"]["accuracy"] == pytest.approx(accuracy)
     assert saved["local_only"] == parse_metrics(send_request("evaluate.teacher"))
@@ -143,7 +155,7 @@ def test_malformed_student_weights_are_refused(name, expected, student, send_req
     corrupt(student, name)
     assert_refused(send_student(send_request, student), ReleaseError, **expected)
     assert not [path for path in run_dir.client(0).iterdir() if "student" in path.name]
-    assert_refused(send_request("evaluate.student"), ReleaseError, key="student")
+    assert_refused(evaluate(send_request, student), ReleaseError, key="student")
 
 
 def test_student_chunk_with_wrong_offset_size_or_hash_is_refused(student, send_request, run_dir):
@@ -196,7 +208,7 @@ def test_failed_teacher_training_does_not_allow_evaluating_a_second_student(
     private = run_dir.client(0) / "private.jsonl"
     private.write_text("")
     assert read_refusal(send_student(send_request, student)) is None
-    metrics = parse_metrics(send_request("evaluate.student"))
+    metrics = parse_scores(evaluate(send_request, student))
     assert metrics["num_samples"] > 0 and read_refusal(send_request("train.teacher")) is not None
     replace_weights(student, **{"out.bias": load_file(student / WEIGHTS_FILE)["out.bias"] + 1})
     assert_refused(send_student(send_request, student), PolicyError, key="student")
@@ -214,9 +226,10 @@ def test_nan_student_predictions_are_scored_as_uniform(student, send_request, ru
     save_file(arrays, student / WEIGHTS_FILE)
     assert np.isnan(trainer.predict_proba(classifier.load_classifier(student), texts[:1])).all()
     assert read_refusal(send_student(send_request, student)) is None
-    metrics = parse_metrics(send_request("evaluate.student"))
+    metrics = parse_scores(evaluate(send_request, student))
     labels = len(read_json(run_dir.client(0) / "client.json")["class_names"])
-    assert (metrics["num_samples"], metrics["nll"]) == (len(texts), round(np.log(labels), 3))
+    assert metrics["num_samples"] == len(texts)
+    assert metrics["nll"] == pytest.approx(round(np.log(labels), 3), abs=1e-4)
 
 
 def test_reply_to_student_upload_is_independent_of_local_test_data(student, send_request, run_dir):
@@ -233,7 +246,7 @@ def test_student_metrics_are_withheld_under_differential_privacy(student, send_r
     policy = PrivacyPolicy(mechanism={"name": "dp-sgd", "noise_multiplier": 4.0, "steps": 1})
     write_policy(run_dir.client(0), policy)
     assert read_refusal(send_student(send_request, student)) is None
-    assert_refused(send_request("evaluate.student"), PolicyError, key="request")
+    assert_refused(evaluate(send_request, student), PolicyError, key="request")
     assert read_json(run_dir.client(0) / "student.json")["student"]["num_samples"] > 0
     (entry,) = read_ledger(run_dir.client(0) / "ledger.jsonl")
     assert (entry["kind"], entry["metric_names"]) == ("send_student", ["bytes"])
@@ -251,9 +264,34 @@ def test_deployed_client_requires_opt_in_for_student_evaluation(deployed, run_di
     assert_refused(reply, PolicyError, key="allow_student_evaluation")
     deployed.set_policy(run, allow_student_evaluation=True)
     assert read_refusal(deployed.request(run, "query.send_student", **fields)) is None
-    assert parse_metrics(deployed.request(run, "evaluate.student"))["num_samples"] > 0
+    assert parse_scores(evaluate(partial(deployed.request, run), student))["num_samples"] > 0
     assert read_metadata(deployed.directory(run) / "student").kind == "bow"
     deployed.set_policy(run, allow_student_evaluation=False)
     assert_refused(
-        deployed.request(run, "evaluate.student"), PolicyError, key="allow_student_evaluation"
+        evaluate(partial(deployed.request, run), student),
+        PolicyError,
+        key="allow_student_evaluation",
     )
+
+
+def test_evaluation_is_only_of_the_received_student_and_needs_evaluate_requests(
+    student, send_request, run_dir
+):
+    assert read_refusal(send_student(send_request, student)) is None
+    other = send_request("query.statistic", statistic="evaluation", sha256="0" * 64)
+    assert_refused(other, ReleaseError, key="student")
+    write_policy(run_dir.client(0), PrivacyPolicy(allowed_requests=("send_student", "statistic")))
+    assert_refused(evaluate(send_request, student), PolicyError, key="request")
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_noisy_evaluation_needs_a_listed_share_and_remaining_budget(
+    is_listed, student, send_request, run_dir
+):
+    mechanism = {"name": "gaussian", "noise_multiplier": 1.0}
+    statistics = [{"name": "evaluation"}] * is_listed
+    policy = PrivacyPolicy(mechanism=mechanism, epsilon=1.0, statistics=statistics)
+    write_policy(run_dir.client(0), policy)
+    assert read_refusal(send_student(send_request, student)) is None
+    error, key = (BudgetError, "epsilon") if is_listed else (PolicyError, "statistic")
+    assert_refused(evaluate(send_request, student), error, key=key)

@@ -13,28 +13,33 @@ from fedkd.app.report.page import write_report
 from fedkd.app.report.results import load_results
 from fedkd.app.report.sections.client_evaluation import client_evaluation_section
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.errors import ScenarioError
+from fedkd.errors import PolicyError, ScenarioError
 from fedkd.federation.protocol.messages import metrics_content
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
 from tests.system.small import PowerCutError, run, same_result, small
 
 CLIENTS = {"count": 4, "partition": {"by": "domain"}, "evaluate_student": True}
+TOLERANCES = dict.fromkeys(("accuracy", "nll", "brier"), 6e-4)
+TOLERANCES |= {"ece": 0.01, "macro_f1": 0.01}  # Cells with under five people are suppressed.
 
 
 def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
     """Assert that client-reported metrics match those computed centrally by the simulation."""
     result = read_json(folder.result)
     main = next(iter(result["methods"]))
-    assert result["client_evaluation"] == {"method": main, **missing}
+    evaluation = result["client_evaluation"]
+    assert evaluation.items() >= {"method": main, "noise_errors": None, **missing}.items()
+    reports = [client["student"] for client in result["clients"].values() if "student" in client]
+    if reports:
+        assert evaluation["scores"]["num_samples"] == sum(r["num_samples"] for r in reports)
     for name, client in result["clients"].items():
         assert ("student" in client) == all(name not in names for names in missing.values())
         if "student" in client:
             scores = result["methods"][main]["clients"][name]
-            reported = {
-                key: client["student"][key] for key in ("accuracy", "macro_f1", "nll", "ece")
-            }
-            assert reported == pytest.approx({key: scores[key] for key in reported}, abs=6e-4)
+            for key, tolerance in TOLERANCES.items():
+                if key != "macro_f1" or key in client["student"]:
+                    assert client["student"][key] == pytest.approx(scores[key], abs=tolerance)
 
 
 def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(
@@ -70,9 +75,12 @@ def test_privacy_policy_withholds_evaluation_metrics(restricted_run):
     assert read_json(restricted_run.client(2) / "student.json")["student"]["num_samples"] > 0
     assert not (restricted_run.client(3) / "student.json").exists()
     reported = [
-        e["client"] for e in restricted_run.records("ledger") if e["request"].startswith("student/")
+        e["client"]
+        for e in restricted_run.records("ledger")
+        if e["request"].startswith("evaluation/")
     ]
     assert sorted(reported) == ["food", "music+sport"]
+    assert any("privacy.statistics" in warning for warning in restricted_run.warnings())
 
 
 def test_report_names_clients_without_metrics(restricted_run):
@@ -90,12 +98,12 @@ def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_
         request = message.metadata.message_type, context.node_config["partition-id"]
         if request == ("query.send_student", 3):
             raise RuntimeError("the disk is full")
-        if request == ("evaluate.student", 2):
+        if request == ("query.statistic", 2):
             return Message(metrics_content({"accuracy": 7.0}), reply_to=message)
         return app(message, context)
 
     def crash(direction: str, message: Message, data: bytes) -> None:
-        if message.metadata.message_type == "evaluate.student":
+        if message.metadata.message_type == "query.statistic":
             raise PowerCutError
 
     scenario = small(tmp_path, clients=CLIENTS, method=[{"name": "cross-entropy"}])
@@ -106,11 +114,33 @@ def test_evaluation_survives_client_errors_invalid_metrics_and_server_crash(tmp_
 
 
 @pytest.mark.slow
-def test_evaluation_metrics_are_not_requested_under_secure_aggregation(tmp_path):
+def test_secure_aggregation_reveals_only_the_pooled_metrics(tmp_path):
     method, privacy = [{"name": "cross-entropy"}], {"secure_aggregation": True}
     folder = run(small(tmp_path, clients=CLIENTS, method=method, privacy=privacy))
-    check_metrics(folder, {"withheld": ["food", "music+sport", "travel", "work"], "absent": []})
+    result = read_json(folder.result)
+    assert not any("student" in client for client in result["clients"].values())
+    for key, tolerance in TOLERANCES.items():
+        expected = pytest.approx(result["methods"]["cross-entropy"][key], abs=tolerance)
+        assert result["client_evaluation"]["scores"][key] == expected
     assert not [e for e in folder.records("events") if e["event"] == "unusable reply"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("secure", [False, True])
+def test_private_evaluation_is_noisy_and_charged_to_the_budget(secure, tmp_path):
+    privacy = {"epsilon": 8.0, "secure_aggregation": secure, "statistics": [{"name": "evaluation"}]}
+    changes = {"method": [{"name": "cross-entropy"}], "privacy": privacy}
+    with raises(PolicyError, key="privacy.statistics", value="evaluation"):
+        make_plan(small(tmp_path, **changes))
+    folder = run(small(tmp_path, clients=CLIENTS, **changes))
+    result = read_json(folder.result)
+    evaluation = result["client_evaluation"]
+    error = evaluation["scores"]["accuracy"] - result["methods"]["cross-entropy"]["accuracy"]
+    assert 0 < abs(error) < 2 * evaluation["noise_errors"]["accuracy"] < 0.1
+    charged = [e for e in folder.records("ledger") if e["client"] == "food" and e["epsilon_spent"]]
+    spent = {entry["kind"]: entry["epsilon_spent"] for entry in charged}
+    assert spent["class_sums"] < 6 and 7.5 < spent["evaluation"] <= 8
+    assert "±" in client_evaluation_section(load_results(folder.root.parent))
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ from fedkd.app.cli.deploy import app as deploy_app
 from fedkd.app.cli.export import export
 from fedkd.app.cli.init import init
 from fedkd.app.cli.listing import list_results, show
+from fedkd.app.cli.personalize import personalize
 from fedkd.app.cli.push import push
 from fedkd.app.cli.sweep import sweep
 from fedkd.errors import FedkdError, Notice
@@ -323,6 +324,7 @@ app.command("list")(list_results)
 app.command()(show)
 app.command()(compare)
 app.command()(calibrate)
+app.command()(personalize)
 app.command()(export)
 app.command()(push)
 app.command()(sweep)

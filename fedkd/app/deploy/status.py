@@ -206,7 +206,10 @@ def describe_status(status: Status) -> Iterator[str]:
 
 
 def _student_metrics(folder: Path) -> Iterator[str]:
-    for file in sorted((folder / STATE_DIR).glob("*/*/student.json")):
+    files = sorted((folder / STATE_DIR).glob("*/*/student.json"))
+    if files:
+        yield "`fedkd personalize` adapts the newest student to this client, and shows the gain."
+    for file in files:
         metrics = read_json_or_none(file) or {}
         student, teacher = (metrics.get(name, {}) for name in ("student", "local_only"))
         if student.get("num_samples"):

@@ -20,6 +20,7 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
 
 _MAX_LISTED_SEEDS = 6
+_SEPARATOR = "<!-- content -->"
 _RELATIVE_LINK = re.compile(r'<a href="(?![#/]|[a-z]+:)')
 
 
@@ -48,6 +49,7 @@ def render_page(
     leakage: Sequence[str] = (),
     facts: Sequence[tuple[str, str]] = (),
     kind: str = "",
+    opening: str = "",
     **values: Any,
 ) -> str:
     """Render a complete page with a header, warnings, content and reproducibility section.
@@ -60,6 +62,7 @@ def render_page(
         leakage: Sentences on privacy guarantees and audited leakage.
         facts: (name, value) pairs shown below the opening sentences.
         kind: Report type, shown above the title.
+        opening: HTML of a section that directly follows the opening sentences.
         values: Variables for the content template.
     """
     folders = [result.folder for result in results]
@@ -67,7 +70,8 @@ def render_page(
     environments = (read_json_or_none(folder.root / "environment.json") for folder in folders)
     devices = {(f"device of {key}", name) for r in results for key, name in r.devices.items()}
     script = render_template("report.js")
-    body, sections = _add_section_ids(render_template(template, **values))
+    html, sections = _add_section_ids(opening + _SEPARATOR + render_template(template, **values))
+    opening, body = html.split(_SEPARATOR, 1)
     return render_template(
         "base.html",
         warnings=_warnings(results),
@@ -79,6 +83,7 @@ def render_page(
         leak=leakage,
         facts=facts,
         kind=kind,
+        opening=opening,
         content=body,
         seeds=len(results),
         scenario=next(filter(None, texts), None),

@@ -30,6 +30,7 @@ from fedkd.app.report.sections.data_summary import data_summary_section
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import scores_section
+from fedkd.app.report.sections.sites import sites_section
 from fedkd.app.report.sections.subclasses import subclass_section
 from fedkd.app.report.summary import METRIC_SPECS, Summary, SummaryRow, summarize, write_summary
 from fedkd.app.report.summary_text import (
@@ -67,7 +68,9 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         render_page,
         title=summary.scenario,
         client_evaluation=client_evaluation_section(results),
-        lead=(*federated_headline(results), *headline(summary), *describe_outliers(results)),
+        lead=(*federated_headline(results), *headline(summary)),
+        opening=sites_section(summary.sites),
+        outliers=describe_outliers(results),
         leakage=describe_leakage(results),
         calibration=_describe_calibration(results),
         facts=_facts(results),

@@ -120,7 +120,7 @@ class SeedResult:
         return audit if isinstance(audit, dict) else {}
 
 
-_EVALUATION_REQUEST = re.compile(r"evaluat|[\w-]+/evaluation|(send-)?student|[\w-]+/test\b")
+_EVALUATION_REQUEST = re.compile(r"evaluat|\w+/evaluation-|(send-)?student|[\w-]+/test\b")
 _STORED_FIELDS = [item.name for item in fields(SeedResult) if item.name != "folder"]
 
 

@@ -13,10 +13,12 @@ from fedkd._utils.files import write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.app.report.metrics import Metric, MetricStats, aggregate_seeds, compare_rows
 from fedkd.app.report.results import SeedResult
+from fedkd.app.report.sites import SiteSummary, summarize_sites
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
 from fedkd.metrics.sharpness import CONTROL_PREFIX
+from fedkd.metrics.sites import PERSONALIZED
 
 TEACHER_PREFIX = "teacher/"
 MAX_TEACHERS = 8
@@ -88,7 +90,8 @@ class Summary:
     """The metrics of every classifier or topic model of a run, aggregated over seeds.
 
     ``baseline`` is the method that ``SummaryRow.paired`` compares with, ``titles`` describes the
-    metrics, and ``primary_metric`` is the one that ranks methods.
+    metrics, and ``primary_metric`` is the one that ranks methods. With a natural partition,
+    ``sites`` compares the first student with each site's own model.
     """
 
     scenario: str
@@ -98,6 +101,7 @@ class Summary:
     primary_metric: str
     methods: tuple[SummaryRow, ...]
     baselines: tuple[SummaryRow, ...]
+    sites: SiteSummary | None = None
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -203,6 +207,7 @@ def summarize_metrics(
         primary_metric=primary,
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
         baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
+        sites=summarize_sites([result.sites for result in results], results[0].class_names),
     )
 
 
@@ -237,6 +242,7 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
     ``methods`` and ``baselines`` map each model to {metric: {mean, interval, values}}, with the
     same per client under ``clients``. ``paired`` has the differences from the baseline method as
     {mean, interval, seeds, lower, higher}. Missing metrics and single-seed intervals are None.
+    With a natural partition, ``sites`` has each site's scores and gains by model and metric.
     """
     stats: dict[str, Any] = {}
     paired: dict[str, Any] = {}
@@ -254,6 +260,23 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
         "seeds": list(summary.seeds),
         **stats,
         "paired": {"baseline": summary.baseline, **paired},
+    } | ({"sites": _sites_to_dict(summary.sites)} if summary.sites else {})
+
+
+def _sites_to_dict(sites: SiteSummary) -> dict[str, Any]:
+    def convert(table: Mapping[str, Mapping[str, Interval]]) -> dict[str, Any]:
+        return {
+            model: {name: interval_to_dict(value) for name, value in values.items()}
+            for model, values in table.items()
+        }
+
+    return {
+        row.name: {
+            "scores": convert(row.scores),
+            "gains": convert(row.gains),
+            "verdict": row.verdict(PERSONALIZED, sites.metric),
+        }
+        for row in sites.rows
     }
 
 

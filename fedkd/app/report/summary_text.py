@@ -20,6 +20,7 @@ from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_b
 from fedkd.app.report.results import SeedResult, load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.sites_text import describe_calibration, print_sites, site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     MAJORITY_BASELINE,
@@ -34,6 +35,7 @@ from fedkd.errors import Notice
 
 _MAX_NAMES = 10
 ECE_WARNING_THRESHOLD = 0.1
+_BINARY_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
 _REFERENCES = (GENERATOR_BASELINE, "fedavg", "fedprox", "centralized")
 
 
@@ -44,6 +46,9 @@ def headline(summary: Summary) -> tuple[str, ...]:
         return _agreement_sentences(summary, student)
     if summary.primary_metric == "mae":
         return _regression_sentences(summary, student)
+    if summary.sites:  # A local model's score on the other sites' samples would inflate the gain.
+        pooled = _pooled_sentence(summary, student)
+        return (*site_headline(summary.sites), *describe_calibration(summary.sites), pooled)
     accuracy = student.metrics["accuracy"]
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
     value = format_interval(accuracy.interval)
@@ -58,7 +63,26 @@ def headline(summary: Summary) -> tuple[str, ...]:
     rows = filter(None, map(summary.row, _REFERENCES))
     others = [f"{r.name} reaches {format_interval(r.metrics['accuracy'].interval)}" for r in rows]
     context = [f"For comparison, {join_words(others)}."] if others else []
-    return (Notice(f"{text}.", code="student_accuracy", gain=gain), *context)
+    return (Notice(f"{text}.", code="student_accuracy", gain=gain), *context, *_risks(summary))
+
+
+def _pooled_sentence(summary: Summary, student: SummaryRow) -> str:
+    names = [name for name in _BINARY_METRICS if name in summary.titles]
+    if "auroc" not in names:
+        names = ["accuracy"]
+    values = [
+        f"{summary.titles[name].noun} {format_number(mean, summary.titles[name].decimals)}"
+        for name in names
+        if (mean := student.mean(name)) is not None
+    ]
+    text = f"Over all test samples, the {student.name} student has {join_words(values)}."
+    return Notice(text, code="pooled_scores")
+
+
+def _risks(summary: Summary) -> tuple[str, ...]:
+    """For two classes, state how well the first student ranks and how right its risks are."""
+    student = summary.students[0]
+    return (_pooled_sentence(summary, student),) if "auroc" in summary.titles else ()
 
 
 def local_baseline(summary: Summary) -> SummaryRow | None:
@@ -122,7 +146,8 @@ def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
         names = [*names[:_MAX_NAMES], f"{len(names) - _MAX_NAMES} more"]
     text = (
         f"The predictions of {join_words(names)} disagree with those of the other clients. "
-        "This is expected if they have different classes. Otherwise, suspect poisoning or a fault."
+        "The usual causes are few samples or events, other classes, or another population, unit "
+        "or coding. If none applies, check these clients for a fault or for poisoned data."
     )
     return (Notice(text, code="outlier_clients", clients=list(flagged)),)
 
@@ -141,12 +166,15 @@ def overview_header(summary: Summary) -> tuple[str, ...]:
 def _overview_metrics(summary: Summary) -> dict[str, str]:
     if summary.primary_metric == "mae":
         return {"mae": "MAE", "rmse": "RMSE"}
+    if summary.sites and "auroc" in summary.titles:
+        return {"auroc": "AUROC", "brier": "Brier"}
     return {"accuracy": "accuracy", "macro_f1": "macro-F1"}
 
 
 def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[str]]:
     """Tabulate the scores and total traffic of the students and the main baselines."""
-    local = local_baseline(summary)
+    # On other sites' samples, a site's teacher says nothing about what that site gains.
+    local = summary.row("local-only") if summary.sites else local_baseline(summary)
     rows = []
     shared = np.mean([(len(r.rounds) or 1, *r.training_bytes) for r in results], axis=0)
     for row in filter(None, (local, *summary.students, *map(summary.row, _REFERENCES))):
@@ -158,7 +186,8 @@ def overview_rows(results: Sequence[SeedResult], summary: Summary) -> list[list[
         elif row is local:
             cost = np.zeros(3)
         scores = (
-            format_interval(row.metrics[name].interval) for name in _overview_metrics(summary)
+            format_interval(row.metrics[name].interval, summary.titles[name].decimals)
+            for name in _overview_metrics(summary)
         )
         traffic = [DASH] * 3 if cost is None else [f"{cost[0]:g}", *map(format_bytes, cost[1:])]
         rows.append([row.name, *scores, *traffic])
@@ -172,9 +201,13 @@ def print_results(config_folder: Path) -> None:
     notes = [*federated_headline(results), *headline(summary)]
     if results[0].num_held_out:
         print_metrics(summary)
+    elif summary.sites:
+        print_sites(summary.sites)
+        print_table(("all sites", *overview_header(summary)[1:]), overview_rows(results, summary))
+        notes = [notes[-1], *_caveats(summary)]
     else:
         print_table(overview_header(summary), overview_rows(results, summary))
-        notes = [notes[0], *_caveats(summary)]  # The table has the other baselines.
+        notes = [notes[0], *_caveats(summary), *_risks(summary)]  # The table has the baselines.
     print_notes("", *notes, *describe_leakage(results), *describe_outliers(results))
 
 
@@ -193,7 +226,8 @@ def print_metrics(summary: Summary) -> None:
 
 def _caveats(summary: Summary) -> Iterator[str]:
     student = summary.students[0]
-    if error := max_bootstrap_error([student.metrics[summary.primary_metric]]):
+    error = max_bootstrap_error([student.metrics[summary.primary_metric]])
+    if error and not summary.sites:
         yield f"Its 95% test-set confidence interval is ± {format_number(error)}."
     ece = student.metrics["ece"].interval
     # Small test sets inflate the ECE by chance.

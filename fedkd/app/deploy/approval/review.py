@@ -22,6 +22,7 @@ from fedkd.federation.privacy.description import (
     describe_trust,
 )
 from fedkd.federation.protocol.job import Job
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import REQUESTS
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
@@ -40,15 +41,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
             yield Notice(f"  {kind}: {text}", code="release", kind=kind)
     for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
         yield Notice(f"  {name}: {text}", code="release", kind=name)
-    if (
-        config.student
-        and policy.allow_student_evaluation
-        and "evaluate" in policy.effective_requests
-    ):
-        implied = policy.served_statistics.keys() - policy.released_statistics.keys()
-        for name in implied:
-            text = f"  {name}: {policy.served_statistics[name].reveals}, without noise"
-            yield Notice(text, code="release", kind=name)
+    yield from _describe_exact_evaluation(plan)
     yield from _describe_sampling(plan)
     if (
         config.instance_weights
@@ -130,6 +123,16 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
         )
         lines.append(Notice(text, code="unprotected_findings"))
     return lines
+
+
+def _describe_exact_evaluation(plan: JobPlan) -> Iterator[str]:
+    """Describe the student's evaluation statistic, if it is served without being listed."""
+    policy = plan.policy
+    is_allowed = policy.allow_student_evaluation and "evaluate" in policy.effective_requests
+    is_implied = EVALUATION in policy.served_statistics.keys() - policy.released_statistics.keys()
+    if plan.seeds[0].config.student and is_allowed and is_implied:
+        text = f"  {EVALUATION}: {policy.served_statistics[EVALUATION].reveals}, without noise"
+        yield Notice(text, code="release", kind=EVALUATION)
 
 
 def _describe_sampling(plan: JobPlan) -> Iterator[str]:

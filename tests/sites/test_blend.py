@@ -1,0 +1,90 @@
+"""The intercept, the selection of the blend's weight, and the per-site comparison."""
+
+import numpy as np
+import pytest
+from scipy.special import expit
+
+from fedkd.app.report.sites import summarize_sites
+from fedkd.app.report.sites_text import print_site, print_sites, site_headline
+from fedkd.metrics.sites import compare_on_site
+from fedkd.models.personalization.blend import assign_folds, fit_blend
+
+RNG = np.random.default_rng(0)
+SIGNAL, NOISE, OTHER_NOISE = RNG.normal(0, 1.5, (3, 3000))
+Y = (RNG.random(3000) < expit(SIGNAL - 1)).astype(np.int64)
+
+
+def probs(logits: np.ndarray) -> np.ndarray:
+    return np.column_stack([expit(-logits), expit(logits)])
+
+
+def entry(size: int = 3000, y_true: np.ndarray = Y, **logits: np.ndarray) -> dict:
+    models = {name: probs(values[:size]) for name, values in logits.items()}
+    return vars(compare_on_site(models, y_true[:size], positive=1)) | {"weight": 0.5}
+
+
+def test_intercept_recovers_a_shifted_base_rate():
+    blend = fit_blend(probs(SIGNAL + 1), Y)
+    assert blend.intercept[1] - blend.intercept[0] == pytest.approx(-2, abs=0.1)
+    assert blend.apply(probs(SIGNAL + 1))[:, 1].mean() == pytest.approx(Y.mean(), abs=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("student", "own", "weight"),
+    [(SIGNAL, NOISE, 0), (NOISE, SIGNAL, 1), (SIGNAL + NOISE, SIGNAL - NOISE, 0.5)],
+)
+def test_weight_goes_to_the_better_model(student, own, weight):
+    out_of_fold = probs(own - 1)
+    out_of_fold[2000:] = np.nan
+    assert fit_blend(probs(student), Y, out_of_fold).weight == weight
+
+
+def test_too_few_samples_leave_the_student_unchanged_and_one_class_stays_finite():
+    student = probs(SIGNAL[:30])
+    assert np.array_equal(fit_blend(student[:19], Y[:19], student[:19]).apply(student), student)
+    risks = fit_blend(student, np.zeros(30, np.int64)).apply(student)[:, 1]
+    assert 0.005 < risks.mean() < 0.1
+
+
+def test_folds_are_stratified_and_keep_groups_whole():
+    assert np.ptp(np.bincount(assign_folds(Y)[Y == 1])) <= 1
+    folds = assign_folds(Y, [str(index // 3) for index in range(3000)])
+    assert not np.ptp(folds.reshape(-1, 3), axis=1).any() and len(set(folds)) == 5
+
+
+def test_paired_interval_matches_the_standard_error_of_the_differences():
+    result = entry(own=SIGNAL + NOISE / 2 - 1, student=SIGNAL - 1)
+    differences = (expit(SIGNAL - 1) - Y) ** 2 - (expit(SIGNAL + NOISE / 2 - 1) - Y) ** 2
+    expected = 1.96 * differences.std() / np.sqrt(3000)
+    assert result["paired_errors"]["student"]["brier"] == pytest.approx(expected, rel=0.15)
+
+
+def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
+    good, poor = SIGNAL - 1, NOISE
+    rare = (np.arange(3000) < 4) * 1
+    same = {"own": good, "student": good + 2, "personalized": good}
+    clients = {
+        "a hospital with a very long name": entry(own=poor, student=good, personalized=good),
+        "same": entry(**same),
+        "worse": entry(own=good, student=poor, personalized=poor),
+        "healthy": entry(y_true=0 * Y, **same),
+        "rare": entry(y_true=rare, **same),
+        "tiny": entry(15, np.arange(15) % 2, **same),
+        "empty": entry(0, **same),
+        "no model": entry(student=good, personalized=good),
+    }
+    sites = summarize_sites([{"positive": 1, "clients": clients}] * 2, ["alive", "dead"])
+    verdicts = [row.verdict("personalized", "brier") for row in sites.rows]
+    assert verdicts == ["gains", "no gain", "loses", *["not estimable"] * 5]
+    assert [row.is_miscalibrated("student") for row in sites.rows[:2]] == [False, True]
+    assert all(row.score("student", "auroc") is None for row in sites.rows[3:7])
+    notices = {getattr(text, "code", ""): text for text in site_headline(sites)}
+    assert notices["sites_without_gain"].details["sites"] == ["same"]
+    assert notices["sites_need_personalization"].details["sites"] == ["same", "worse"]
+    print_sites(sites)
+    for name, site in clients.items():
+        single = summarize_sites([{"positive": 1, "clients": {name: site}}], ["alive", "dead"])
+        print_site(single)
+        print_sites(single)
+    output = capsys.readouterr().out
+    assert max(map(len, output.splitlines())) <= 80 and "nan" not in output.lower()
