@@ -181,7 +181,7 @@ def _suppress(
 ) -> None:
     """Round the means and erase small counts, in place."""
     step = max(len(y_true), 1) * UNIT / 1000
-    steps = step * np.array([1 / MAX_NLL, 1, 1])
+    steps = step * np.array([1 / MAX_NLL, 1 / _max_brier(sums["classes"].shape[1]), 1])
     sums["totals"][2:] = (sums["totals"][2:] / steps).round() * steps
     sums["confidence"] = (sums["confidence"] / step).round() * step
     classes = sums["classes"]

@@ -91,7 +91,7 @@ def test_job_has_no_rows_and_a_hospital_may_keep_its_statistics(tmp_path):
     assert "coverage_failed" not in codes
     assert "table_statistics" not in review_codes(root / "clients/d", job)
     run = run_job(root, job)
-    assert releases(run, "a") == {"table_statistics", "probabilities"}
+    assert releases(run, "a") == {"table_statistics", "probabilities", "evaluation"}
     assert releases(run, "d") == {"probabilities"}
     assert accuracy(run) > 0.85
     assert read_result(run).clients["a"]["student"]["accuracy"] > 0.75

@@ -39,7 +39,7 @@ def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
             scores = result["methods"][main]["clients"][name]
             for key, tolerance in TOLERANCES.items():
                 if key != "macro_f1" or key in client["student"]:
-                    assert client["student"][key] == pytest.approx(scores[key], abs=tolerance)
+                    assert client["student"][key] == pytest.approx(scores[key], abs=tolerance), key
 
 
 def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(
