@@ -25,7 +25,7 @@ LOGIT_EDGES = np.linspace(-6, 6, 33)  # The outer bins also take all logits beyo
 TOTALS = ("count", "correct", "nll", "brier", "risk")
 # A sample changes the totals, three class counts, one confidence bin and one risk bin.
 SENSITIVITY = UNIT * math.sqrt(len(TOTALS) + 5)
-MAX_WITHHELD_SHARE = 0.1  # of the smallest class, beyond which class counts are too incomplete
+MAX_WITHHELD_SHARE = 0.05  # of the smallest class, beyond which class counts are too incomplete
 NUM_NOISE_DRAWS = 40
 MAX_NOISE_ERROR = 0.15  # A metric with a wider interval says nothing.
 MAX_RATIO_ERROR = 0.5  # the same for the slope and predicted over observed
