@@ -16,9 +16,10 @@ from scipy.special import softmax
 
 from benchmarks.evidence import write_results
 from benchmarks.privacy import DATASETS, MODEL, RESULTS
-from fedkd.app.tasks.classification.prototypes import frozen_features
+from fedkd._utils.cache.stages import shared_cache_dir
 from fedkd.data.catalog.download import fetch_dataset
-from fedkd.generators import prototypes
+from fedkd.federation.privacy.public_features import frozen_features
+from fedkd.generators import SENSITIVITY, prototypes
 from fedkd.metrics.scores import compute_scores
 from fedkd.models.spec import ModelSpec
 
@@ -31,7 +32,6 @@ VARIANTS = {
     "no shrinkage": {"MAX_SHRINKAGE": 0},
     "fixed shrinkage": {"SHRINKAGE_POWER": 0},
     "no Sinkhorn balancing": {"SINKHORN_STEPS": 0},
-    "fixed temperature, no biases": {"_calibrate": lambda *_: (20, 0)},
 }
 
 
@@ -39,7 +39,9 @@ VARIANTS = {
 def load(dataset: str, split: str) -> tuple[np.ndarray, np.ndarray]:
     frame = pd.read_csv(fetch_dataset(dataset) / f"{split}.csv", keep_default_na=False)
     frame = frame.sample(frac=1, random_state=0)[:10_000]
-    return frozen_features(ModelSpec(**MODEL), (), list(frame.text)), frame.label.to_numpy()
+    cache_dir = shared_cache_dir("runs")
+    features = frozen_features(ModelSpec(**MODEL), (), list(frame.text), cache_dir)
+    return features, frame.label.to_numpy()
 
 
 def measure(dataset: str, condition: str, seed: int) -> tuple[float, float]:
@@ -58,8 +60,9 @@ def measure(dataset: str, condition: str, seed: int) -> tuple[float, float]:
         public = load("sst2" if dataset == "ag_news" else "ag_news", "train")[0][:1500]
     snr = prototypes.signal_to_noise(len(labels) - 1500, num_classes, NOISE)
     projection = prototypes.fit_projection(public, prototypes.projection_dim(snr))
-    sums = prototypes.class_sums(features[1500:], labels[1500:], num_classes, projection)
-    stddev = NOISE * prototypes.SENSITIVITY
+    kind = prototypes.ClassSumKind(int(num_classes), projection.matrix.shape[1])
+    sums = kind.compute(projection.directions(features[1500:]), labels[1500:], None)["sums"]
+    stddev = NOISE * SENSITIVITY
     weight, bias = prototypes.fit_head(rng.normal(sums, stddev), stddev, public, projection)
     probs = softmax(val_features @ weight.T + bias, axis=1)
     scores = compute_scores(probs, val_labels, 1 - np.eye(num_classes), None)

@@ -42,8 +42,8 @@ from fedkd.generators import (
     WordSketch,
 )
 from fedkd.generators.columns import FEATURE_SCALE
+from fedkd.generators.discriminant import normalize
 from fedkd.generators.embeddings import FEATURE_NORM
-from fedkd.generators.prototypes import normalize
 from fedkd.models.spec import ModelSpec
 
 RESULTS = Path(__file__).parent / "results" / "statistic_attacks.json"
@@ -72,7 +72,7 @@ SETTINGS = {
     "client of 12": Setting(12, Suppression()),
     "client of 150, control without suppression": Setting(150, None),
     "client of 150": Setting(150, Suppression()),
-    "masked sum of 10 clients": Setting(None, Suppression(num_masked=4), 10),
+    "masked sum of 10 clients": Setting(None, Suppression(), 10),
     "client of 12, epsilon 1": Setting(12, None, 1, NOISE_MULTIPLIER),
     "masked sum of 10 clients, epsilon 1": Setting(None, None, 10, NOISE_MULTIPLIER),
 }

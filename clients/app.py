@@ -21,6 +21,7 @@ from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.runtime import use_runtime
 from fedkd.app.scenario.load import run_dir_from_run_config
 from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
+from fedkd.federation.privacy.policy import check_requests
 from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Fields
 from fedkd.federation.protocol.messages import (
@@ -220,6 +221,8 @@ def receive_student(client: Client, fields: Fields) -> RecordDict:
 @gated
 def evaluate(client: Client, fields: Fields) -> RecordDict:
     """Evaluate the teacher on the local test set."""
+    # This shares its kind with the student's evaluation, which a job without teachers can have.
+    check_requests(client.policy, {"train": "evaluating a teacher"})
     return metrics_content(ClassifierClient(client).evaluate())
 
 

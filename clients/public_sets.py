@@ -53,7 +53,9 @@ def accept_generator(folder: Path, config: ClientConfig, fields: Fields) -> None
     file = folder / GENERATOR_FILE
     if not file.is_file():
         template = read_template(folder, config)
-        template.check(load_generator(data), sampling.statistic, len(config.class_names))
+        generator = load_generator(data)
+        template.check(generator, sampling.statistic, len(config.class_names))
+        template.check_dim(generator, sampling.encoder or config.teacher)
         with atomic_open(file) as stream:
             stream.write(data)
     if file.read_bytes() != data:

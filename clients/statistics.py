@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 
 import numpy as np
 
@@ -76,17 +77,21 @@ class StatisticRequest:
         mechanism = get_mechanism(self.client.policy)
         return mechanism.scale if mechanism.unit else 0.0
 
-    def compute(self, num_masked: int = 1) -> Int64Array:
+    def compute(self) -> Int64Array:
         """Return the exact values in fixed point, shape (num_values,).
 
-        ``num_masked`` is the number of honest clients whose values hide these in a masked sum.
+        They are the same with and without masks, since the server may know the peers' values.
         """
         client = self.client
         mechanism = get_mechanism(self.client.policy)
         declared = self.statistic.declare(self.query)
+        if not mechanism.unit:
+            self.statistic.check_exact(self.query)
         if client.config.deployed:
-            self._pin_query()
-        data = self._read_data(None if mechanism.unit else Suppression(num_masked=num_masked))
+            if not (mechanism.unit or self.statistic.has_nested_answers):
+                self._pin_query(client.folder.parent)
+            self._pin_query(client.folder)
+        data = self._read_data(None if mechanism.unit else Suppression())
         arrays = {
             name: array.astype(np.int64) if array.dtype.kind in "biu" else array
             for name, array in self.statistic.compute(data, self.query).items()
@@ -122,14 +127,15 @@ class StatisticRequest:
             suppression=suppression,
         )
 
-    def _pin_query(self) -> None:
-        """Refuse a run's second query before reading any data. The operator approved only one."""
-        name, key = self.statistic.name, self.statistic.replay_key(self.query)
-        file = self.client.folder / QUERIES_DIR / f"{name}.json"
+    def _pin_query(self, folder: Path) -> None:
+        """Refuse a second query for a run's or a job's directory, before reading any data."""
+        name = self.statistic.name
+        key = self.statistic.replay_key(self.query)
+        file = folder / QUERIES_DIR / f"{name}.json"
         if not file.is_file():
             write_json(file, key)
         if read_json(file) != key:
-            message = "This run already requested the statistic $value with other parameters."
+            message = "This job already requested the statistic $value with other parameters."
             raise PolicyError(message, value=name, code="second_query", hint="Submit a new job.")
 
 
@@ -169,7 +175,7 @@ def contribute_statistic(
     for name, digest in request.statistic.parameter_digests(request.query).items():
         if digest != terms.settings.get(name):
             raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
-    exact = request.compute(terms.tolerance.num_honest)
+    exact = request.compute()
 
     def draw(stream: NoiseStream) -> dict[str, GenericArray]:
         return {"values": share.add_to(exact, stream) if share.noise_multiplier else exact}

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from statistics import median_low
+from itertools import compress
+from statistics import median, median_low
 
 import numpy as np
 from flwr.app import RecordDict
@@ -24,6 +25,7 @@ from .task import RunContext
 
 _MAX_NOISE_MULTIPLIER = 1e15  # A client cannot even sample this much noise.
 _MAX_NOISE_RATIO = 10  # to the median client's noise
+_MIN_QUIET_WEIGHT = 0.5  # Honest clients with unusual data can be clipped a little.
 
 
 @dataclass(frozen=True)
@@ -50,7 +52,6 @@ def collect(
     sizes: Mapping[str, int],
     *,
     secure: bool,
-    downweight_noisy: bool = False,
 ) -> Total:
     """Sum a statistic over the clients. Each client's policy decides whether there is noise.
 
@@ -61,10 +62,8 @@ def collect(
         sizes: Training set size of each client to ask, by name. Clients unmask all sums of a job
             only for the same survivors, so leave out those that an earlier sum lacks.
         secure: Whether to use secure aggregation. The clients then share the noise that the
-            strictest of them needs. Otherwise each adds its own.
-        downweight_noisy: Without secure aggregation, whether to scale down clients with more than
-            the median noise. This suits estimates of a mean, but biases a total. Otherwise, only
-            clients whose noise would drown the total are left out, with a warning.
+            strictest of them needs. Otherwise each adds its own, clients whose noise would drown
+            the total are left out, and the statistic may clip the others.
 
     Raises:
         PolicyError: If a masked sum could overflow.
@@ -100,18 +99,33 @@ def collect(
     clients = context.dispatcher.send(requests, accept, statistic.name)
     num_excused = len(context.dispatcher.without_statistics - set(sizes))
     require_quorum(statistic.name, len(clients), max(1, context.quorum - num_excused))
-    if not downweight_noisy:
-        received = {client: stddevs[client] for client in clients}
-        clients = _drop_noisy_clients(context, statistic.name, received, signals)
+    received = {client: stddevs[client] for client in clients}
+    clients = _drop_noisy_clients(context, statistic.name, received, signals)
     noise = np.array([stddevs[client] for client in clients])
-    weights = np.ones(len(clients))
-    if downweight_noisy:  # One tiny budget must not drown the rest.
-        typical = float(np.median(noise)) or sensitivity
-        weights = typical / np.maximum(noise, typical)
+    resolution = statistic.resolution(query)
+    replies = [statistic.unflatten(values[client] / resolution, query) for client in clients]
+    weights = statistic.client_weights(
+        query, replies, [sizes[client] for client in clients], (noise / resolution).tolist()
+    )
+    if clipped := list(compress(clients, weights < _MIN_QUIET_WEIGHT)):
+        text = (
+            f"The {statistic.name} of {', '.join(clipped)} were scaled down by more than half, "
+            "since they are far larger or noisier than the median client's. Check their data."
+        )
+        context.folder.warn(Notice(text, code="clipped_statistic", clients=clipped))
     total = np.tensordot(weights, [values[client] for client in clients], 1)
     parts = {name: _decode(statistic, query, values[name], 0, [name]).arrays for name in clients}
     stddev = float(np.linalg.norm(weights * noise))
     return replace(_decode(statistic, query, total, stddev, clients), parts=parts)
+
+
+def planned_noise(context: RunContext, clients: Iterable[str]) -> float:
+    """Return the noise multiplier to plan a query for: the median that the clients report.
+
+    It is 0 if any of them adds no noise, because that client accepts no other plan.
+    """
+    reported = [context.dispatcher.noise_multipliers[client] for client in clients]
+    return median(reported) if all(reported) else 0.0
 
 
 def _num_units(context: RunContext, client: str, num_samples: int) -> int:

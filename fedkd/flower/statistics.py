@@ -15,7 +15,8 @@ from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.flower.replies import check_count, check_task, error_reply, read_array
 from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, Suppression, TableKind
-from fedkd.generators.suppression import UNMASKED
+from fedkd.generators.clipping import clipping_weights
+from fedkd.generators.suppression import DEFAULT_SUPPRESSION
 from fedkd.methods.distillation.inputs import default_columns, read_declared, read_inputs
 from fedkd.methods.distillation.teachers import as_names
 
@@ -31,7 +32,7 @@ def reply_with_statistics(
     *,
     class_names: Sequence[Any],
     groups: Any = None,
-    suppression: Suppression = UNMASKED,
+    suppression: Suppression = DEFAULT_SUPPRESSION,
     input_column: str = "text",
 ) -> Message:
     """Reply to a :class:`DistillationStrategy` with the statistics for a synthetic transfer set.
@@ -116,9 +117,10 @@ def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> 
 
 
 def fit_generator(kind: GeneratorKind, replies: Iterable[Mapping[str, AnyArray]]) -> Generator:
-    """Fit a generator to the sum of validated replies, whose order does not affect the result."""
+    """Fit a generator to the clipped sum of validated replies, whose order does not matter."""
     ordered = sorted(replies, key=lambda arrays: [array.tobytes() for array in arrays.values()])
-    return kind.fit({name: np.sum([r[name] for r in ordered], axis=0) for name in kind.shapes})
+    weights = clipping_weights(kind, ordered)
+    return kind.fit({n: np.tensordot(weights, [r[n] for r in ordered], 1) for n in kind.shapes})
 
 
 def _read_private(inputs: Any, kind: GeneratorKind, input_column: str) -> Any:

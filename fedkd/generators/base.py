@@ -15,7 +15,7 @@ import scipy
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array, check_indices, check_shape
 from fedkd._utils.fixed_point import FIXED_POINT_NORM
 from fedkd.errors import ArgumentError, Notice
-from fedkd.generators.suppression import UNMASKED, Suppression
+from fedkd.generators.suppression import DEFAULT_SUPPRESSION, Suppression
 
 Shapes = Mapping[str, tuple[int, ...]]
 Totals = Mapping[str, Float64Array]
@@ -37,10 +37,14 @@ class GeneratorKind(ABC):
 
     Attributes:
         name: Identifies the kind in a serialized generator.
+        class_array: Name of the statistic that has one row per class.
+        has_only_counts: Whether that statistic's exact values are never negative.
         num_classes: Number of classes.
     """
 
     name: ClassVar[str]
+    class_array: ClassVar[str]
+    has_only_counts: ClassVar[bool] = False
 
     num_classes: int
 
@@ -63,6 +67,11 @@ class GeneratorKind(ABC):
     def parameter_shapes(self) -> Shapes:
         """The shape of each parameter of a fitted generator, by name."""
 
+    @property
+    @abstractmethod
+    def size_weights(self) -> Float64Array:
+        """The linear map from a row of :attr:`class_array` to its class size, shape (width,)."""
+
     @abstractmethod
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
@@ -71,7 +80,7 @@ class GeneratorKind(ABC):
         self,
         inputs: Any,
         labels: Int64Array,
-        suppression: Suppression | None = UNMASKED,
+        suppression: Suppression | None = DEFAULT_SUPPRESSION,
         groups: Sequence[str] = (),
     ) -> dict[str, Int64Array]:
         """Return one client's statistics, with the declared :attr:`shapes`.

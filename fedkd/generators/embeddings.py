@@ -18,12 +18,16 @@ from fedkd.generators.base import (
     Shapes,
     Totals,
     check_integer,
-    log_prior,
-    signal_fraction,
     standard_normal,
 )
-from fedkd.generators.moments import GramCode, clipped_eigh, discriminant_temperature
-from fedkd.generators.prototypes import COUNT_FEATURE, normalize, shrink_counts, sum_directions
+from fedkd.generators.discriminant import (
+    RIDGE,
+    ClassMeans,
+    count_unit,
+    normalize,
+    sum_directions,
+)
+from fedkd.generators.moments import GramCode, clipped_eigh
 from fedkd.generators.suppression import Suppression
 
 MAX_DIM = 16_384
@@ -35,9 +39,9 @@ MAX_MOMENT_NOISE = 3.0  # spectral norm of the noise, relative to the mean eigen
 FEATURE_NORM = 2**12  # of the integer vectors in the Gram matrix
 LOG_NORM_CENTER = 3.0  # Norms are clipped to 2 ** (center ± radius).
 LOG_NORM_RADIUS = 7.0
-RIDGE = 0.1  # relative to the mean eigenvalue
 EFFECTIVE_DIM = 100
 MIXUP_FRACTION = 0.6
+SPREAD = 1.3  # of the samples, relative to the estimated standard deviations
 
 
 @dataclass(frozen=True)
@@ -64,6 +68,7 @@ class EmbeddingKind(GeneratorKind):
     """
 
     name: ClassVar[str] = "embeddings"
+    class_array: ClassVar[str] = "sums"
 
     dim: int
     moment_dim: int = 0
@@ -111,6 +116,11 @@ class EmbeddingKind(GeneratorKind):
         return SENSITIVITY * math.sqrt(self._sum_share)
 
     @property
+    def size_weights(self) -> Float64Array:
+        """Select the first column, which counts the samples."""
+        return np.eye(1, 1 + self.dim)[0] / count_unit(self._sum_norm)
+
+    @property
     def _norm_unit(self) -> int:
         return math.floor(SENSITIVITY * math.sqrt(NORM_SHARE))
 
@@ -149,7 +159,7 @@ class EmbeddingKind(GeneratorKind):
         keep = suppression.common_classes(labels, people) if suppression else slice(None)
         embeddings = self.clean(inputs)[keep]
         labels = labels[keep]
-        directions = normalize(embeddings)
+        directions = self._directions(embeddings)
         log_norms = np.log2(np.linalg.norm(embeddings, axis=1).clip(1e-100))
         scaled = ((log_norms - LOG_NORM_CENTER) / LOG_NORM_RADIUS).clip(-1, 1) * self._norm_unit
         arrays = {
@@ -159,7 +169,14 @@ class EmbeddingKind(GeneratorKind):
         if self.moment_dim:
             features = scale_to_norm(directions, FEATURE_NORM)[:, : self.moment_dim]
             arrays["moments"] = self.gram.encode(features, labels, suppression, people[keep])
-        return arrays
+        return {name: arrays[name] for name in self.shapes}
+
+    def _directions(self, embeddings: Float64Array) -> Float64Array:
+        return normalize(embeddings)
+
+    def estimate_means(self, sums: Float64Array, stddev: float) -> ClassMeans:
+        """Decode the total of the array "sums", which has noise of this standard deviation."""
+        return ClassMeans.estimate(sums, stddev, self._sum_norm)
 
     def clean(self, inputs: Any) -> Float64Array:
         """Return embeddings of shape (num_samples, dim), with zeros for non-finite values."""
@@ -168,17 +185,11 @@ class EmbeddingKind(GeneratorKind):
         return np.nan_to_num(embeddings, posinf=0, neginf=0).clip(-1e100, 1e100)
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
-        count_unit = math.floor(self._sum_norm * COUNT_FEATURE)
-        sum_unit = self._sum_norm * math.sqrt(1 - COUNT_FEATURE**2)
-        counts = total["sums"][:, 0] / count_unit
-        if stddev:
-            counts = shrink_counts(total["sums"][:, 0] / stddev) * stddev / count_unit
-        counts = counts.clip(0)
-        sums = total["sums"][:, 1:] / sum_unit
-        size = max(float(counts.sum()), 1.0)
-        means, reliability = _estimate_means(sums, counts, stddev / sum_unit)
-        # Unit vectors have a total variance of 1 minus their mean's squared norm.
-        variance = max(1 - counts @ np.square(means).sum(axis=1) / size, 0.01) / self.dim
+        classes = self.estimate_means(total["sums"], stddev)
+        counts = classes.counts
+        means = classes.means
+        size = classes.size
+        variance = classes.variance
         values = np.zeros(0)
         vectors = np.zeros((0, 0))
         if self.moment_dim:
@@ -188,20 +199,19 @@ class EmbeddingKind(GeneratorKind):
             # Clipping the negative eigenvalues of noise adds variance that the data cannot have.
             values /= max(values.sum() / (variance * self.dim), 1)
         ridge = RIDGE * variance + self._spectral_noise(stddev) / size / 2
-        center = counts @ means / size
-        weight = (means - center) / (variance + ridge)
-        leading = (means - center)[:, : self.moment_dim]
-        weight[:, : self.moment_dim] = leading @ (vectors / (values + ridge)) @ vectors.T
+        centered = means - classes.center
+        directions = centered / (variance + ridge)
+        precision = (vectors / (values + ridge)) @ vectors.T
+        directions[:, : self.moment_dim] = centered[:, : self.moment_dim] @ precision
         if not self.moment_dim:  # Classes differ along directions of far more than mean variance.
-            weight /= 1 + reliability * max(self.dim / EFFECTIVE_DIM - 1, 0)
-        weight /= discriminant_temperature((weight * (means - center)).sum(axis=1), counts)
-        bias = log_prior(counts) - (weight * (means + center)).sum(axis=1) / 2
+            directions /= 1 + classes.reliability * max(self.dim / EFFECTIVE_DIM - 1, 0)
+        weight, bias = classes.discriminant(directions)
         variances = np.full(self.dim, variance)
         variances[: self.moment_dim] = np.square(vectors[:, MAX_RANK:]) @ values[MAX_RANK:]
-        log_norm = np.clip(total["log_norms"][0] / self._norm_unit / size, -1, 1)
+        log_norm = np.clip(np.sum(total.get("log_norms", 0)) / self._norm_unit / size, -1, 1)
         return {
             "class_counts": counts,
-            "signal": np.array(signal_fraction(sums, counts, stddev / sum_unit)),
+            "signal": np.array(classes.signal),
             "means": means,
             "loadings": (vectors * np.sqrt(values))[:, :MAX_RANK],
             "stddevs": np.sqrt(variances),
@@ -219,6 +229,7 @@ class EmbeddingGenerator(Generator):
     """Class Gaussians on a sphere, and linear discriminant analysis of unit embeddings.
 
     Some samples are mixed with another one (Zhang et al., 2018), to cover the class boundaries.
+    All are spread out, since suppression hides correlations along which real samples vary.
     """
 
     kind: EmbeddingKind
@@ -233,7 +244,7 @@ class EmbeddingGenerator(Generator):
         noise = standard_normal(rng, (len(labels), self.kind.dim)) * self.parameters["stddevs"]
         factors = standard_normal(rng, (len(labels), loadings.shape[1]))
         noise[:, : len(loadings)] += factors @ loadings.T
-        points = normalize(self.parameters["means"][labels] + noise)
+        points = normalize(self.parameters["means"][labels] + SPREAD * noise)
         is_mixed = rng.random((len(labels), 1)) < MIXUP_FRACTION
         weights = is_mixed * rng.random((len(labels), 1)) / 2
         mixed = normalize((1 - weights) * points + weights * np.roll(points, 1, axis=0))
@@ -242,26 +253,3 @@ class EmbeddingGenerator(Generator):
     def _logits(self, inputs: Any) -> Float64Array:
         directions = normalize(self.kind.clean(inputs))
         return directions @ self.parameters["weight"].T + self.parameters["bias"]
-
-
-def _estimate_means(
-    sums: Float64Array, counts: Float64Array, stddev: float
-) -> tuple[Float64Array, float]:
-    """Return class means of shape (num_classes, dim), and the part of their spread that is signal.
-
-    Each mean is shrunk toward the overall one by empirical Bayes. The noisier it is, the more its
-    distance from there is a typical one, because dividing by a noisy count distorts its own.
-    """
-    size = max(counts.sum(), 1)
-    center = sums.sum(axis=0) / size
-    residuals = np.where(counts[:, None] > 0, sums - np.outer(counts, center), 0)
-    noise = stddev**2 * sums.shape[1] * (1 - 1 / len(sums))
-    energies = np.square(residuals).sum(axis=1)
-    sizes = counts.clip(1) ** 2
-    typical = max((energies - noise).sum(), 0.01 * energies.sum(), 1e-12) / sizes.sum()
-    reliability = typical / (typical + noise / sizes)
-    own = reliability**2 * energies / sizes
-    lengths = np.sqrt(reliability * (own + (1 - reliability) * typical))
-    means = center + lengths[:, None] * normalize(residuals)
-    means /= np.linalg.norm(means, axis=1, keepdims=True).clip(1)
-    return means, float(counts @ reliability / size)

@@ -1,31 +1,34 @@
-"""Class prototypes: a linear classifier from (noisy) sums of features and public samples.
+"""Class prototypes: the class sums of embedding statistics, helped by unlabeled public samples.
 
-Only :func:`class_sums` sees private data. The constants of the other steps were chosen on
-validation sets; ``docs/evidence/privacy.md`` has the ablation.
+The sums and the classifier are those of :class:`~fedkd.generators.EmbeddingKind`. Public samples
+supply a projection that spends the budget on fewer dimensions, centroids that denoise the means,
+and the variance. The constants were chosen on validation sets; ``docs/evidence/privacy.md`` has
+the ablation.
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
-from fedkd._utils.fixed_point import FIXED_POINT_NORM, scale_to_norm
+from fedkd.generators.base import Shapes
+from fedkd.generators.discriminant import RIDGE, ClassMeans, normalize
+from fedkd.generators.embeddings import EmbeddingKind
 
-SENSITIVITY = FIXED_POINT_NORM  # L2 norm of one contribution, in fixed point
-COUNT_FEATURE = 0.2  # A constant first feature, whose sum estimates the class sizes.
 MIN_DIM = 32
 MAX_DIM = 4096
 DIM_PER_SNR = 8
-MIN_STDDEV = 0.01 * SENSITIVITY  # The head is fitted in units of the noise, so it cannot be 0.
 WHITENING = 0.25
 MIN_RELATIVE_NORM = 1e-3
 MAX_SHRINKAGE = 0.9
 SHRINKAGE_POWER = 4
 SINKHORN_STEPS = 15
+RELIABILITY_POWER = 0.25  # Noisy means call for a higher temperature.
 
 
 class Projection(NamedTuple):
@@ -33,6 +36,46 @@ class Projection(NamedTuple):
 
     mean: Float64Array
     matrix: Float64Array
+
+    def directions(self, features: FloatArray) -> Float64Array:
+        """Project and normalize features, from shape (num_samples, num_features) to (…, dim).
+
+        Any projection, even a hostile one, gives finite vectors of at most unit length.
+        """
+        with np.errstate(all="ignore"):
+            # One product per sample: in a batched one, rounding depends on the other samples, and a
+            # hostile projection could amplify that.
+            projected = ((features - self.mean)[:, None] @ self.matrix)[:, 0]
+            # An encoder's rounding errors also depend on the batch, so they must not be scaled up.
+            gain = np.linalg.norm(self.matrix, axis=0).max()
+            floor = MIN_RELATIVE_NORM * gain * np.linalg.norm(features, axis=1, keepdims=True)
+            norms = np.maximum(np.linalg.norm(projected, axis=1, keepdims=True), floor)
+            return np.asarray(np.nan_to_num(projected / norms.clip(1e-100)))
+
+
+@dataclass(frozen=True)
+class ClassSumKind(EmbeddingKind):
+    """Embedding statistics without the norms and moments, which only sampling needs.
+
+    Its inputs are the result of :meth:`Projection.directions`, and short ones stay short.
+    """
+
+    @property
+    def shapes(self) -> Shapes:
+        """One row per class, with its scaled size in the first column."""
+        return {"sums": (self.num_classes, 1 + self.dim)}
+
+    @property
+    def parameter_shapes(self) -> Shapes:
+        """None, since :func:`fit_head` takes the place of a generator."""
+        return {}
+
+    @property
+    def _sum_share(self) -> float:
+        return 1.0
+
+    def _directions(self, embeddings: Float64Array) -> Float64Array:
+        return np.asarray(embeddings / np.linalg.norm(embeddings, axis=1, keepdims=True).clip(1))
 
 
 def signal_to_noise(
@@ -75,89 +118,50 @@ def fit_projection(public: FloatArray, dim: int) -> Projection:
     return Projection(mean, matrix[:, ::-1][:, :dim].copy())
 
 
-def class_sums(
-    features: FloatArray, labels: Int64Array, num_classes: int, projection: Projection
-) -> Int64Array:
-    """Sum normalized features by class. The result has no noise yet.
-
-    Args:
-        features: Features of the private samples, shape (num_samples, num_features).
-        labels: Their class indices, shape (num_samples,).
-        num_classes: Number of classes.
-        projection: The map to ``dim`` dimensions that precedes the normalization.
-
-    Returns:
-        Integers of shape (num_classes, 1 + dim). For any features and projection, adding or
-        removing a sample changes them by at most :data:`SENSITIVITY` in L2 norm.
-    """
-    with np.errstate(all="ignore"):
-        # One product per sample: in a batched one, rounding depends on the other samples, and a
-        # hostile projection could amplify that.
-        projected = ((features - projection.mean)[:, None] @ projection.matrix)[:, 0]
-        # An encoder's rounding errors also depend on the batch, so they must not be scaled up.
-        gain = np.linalg.norm(projection.matrix, axis=0).max()
-        floor = MIN_RELATIVE_NORM * gain * np.linalg.norm(features, axis=1, keepdims=True)
-        norms = np.maximum(np.linalg.norm(projected, axis=1, keepdims=True), floor).clip(1e-100)
-        directions = np.nan_to_num(projected / norms)
-    return sum_directions(directions, labels, num_classes, SENSITIVITY)
-
-
-def sum_directions(
-    directions: Float64Array, labels: Int64Array, num_classes: int, sensitivity: float
-) -> Int64Array:
-    """Sum unit vectors by class, after a constant first feature that counts them.
-
-    Args:
-        directions: Shape (num_samples, dim).
-        labels: Their class indices, shape (num_samples,).
-        num_classes: Number of classes.
-        sensitivity: Bound on the L2 norm of each sample's integer contribution.
-
-    Returns:
-        Integers of shape (num_classes, 1 + dim).
-    """
-    scaled = directions * math.sqrt(1 - COUNT_FEATURE**2)
-    rows = scale_to_norm(np.insert(scaled, 0, COUNT_FEATURE, axis=1), sensitivity)
-    sums = np.zeros((num_classes, rows.shape[1]), np.int64)
-    np.add.at(sums, labels, rows)
-    return sums
-
-
 def fit_head(
-    total: Float64Array | Int64Array, stddev: float, public: FloatArray, projection: Projection
+    total: Float64Array | Int64Array,
+    stddev: float,
+    public: FloatArray,
+    projection: Projection | None,
 ) -> tuple[Float64Array, Float64Array]:
     """Turn noisy class sums into a linear classifier on the original features.
 
     Args:
-        total: The clients' :func:`class_sums` plus noise, shape (num_classes, 1 + dim).
+        total: The clients' :class:`ClassSumKind` sums plus noise, shape (num_classes, 1 + dim).
         stddev: Standard deviation of the noise in each value of ``total``, or 0.
         public: Features of unlabeled public samples, shape (num_samples, num_features).
-        projection: The projection that the clients used.
+        projection: The projection that the clients used, or None if they only normalized.
 
     Returns:
         Weights of shape (num_classes, num_features) and biases of shape (num_classes,).
 
     Example:
+        >>> from fedkd.generators import SENSITIVITY
         >>> rng, labels = np.random.default_rng(0), np.arange(400) % 2
         >>> private, public = rng.normal(size=(2, 400, 8)) + 4 * labels[:, None]
         >>> projection, stddev = fit_projection(public, 4), 3.73 * SENSITIVITY  # epsilon 1
-        >>> total = rng.normal(class_sums(private, labels, 2, projection), stddev)
-        >>> weight, bias = fit_head(total, stddev, public, projection)
+        >>> sums = ClassSumKind(2, 4).compute(projection.directions(private), labels, None)["sums"]
+        >>> weight, bias = fit_head(rng.normal(sums, stddev), stddev, public, projection)
         >>> (public[:4] @ weight.T + bias).argmax(axis=1)
         array([0, 1, 0, 1])
     """
-    stddev = max(stddev, MIN_STDDEV)
-    # After this scaling, the noise has variance 1.
-    sums = total[:, 1:] / stddev
-    counts = shrink_counts(total[:, 0] / stddev) / COUNT_FEATURE
-    prior = counts / counts.sum()
+    kind = ClassSumKind(len(total), total.shape[1] - 1)
+    classes = kind.estimate_means(total.astype(np.float64), stddev)
+    is_projected = projection is not None
+    projection = projection or fit_projection(public, kind.dim)
     projected = (public - projection.mean) @ projection.matrix
     directions = normalize(projected)
-    prototypes = normalize(_denoise(sums, directions, prior))
-    scale, bias = _calibrate(sums, counts, prototypes, directions)
     # Dividing by the mean norm instead of each sample's own keeps the classifier linear.
-    scale /= np.linalg.norm(projected, axis=1).mean() or 1
-    weight = scale * prototypes @ projection.matrix.T
+    matrix = projection.matrix / (np.linalg.norm(projected, axis=1).mean() or 1)
+    if not is_projected:
+        features = classes.means * np.linalg.norm(public, axis=1).mean()
+        classes = replace(classes, means=(features - projection.mean) @ matrix)
+    elif stddev:
+        classes = _move_toward_public(classes, directions)
+    variance = (1 + RIDGE) * _variance_along_means(classes, directions)
+    variance /= classes.reliability**RELIABILITY_POWER
+    weight, bias = classes.discriminant((classes.means - classes.center) / variance)
+    weight = weight @ matrix.T
     return weight, bias - weight @ projection.mean
 
 
@@ -171,10 +175,21 @@ def estimate_prior(total: Float64Array | Int64Array, stddev: float) -> tuple[Flo
     return np.asarray(counts / counts.sum(), np.float64), float(counts.sum() ** -2)
 
 
-def shrink_counts(counts: Float64Array) -> Float64Array:
-    """Shrink class sizes with noise of variance 1 toward their mean, shape (num_classes,)."""
-    counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))
-    return counts.clip(0.05 * max(counts.mean(), 1))
+def _move_toward_public(classes: ClassMeans, public: Float64Array) -> ClassMeans:
+    """Denoise each mean's direction from the center with public unit vectors, shape (n, dim)."""
+    prior = classes.counts / classes.counts.sum()
+    sums = _denoise(classes.sums / classes.stddev, public, prior)
+    lengths = np.linalg.norm(classes.means - classes.center, axis=1, keepdims=True)
+    axes = normalize(sums - np.outer(prior, sums.sum(axis=0)))
+    return replace(classes, means=classes.center + lengths * axes)
+
+
+def _variance_along_means(classes: ClassMeans, public: Float64Array) -> float:
+    """Estimate the within-class variance in the directions in which the classes differ."""
+    centered = classes.means - classes.center
+    axes = normalize(centered).T
+    between = classes.counts @ np.square(centered @ axes) / classes.size
+    return max(float(np.mean((public @ axes).var(axis=0) - between)), classes.variance)
 
 
 def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> Float64Array:
@@ -198,29 +213,3 @@ def _denoise(sums: Float64Array, public: Float64Array, prior: Float64Array) -> F
     weight = np.clip((sums.size - divergence) / (np.square(sums - target).sum() or 1), 0, 1)
     # Accuracy suffers more from bias than the squared error does, hence the power.
     return sums + MAX_SHRINKAGE * float(weight) ** SHRINKAGE_POWER * (target - sums)
-
-
-def _calibrate(
-    sums: Float64Array, counts: Float64Array, prototypes: Float64Array, public: Float64Array
-) -> tuple[float, Float64Array]:
-    """Estimate the inverse temperature and biases as in linear discriminant analysis.
-
-    ``reliability`` is the fraction of a sum's squared norm that is not noise.
-    """
-    dim = sums.shape[1]
-    prior = counts / counts.sum()
-    signal = (np.square(sums).sum(axis=1) - dim).clip(0.05 * dim)
-    reliability = signal / (signal + dim)
-    lengths = np.sqrt(signal) / counts
-    means = prototypes * (lengths * np.sqrt(reliability))[:, None]
-    axes = (prototypes - prototypes.mean(axis=0)).T
-    within = (public @ axes).var(axis=0) - prior @ np.square((means - prior @ means) @ axes)
-    discriminant = lengths.mean() / max(within.mean(), 1e-9)
-    scale = float(min(25, 39 * reliability.mean(), 0.8 * discriminant))
-    offsets = reliability.mean() ** 2 * np.linalg.norm(means, axis=1) / 2
-    return scale, np.log(prior) - scale * offsets
-
-
-def normalize(values: Float64Array | Int64Array) -> Float64Array:
-    """Scale vectors of shape (..., dim) to unit length. Zero stays zero."""
-    return np.asarray(values / np.linalg.norm(values, axis=-1, keepdims=True).clip(1e-100))

@@ -20,21 +20,20 @@ _TOLERANCE = 1e-6  # for sums of fractions of people
 class Suppression:
     """What a client withholds. All thresholds count people, not samples.
 
+    They count only the client's own people, even under secure aggregation: a server that knows
+    its peers' statistics can subtract them from the sum.
+
     Attributes:
         min_count: Every released class and histogram cell has no people or at least this many.
         min_word_count: The same for words, over all classes. A released word's count within one
             class may be smaller: suppressing those cost 3 to 6 points of accuracy on Banking77.
         people_per_dim: Second moments cover only blocks of features with this many people per
             feature. The Gram matrix of fewer samples than features reveals their span.
-        num_masked: The number of honest clients in a masked sum, or 1 without secure aggregation.
-            Each then needs only its share of the people for second moments, which assumes that
-            the others contribute about as many.
     """
 
     min_count: int = 5
     min_word_count: int = 3
     people_per_dim: int = 5
-    num_masked: int = 1
 
     def common_classes(self, labels: Int64Array, people: Int64Array) -> BoolArray:
         """Mark the samples of classes with enough people. All arrays have shape (num_samples,)."""
@@ -94,7 +93,7 @@ class Suppression:
         np.add.at(sums, index, features)
         between = sums.T @ (sums / counts[:, None])
         # Each class mean uses up one person's degree of freedom.
-        num_people = (round(effective_people(people)) - len(classes)) * self.num_masked
+        num_people = round(effective_people(people)) - len(classes)
         max_block = max(1, num_people // self.people_per_dim)
         varies = np.ptp(features, axis=0) > 0
         num_varying = max(1, int(varies.sum()))
@@ -145,7 +144,7 @@ class Suppression:
         return shifts
 
 
-UNMASKED = Suppression()
+DEFAULT_SUPPRESSION = Suppression()
 
 
 def effective_people(people: Int64Array) -> float:

@@ -62,6 +62,8 @@ class TableKind(GeneratorKind):
     """
 
     name: ClassVar[str] = "table"
+    class_array: ClassVar[str] = "histograms"
+    has_only_counts: ClassVar[bool] = True
 
     schema: DataSchema
     num_bins: int = MAX_BINS
@@ -126,6 +128,12 @@ class TableKind(GeneratorKind):
         """The integer that a row adds to its cell of a histogram."""
         share = 1 - MOMENT_SHARE if self.gram.dim else 1
         return math.floor(SENSITIVITY * math.sqrt(share / len(self.columns)))
+
+    @property
+    def size_weights(self) -> Float64Array:
+        """Average the columns, whose sums are the class size plus their cells' noise."""
+        sizes = np.array([cells.size for cells in self.columns])
+        return np.repeat(1 / sizes / np.sum(1 / sizes), sizes) / self.unit
 
     @cached_property
     def features(self) -> list[Int64Array]:
@@ -219,10 +227,7 @@ class TableKind(GeneratorKind):
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
         histograms = total["histograms"] / self.unit
         noise = stddev / self.unit
-        # Every column's histogram sums to the class size, with noise that grows with its cells.
-        sizes = np.column_stack([histograms[:, span].sum(axis=1) for span in self.spans])
-        precisions = [1 / cells.size for cells in self.columns]
-        counts = np.average(sizes, axis=1, weights=precisions).clip(0)
+        counts = (total["histograms"] @ self.size_weights).clip(0)
         # Most columns are never missing, and noise in that cell would distort the other cells.
         last = np.array([span.stop - 1 for span in self.spans if span.stop - span.start > 2], int)
         is_noise = histograms[:, last].sum(axis=0) < 2 * noise * math.sqrt(self.num_classes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import compress
@@ -47,7 +48,9 @@ class TextKind(GeneratorKind):
 
     Attributes:
         vocabulary: Distinct tokens. Under DP they must be public, or selected with DP.
-        max_words: Only a text's first distinct vocabulary words count, up to this many.
+        max_words: Only a text's first distinct words count, up to this many. With suppression,
+            they are chosen among all of the client's common words, so that a word's counts do not
+            depend on the rest of the vocabulary.
 
     Example:
         >>> texts, labels = ["good film"] * 5 + ["bad film"] * 5, np.arange(10) // 5
@@ -58,6 +61,8 @@ class TextKind(GeneratorKind):
     """
 
     name: ClassVar[str] = "text"
+    class_array: ClassVar[str] = "counts"
+    has_only_counts: ClassVar[bool] = True
 
     vocabulary: tuple[str, ...]
     max_words: int = MAX_WORDS
@@ -93,6 +98,11 @@ class TextKind(GeneratorKind):
         return math.floor(SENSITIVITY / math.sqrt(1 + self.max_words))
 
     @property
+    def size_weights(self) -> Float64Array:
+        """Select the first column, which counts the texts."""
+        return np.eye(1, 1 + len(self.vocabulary))[0] / self.unit
+
+    @property
     def shapes(self) -> Shapes:
         """One row per class, with its size in the first column."""
         return {"counts": (self.num_classes, 1 + len(self.vocabulary))}
@@ -109,42 +119,31 @@ class TextKind(GeneratorKind):
 
     def encode(self, texts: Sequence[str]) -> scipy.sparse.csr_array:
         """Mark the words that count in each text, shape (num_samples, vocabulary_size)."""
-        return self._mark([row[: self.max_words] for row in self._find_words(texts)])
+        return self._mark(_distinct_words(texts))
 
-    def _find_words(self, texts: Sequence[str]) -> list[list[int]]:
-        """Return the indices of each text's distinct vocabulary words, in the text's order."""
+    def _mark(self, texts: Sequence[Sequence[str]]) -> scipy.sparse.csr_array:
         index = {word: column for column, word in enumerate(self.vocabulary)}
-        return [[index[w] for w in dict.fromkeys(tokenize(text)) if w in index] for text in texts]
-
-    def _mark(self, rows: Sequence[Sequence[int]]) -> scipy.sparse.csr_array:
+        rows = [[index[word] for word in text if word in index][: self.max_words] for text in texts]
         columns = np.array([column for row in rows for column in row], np.int64)
         starts = np.cumsum([0, *map(len, rows)])
         ones = np.ones(len(columns), np.int64)
         return scipy.sparse.csr_array((ones, columns, starts), (len(rows), len(self.vocabulary)))
-
-    def _count_people(self, rows: Sequence[Sequence[int]], people: Int64Array) -> Int64Array:
-        """Return how many of ``people``, one per row, use each word, shape (vocabulary_size,)."""
-        size = len(self.vocabulary)
-        texts, words = self._mark(rows).nonzero()
-        return np.bincount(np.unique(people[texts] * size + words) % size, minlength=size)
 
     def _compute(
         self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
     ) -> dict[str, Int64Array]:
         keep = suppression.common_classes(labels, people) if suppression else labels >= 0
         labels = labels[keep]
-        found = list(compress(self._find_words(inputs), keep))
+        texts = list(compress(_distinct_words(inputs), keep))
         if suppression:
             # If a rare word counted toward `max_words`, the word that it displaces would reveal it.
-            is_common = self._count_people(found, people[keep]) >= suppression.min_word_count
-            found = [[word for word in row if is_common[word]] for row in found]
-        found = [row[: self.max_words] for row in found]
-        rows, words = self._mark(found).nonzero()
+            texts = _drop_rare_words(texts, people[keep], suppression.min_word_count)
+            texts = [words[: self.max_words] for words in texts]
+            texts = _drop_rare_words(texts, people[keep], suppression.min_word_count)
+        rows, words = self._mark(texts).nonzero()
         counts = np.zeros(self.shapes["counts"], np.int64)
         np.add.at(counts[:, 0], labels, self.unit)
         np.add.at(counts, (labels[rows], 1 + words), self.unit)
-        if suppression:
-            counts[:, 1:] *= self._count_people(found, people[keep]) >= suppression.min_word_count
         return {"counts": counts}
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
@@ -204,6 +203,20 @@ class TextGenerator(Generator):
         lengths = np.diff(words.indptr).clip(INDEPENDENT_WORDS)[:, None]
         evidence = (words @ log_probs.T) * np.sqrt(INDEPENDENT_WORDS / lengths)
         return np.asarray(evidence + log_prior(self.class_counts))
+
+
+def _distinct_words(texts: Sequence[str]) -> list[list[str]]:
+    return [list(dict.fromkeys(tokenize(text))) for text in texts]
+
+
+def _drop_rare_words(
+    texts: Sequence[Sequence[str]], people: Int64Array, min_count: int
+) -> list[list[str]]:
+    """Keep the words that at least ``min_count`` of ``people``, one per text, use."""
+    pairs = zip(people.tolist(), texts, strict=True)
+    uses = {(person, word) for person, words in pairs for word in words}
+    counts = Counter(word for _, word in uses)
+    return [[word for word in words if counts[word] >= min_count] for words in texts]
 
 
 def is_word(token: object) -> bool:

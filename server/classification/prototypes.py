@@ -27,7 +27,7 @@ from fedkd.models.head import output_layer
 from fedkd.models.training.trainer import predict_proba
 
 from ..protocol import discover_clients
-from ..statistics import collect
+from ..statistics import collect, planned_noise
 from ..task import RunContext
 from .distill import StudentTrainer
 from .protocol import ClientReplies, ProtocolSettings
@@ -75,13 +75,13 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     embed = partial(frozen_features, teacher, inputs, cache_dir=context.folder.cache.root)
     public = embed(inputs)
     num_classes = len(settings.class_names)
-    noise = float(np.median(list(dispatcher.noise_multipliers.values())))
+    noise = planned_noise(context, sizes)
     dim = projection_dim(expected_snr(scenario, sizes.values(), num_classes, noise))
-    projection = fit_projection(public, dim)
+    projection = fit_projection(public, dim) if noise else None
     query = Query(num_classes, inputs, projection_parameters(public, projection))
     secure = scenario.privacy is not None and scenario.privacy.secure_aggregation
     members = eligible_members(dispatcher.folder, sizes) if secure else sizes
-    total = collect(context, ClassSums(), query, members, secure=secure, downweight_noisy=True)
+    total = collect(context, ClassSums(), query, members, secure=secure)
     weight, bias = fit_head(total.arrays["sums"], total.stddev, public, projection)
 
     def predict(samples: Sequence[Any]) -> Float64Array:

@@ -6,7 +6,6 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from statistics import median
 from typing import Any
 
 import numpy as np
@@ -28,7 +27,7 @@ from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.generators import EmbeddingKind, Generator, WordSketch, load_generator
 
 from ..protocol import discover_clients
-from ..statistics import collect
+from ..statistics import collect, planned_noise
 from ..store import PublicSet
 from ..task import RunContext
 from .secure_aggregation import eligible_members
@@ -127,7 +126,7 @@ class _GeneratorStage:
         vocabulary = self._vocabulary() if WORDS in self._privacy.released_statistics else []
         if not folder.statistic(name).is_file():
             sizes = self._sizes
-            reported = median(context.dispatcher.noise_multipliers[client] for client in sizes)
+            reported = planned_noise(context, sizes)
             noise = total_noise(context.scenario, sizes.values(), self._num_classes, reported)
             kind = plan_generator(
                 context.scenario,

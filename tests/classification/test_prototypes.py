@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import base64
+from dataclasses import replace
 
 import numpy as np
 import pytest
 from sklearn.datasets import load_wine
 
+from clients import app
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.tasks.classification.plan import plan
 from fedkd.app.tasks.task_type import get_task
@@ -19,13 +21,13 @@ from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.messages import ARRAYS, read_refusal
 from fedkd.federation.requests import REQUESTS
-from fedkd.generators.prototypes import SENSITIVITY
+from fedkd.generators import SENSITIVITY
 from fedkd.models.spec import ModelSpec
 from tests.cache.tiny import complete, outcome, tiny
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.deploy.test_side_channels import ask
-from tests.errors import assert_refused, raises
+from tests.errors import assert_refused, codes, raises
 
 PRIVATE = {"privacy": {"epsilon": 8, "mechanism": {"name": "gaussian"}}}
 JOB = "teacher.num_features=64", "privacy={epsilon=3, mechanism.name='gaussian'}"
@@ -77,8 +79,8 @@ def test_check_refuses_too_many_features(tmp_path, monkeypatch):
 class Coordinator:
     """Sends crafted projections to a deployed client that has approved a job."""
 
-    def __init__(self, root, size=40, overrides=JOB):
-        self.client = deploy_reviews(root)
+    def __init__(self, root, size=40, overrides=JOB, policy=""):
+        self.client = deploy_reviews(root, policy)
         configure(self.client, teacher={"num_features": 64})
         write_csv(self.client / "private.csv", reviews(size, "a"))
         approve(self.client, job := submit(root, *overrides))
@@ -177,3 +179,23 @@ def test_deployed_client_sends_exact_sums_only_by_consent(tmp_path):
     (client / "policy.toml").write_text("epsilon = 2")  # The client adds noise of its own accord.
     run = run_job(root, submit(root, *exact))
     assert 1.99 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 2
+
+
+def test_exact_sums_cannot_be_aimed_with_a_projection(tmp_path):
+    exact = JOB[0], "privacy.statistics=[{name='class_sums'}]"
+    server = Coordinator(tmp_path / "d", overrides=exact, policy="allow_exact_statistics = true")
+    assert_refused(server.ask(), PolicyError, code="unplanned_query")
+
+
+def test_client_with_negated_sums_does_not_steer_the_classifier(tmp_path, monkeypatch):
+    honest = app.release_statistic
+
+    def release(client, fields):
+        reply = honest(client, fields)
+        forged = {"sums": -100 * reply.arrays["sums"]}
+        return reply if int(client.folder.name) else replace(reply, arrays=forged)
+
+    monkeypatch.setattr(app, "release_statistic", release)
+    run = complete(tiny(tmp_path, PRIVATE))
+    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.7
+    assert "clipped_statistic" in codes(run.warnings())

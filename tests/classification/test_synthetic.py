@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 
 import fedkd
+from clients.client import load_client
+from clients.public_sets import accept_generator
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays
 from fedkd.app.experiment.redistill import redistill_run
@@ -16,9 +18,10 @@ from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.errors import DataError, PolicyError, ScenarioError
-from fedkd.federation.run_directory import RunDirectory
-from fedkd.generators import TableGenerator, load_generator
+from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
+from fedkd.federation.protocol.sampling import encode_generator
+from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
+from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.deploy.reviews import reviews, write_csv
 from tests.errors import raises
@@ -234,6 +237,18 @@ def test_secure_run_survives_synthetic_rows_that_equal_test_rows(tmp_path):
     assert accuracy(result) > 0.85
 
 
+def test_masked_sum_has_no_more_second_moments_than_the_unmasked_messages(tmp_path):
+    """Otherwise a server that knows the peers' messages could subtract them and learn more."""
+    settings = {"privacy.statistics_only": True, "run.baselines": False, "student.epochs": 1}
+    totals = []
+    for secure in (False, True):
+        scenario = hospitals(
+            tmp_path, patients(75), **settings, **{"privacy.secure_aggregation": secure}
+        )
+        totals.append(read_arrays(run(scenario).folder.statistic("table_statistics"))["moments"])
+    assert totals[0].any() and np.array_equal(*totals)
+
+
 def test_models_scale_a_mostly_constant_column_by_its_range(tmp_path):
     rows = patients(750)
     rows["dose"] = np.where(rows.index % 5, 0, rows.glucose / 100)
@@ -330,6 +345,12 @@ def test_heads_on_one_encoder_read_synthetic_embeddings(tmp_path, changes):
     assert not [e for e in result.folder.records("events") if e["event"] == "unusable reply"]
     predicted = fedkd.load_student(result.folder.root / "student").predict(list(texts))
     assert np.mean(np.array(predicted) == labels) > 0.7
+    client = load_client(result.folder.client(0))
+    (client.folder / GENERATOR_FILE).unlink(missing_ok=True)
+    wide = EmbeddingKind(2, 16_384)  # It would need gigabytes for the default number of samples.
+    generator = wide.build({name: np.ones(shape) for name, shape in wide.parameter_shapes.items()})
+    with raises(ReleaseError, code="wrong_generator"):
+        accept_generator(client.folder, client.config, encode_generator(generator.to_bytes()))
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.generators.prototypes import SENSITIVITY
+from fedkd.generators import SENSITIVITY
 from tests.cache.tiny import complete, outcome, tiny, write_data
 from tests.clients.secagg import make_terms
 from tests.deploy.jobs import approve, run_job, submit

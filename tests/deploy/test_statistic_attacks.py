@@ -56,6 +56,19 @@ def test_one_approval_answers_one_query(tmp_path, policy):
     assert query(word="lamp")[ARRAYS]["counts"].data == first
 
 
+def test_all_seeds_of_a_job_get_the_same_exact_query(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d", EXACT)
+    approve(client, job := statistics_job(root, ["mentions"], "seeds=[0, 1]"))
+
+    def query(seed, word):
+        fields = {"statistic": "mentions", "transfer_id": fingerprint(job.public[seed].transfer)}
+        return ask(client, job.runs[seed], "query.statistic", word=word, **fields)
+
+    first = query(0, "lamp")[ARRAYS]["counts"].data
+    assert_refused(query(1, "sofa"), PolicyError, code="second_query")
+    assert query(1, "lamp")[ARRAYS]["counts"].data == first
+
+
 def test_shape_that_depends_on_the_data_is_a_counted_and_generic_refusal(tmp_path):
     client, query = approved_client(tmp_path / "d", NOISY)
     assert_refused(query(word="absent"), DataError, code="withheld", key=None)

@@ -25,7 +25,7 @@ from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure
 from tests.deploy.test_side_channels import ask
-from tests.errors import raises
+from tests.errors import assert_refused, raises
 from tests.patients import PATIENT_SCHEMA, patients
 from tests.system.deployment import Deployment, free_ports, running
 
@@ -146,6 +146,26 @@ def test_client_accepts_one_generator_for_the_approved_schema(tmp_path):
     assert refusal(schema_generator(INPUTS.select(["age"]), 2).to_bytes()) == "wrong_generator"
     assert refusal(valid.to_bytes()) is refusal(valid.to_bytes()) is None
     assert refusal(other.to_bytes()) == "second_generator"
+
+
+def test_no_seed_gets_exact_histograms_with_other_bins(tmp_path):
+    root = deploy(tmp_path)
+    client = root / "clients/a"
+    approve(client, job := submit(root, "seeds=[0, 1]"))
+    request = {"statistic": "table_statistics", "moments": 2}
+    request["transfer_id"] = Template.of(job.public[0].transfer).id
+    assert not read_refusal(ask(client, job.runs[0], "query.statistic", num_bins=48, **request))
+    reply = ask(client, job.runs[1], "query.statistic", num_bins=47, **request)
+    assert_refused(reply, PolicyError, key="num_bins", code="unplanned_query")
+
+
+def test_job_without_teachers_cannot_have_one_evaluated(tmp_path):
+    root = deploy(tmp_path)
+    client = root / "clients/a"
+    approve(client, job := submit(root, "privacy.statistics_only=true"))
+    generator = encode_generator(schema_generator(INPUTS, 2).to_bytes())
+    assert_refused(ask(client, job.runs[0], "evaluate.teacher", **generator), PolicyError)
+    assert not list(client.rglob("teacher.json"))
 
 
 def test_job_cannot_smuggle_rows_or_ask_for_too_many(tmp_path):

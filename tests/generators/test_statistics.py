@@ -68,3 +68,12 @@ def test_vocabulary_is_refused_under_dp():
     policy = PrivacyPolicy(statistics=[{"name": "words"}], mechanism={"name": "gaussian"})
     with raises(PolicyError, key="privacy.mechanism", value="gaussian"):
         check_statistics(policy, deployed=False)
+
+
+def test_only_the_plan_without_noise_is_answered_exactly(case):
+    statistic, query = declare(case.kind)
+    statistic.check_exact(query)
+    others = {"num_bins": 47, "moments": 1, "moment_dim": 11, "max_words": 127}
+    for name in others.keys() & set(statistic.parameter_names):
+        with raises(PolicyError, key=name, code="unplanned_query"):
+            statistic.check_exact(declare(case.kind, **{name: others[name]})[1])

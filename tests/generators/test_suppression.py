@@ -40,8 +40,15 @@ def test_withheld_word_leaves_no_trace_in_the_counts_of_other_words():
     texts = [f"patient name{index} was admitted" for index in range(40)]
     labels = np.arange(40) % 2
     for word in ("name7", "nobody"):
-        kind = TextKind(2, (word, "admitted"), max_words=1)
+        kind = TextKind(2, (word, "was"), max_words=2)
         assert (kind.compute(texts, labels)["counts"] // kind.unit).tolist() == [[20, 0, 20]] * 2
+
+
+def test_counts_of_a_word_do_not_depend_on_the_rest_of_the_vocabulary():
+    texts = ["first second"] + ["first"] * 5 + ["second"] * 5  # A difference would isolate one.
+    kinds = (TextKind(1, words, max_words=1) for words in (("second",), ("second", "first")))
+    alone, together = (kind.compute(texts, np.zeros(11, int))["counts"][0, 1] for kind in kinds)
+    assert alone == together
 
 
 @pytest.mark.parametrize("cell", [(0, 0), (0, 1), (1, 0), (1, 1)])

@@ -12,12 +12,14 @@ from fedkd.errors import DataError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.generators.prototypes import SENSITIVITY, Projection, class_sums
+from fedkd.generators import SENSITIVITY
+from fedkd.generators.prototypes import Projection
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_distributed_dp import charges, deploy
 from tests.deploy.test_side_channels import forge
 from tests.errors import raises
+from tests.privacy.test_prototypes import class_sums
 
 JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
 

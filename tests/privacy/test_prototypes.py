@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
 from fedkd._utils.fixed_point import scale_to_norm
-from fedkd.generators import prototypes
-from fedkd.generators.prototypes import (
-    SENSITIVITY,
-    Projection,
-    class_sums,
-    fit_head,
-    fit_projection,
-)
+from fedkd.generators import SENSITIVITY, EmbeddingKind, prototypes
+from fedkd.generators.discriminant import normalize
+from fedkd.generators.prototypes import ClassSumKind, Projection, fit_head, fit_projection
+
+
+def class_sums(features, labels, num_classes, projection):
+    kind = ClassSumKind(num_classes, projection.matrix.shape[1])
+    return kind.compute(projection.directions(features), labels, None)["sums"]
 
 
 def floats(*shape):
@@ -66,3 +66,13 @@ def test_overlapping_imbalanced_classes_beat_the_majority_class():
 def test_constant_public_features_give_a_finite_head():
     public, total = np.ones((5, 3)), np.random.default_rng(0).normal(size=(2, 4))
     assert all(np.isfinite(a).all() for a in fit_head(total, 1, public, fit_projection(public, 9)))
+
+
+def test_class_sums_estimate_the_same_means_as_embedding_statistics():
+    rng = np.random.default_rng(0)
+    labels = np.arange(300) % 3
+    features = normalize(rng.normal(size=(300, 8)) + 3 * np.eye(8)[labels])
+    expected = [features[labels == label].mean(axis=0) for label in range(3)]
+    for kind in (ClassSumKind(3, 8), EmbeddingKind(3, 8, 8)):
+        classes = kind.estimate_means(kind.compute(features, labels)["sums"], 0)
+        np.testing.assert_allclose(classes.means, expected, atol=2e-3)

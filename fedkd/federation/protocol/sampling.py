@@ -23,6 +23,7 @@ from fedkd.data.types.storage import fingerprint, load_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.releases import EMBEDDING_STATISTICS, TABLE_STATISTICS, TEXT_STATISTICS
 from fedkd.federation.releases.statistic import Query
@@ -36,6 +37,7 @@ from fedkd.generators import (
     schema_generator,
 )
 from fedkd.generators.dispersion import disperse
+from fedkd.models.spec import ModelSpec
 
 GENERATOR_FIELD = "generator"
 _KINDS = {
@@ -105,6 +107,18 @@ class Template:
         schema = kind.schema if isinstance(kind, TableKind) else None
         if (type(kind), schema, kind.num_classes) != (_KINDS[statistic], self.schema, num_classes):
             message = "The $key does not match the inputs and classes of the approved job."
+            raise ReleaseError(message, key=GENERATOR_FIELD, code="wrong_generator")
+
+    def check_dim(self, generator: Generator, encoder: ModelSpec) -> None:
+        """Raise ``ReleaseError`` for embeddings of another size than the encoder's.
+
+        Sampling them could exhaust the memory, however small the generator is.
+        """
+        kind = generator.kind
+        if not isinstance(kind, EmbeddingKind):
+            return
+        if kind.dim != frozen_features(encoder, self.inputs, self.placeholders(1)).shape[1]:
+            message = "The $key's embeddings do not have the size of the approved encoder's."
             raise ReleaseError(message, key=GENERATOR_FIELD, code="wrong_generator")
 
     def draw(self, generator: Generator, num_samples: int, run_seed: int) -> tuple[Inputs, str]:

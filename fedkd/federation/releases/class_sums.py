@@ -1,66 +1,68 @@
-"""Per-class sums of frozen features, from which the server fits class prototypes."""
+"""The class sums of embedding statistics, on their own, for a job that has public data."""
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
-from typing import ClassVar, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray
+from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.releases.base import FRAMING_BYTES, Arrays, Protections
-from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
-from fedkd.generators.prototypes import SENSITIVITY, Projection, class_sums
+from fedkd.federation.releases.base import FRAMING_BYTES, Arrays
+from fedkd.federation.releases.generators import SMALL_CLASSES, GeneratorStatistic, encoder_mismatch
+from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.generators.discriminant import normalize
+from fedkd.generators.prototypes import ClassSumKind, Projection
 
 NUM_REFERENCES = 4  # Leading transfer samples, on which two encoders must agree.
 _ENCODER_TOLERANCE = 0.05  # relative; allows for other hardware and half precision
 
 
-class ClassSums(Statistic):
-    """Class sizes and per-class sums of projected features, which replace the teachers."""
+class ClassSums(GeneratorStatistic):
+    """Class sizes and per-class sums of frozen features, which replace the teachers.
+
+    It has its own name, so that a client can consent to it without releasing second moments.
+    """
 
     name: Literal["class_sums"] = "class_sums"
 
-    reveals: ClassVar[str] = "class sizes and per-class sums of private samples' features"
-    protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
+    reveals: ClassVar[str] = (
+        "class sizes and per-class sums of private samples' features "
+        f"(without DP, {SMALL_CLASSES} are left out)"
+    )
     parameter_names = ("projection", "num_features")
 
-    def shapes(self, query: Query) -> Shapes:
-        """Declare one row per class, with its scaled size in the first column."""
-        dim = len(_decode_rows(query.parameters)) - NUM_REFERENCES - 1
-        return {"sums": (query.num_classes, 1 + dim)}
+    def _kind(self, query: Query, *plan: Any) -> ClassSumKind:
+        references, projection = _decode(query.parameters)
+        dim = (references if projection is None else projection.matrix).shape[1]
+        return ClassSumKind(query.num_classes, dim)
 
-    def sensitivity(self, query: Query) -> float:
-        """Return the norm to which each sample is scaled after the projection."""
-        return SENSITIVITY
+    def check_exact(self, query: Query) -> None:
+        """Refuse a projection, which only saves noise and could be aimed at one record."""
+        if _decode(query.parameters)[1] is not None:
+            message = "Without noise, a client accepts no $key."
+            raise PolicyError(message, key="projection", code="unplanned_query")
 
-    def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
-        """Project and sum the features. Refusals depend only on public data.
-
-        Raises:
-            PolicyError: If the projection is invalid, or the server computes other features.
-        """
+    def _inputs(self, data: PrivateData, query: Query) -> Float64Array:
+        """Return unit vectors, after a comparison of encoders that depends only on public data."""
         public = query.public
-        rows = _decode_rows(query.parameters)
+        references, projection = _decode(query.parameters)
         own = frozen_features(data.teacher, public, public[:NUM_REFERENCES], data.public_cache_dir)
         own = np.resize(own, (NUM_REFERENCES, own.shape[1]))  # Tiny public sets repeat.
-        references = rows[:NUM_REFERENCES]
         tolerance = _ENCODER_TOLERANCE * np.linalg.norm(own)
         if references.shape != own.shape or np.linalg.norm(references - own) > tolerance:
-            message = "This client's $key computes other features than the server's."
-            hint = "Use the scenario's [teacher] settings in client.toml."
-            raise PolicyError(message, key="teacher", code="encoder_mismatch", hint=hint)
-        projection = Projection(rows[NUM_REFERENCES], rows[NUM_REFERENCES + 1 :].T)
+            raise encoder_mismatch()
         features = frozen_features(data.teacher, public, data.inputs, data.cache_dir)
-        return {"sums": class_sums(features, data.labels, query.num_classes, projection)}
+        if projection is None:
+            return normalize(features.astype(np.float64))
+        return projection.directions(features)
 
     def replay_key(self, query: Query) -> str:
-        """Ignore the projection, whose last bits differ between jobs on the same transfer set."""
-        return ""
+        """Ignore the projection's values, whose last bits differ between jobs on the same data."""
+        return "unprojected" if _decode(query.parameters)[1] is None else ""
 
     def conform(self, arrays: Arrays, query: Query) -> Arrays:
         """Crop or pad a replay from an earlier job, with more or fewer of the same components."""
@@ -76,26 +78,29 @@ class ClassSums(Statistic):
         return FRAMING_BYTES + 8 * query.num_classes * (1 + int(query.parameters["num_features"]))
 
 
-def projection_parameters(public: FloatArray, projection: Projection) -> Fields:
+def projection_parameters(public: FloatArray, projection: Projection | None) -> Fields:
     """Encode a projection and the first few public features as request fields.
 
     Args:
         public: Features of the transfer set, shape (num_samples, num_features).
-        projection: The projection that was fitted to them.
+        projection: The projection that was fitted to them, or None for exact sums.
     """
     references = np.resize(public[:NUM_REFERENCES], (NUM_REFERENCES, public.shape[1]))
-    rows = np.vstack([references, projection.mean, projection.matrix.T], dtype="<f4")
+    parts = [] if projection is None else [projection.mean, projection.matrix.T]
+    rows = np.vstack([references, *parts], dtype="<f4")
     return {"num_features": rows.shape[1], "projection": base64.b64encode(rows.tobytes()).decode()}
 
 
-def _decode_rows(parameters: Fields) -> Float64Array:
-    """Decode the reference features, mean and components, shape (num_rows, num_features)."""
+def _decode(parameters: Fields) -> tuple[Float64Array, Projection | None]:
+    """Return the reference features, shape (NUM_REFERENCES, num_features), and any projection."""
     try:
         values = np.frombuffer(base64.b64decode(str(parameters["projection"])), "<f4")
         rows = values.reshape(-1, int(parameters["num_features"])).astype(np.float64)
     except (KeyError, ValueError):
         rows = np.empty((0, 0))
-    dim = len(rows) - NUM_REFERENCES - 1
-    if not (0 < dim <= rows.shape[1] and np.isfinite(rows).all()):
+    references = rows[:NUM_REFERENCES]
+    components = rows[NUM_REFERENCES + 1 :]
+    has_projection = 0 < len(components) <= rows.shape[1]
+    if not ((has_projection or len(rows) == NUM_REFERENCES) and np.isfinite(rows).all()):
         raise PolicyError("$key must be a finite matrix that adds no dimensions.", key="projection")
-    return rows
+    return references, Projection(rows[NUM_REFERENCES], components.T) if has_projection else None

@@ -1,7 +1,8 @@
 """The statistics from which the server fits a generator of synthetic transfer samples.
 
 A request carries only a generator's plan, such as its number of bins. The sensitivity holds for
-any plan, and no plan changes the thresholds of suppression. Only a masked sum relaxes one of them.
+any plan. Without noise, a client accepts only the plan that follows from the job, because answers
+with other bins or blocks could be subtracted to undo the suppression.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray
+from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.text import tokenize
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
@@ -33,13 +34,15 @@ from fedkd.generators import (
     TextKind,
     WordSketch,
 )
-from fedkd.generators.suppression import UNMASKED
+from fedkd.generators.clipping import clipping_weights
+from fedkd.generators.suppression import DEFAULT_SUPPRESSION
+from fedkd.generators.texts import MAX_WORDS
 
 MAX_WORDS_PER_SAMPLE = 5  # keeps a vocabulary sketch within the norm that a client's size allows
-_SMALL_CLASSES = f"classes of fewer than {UNMASKED.min_count} people"
+SMALL_CLASSES = f"classes of fewer than {DEFAULT_SUPPRESSION.min_count} people"
 _MOMENTS = (
-    f"second moments need {UNMASKED.people_per_dim} people per feature; exact values can still "
-    "show whether a known person took part"
+    f"second moments need {DEFAULT_SUPPRESSION.people_per_dim} people per feature; exact values "
+    "can still show whether a known person took part"
 )
 
 
@@ -51,6 +54,7 @@ class GeneratorStatistic(Statistic):
     """
 
     protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
+    has_nested_answers = True
 
     def parameters(self, kind: GeneratorKind) -> Fields:
         """Return the request fields from which clients rebuild ``kind``."""
@@ -63,6 +67,28 @@ class GeneratorStatistic(Statistic):
 
     @abstractmethod
     def _kind(self, query: Query, *plan: Any) -> GeneratorKind: ...
+
+    def _exact_plan(self, kind: Any) -> Fields:
+        """Return the fields that ``kind`` must have without noise."""
+        return {}
+
+    def check_exact(self, query: Query) -> None:
+        """Refuse any plan but the one without noise, which is the same for all seeds and jobs."""
+        kind = self.generator_kind(query)
+        for name, value in self._exact_plan(kind).items():
+            if getattr(kind, name) != value:
+                message = "Without noise, $key must be $value."
+                raise PolicyError(message, key=name, value=value, code="unplanned_query")
+
+    def client_weights(
+        self,
+        query: Query,
+        replies: Sequence[Arrays],
+        sizes: Sequence[int],
+        stddevs: Sequence[float],
+    ) -> Float64Array:
+        """Clip each client to what its size and the median client's norms explain."""
+        return clipping_weights(self.generator_kind(query), replies, sizes, stddevs)
 
     def shapes(self, query: Query) -> Shapes:
         """Return the shapes that the kind declares."""
@@ -88,7 +114,7 @@ class TableStatistics(GeneratorStatistic):
 
     reveals: ClassVar[str] = (
         "class sizes, per-class histograms and missing rates of each column, and correlations "
-        f"between columns (without DP, {_SMALL_CLASSES} are left out, cells of so few are merged, "
+        f"between columns (without DP, {SMALL_CLASSES} are left out, cells of so few are merged, "
         f"and {_MOMENTS})"
     )
     parameter_names = ("num_bins", "moments")
@@ -97,6 +123,9 @@ class TableStatistics(GeneratorStatistic):
         if query.schema is None:
             raise PolicyError("Table statistics need a $key.", key="data.schema")
         return _table_kind(query.num_classes, query.schema, *plan)
+
+    def _exact_plan(self, kind: TableKind) -> Fields:
+        return self.parameters(TableKind(kind.num_classes, kind.schema))
 
     def replay_key(self, query: Query) -> str:
         """Include the schema, since other ranges give the same shapes another meaning."""
@@ -110,19 +139,20 @@ class EmbeddingStatistics(GeneratorStatistic):
 
     reveals: ClassVar[str] = (
         "class sizes, per-class sums and one covariance matrix of private samples' embeddings "
-        f"(without DP, {_SMALL_CLASSES} are left out and {_MOMENTS})"
+        f"(without DP, {SMALL_CLASSES} are left out and {_MOMENTS})"
     )
     parameter_names = ("dim", "moment_dim")
 
     def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
         return EmbeddingKind(query.num_classes, *plan)
 
+    def _exact_plan(self, kind: EmbeddingKind) -> Fields:
+        return self.parameters(EmbeddingKind.plan(kind.dim, kind.num_classes, num_samples=0))
+
     def _inputs(self, data: PrivateData, query: Query) -> Any:
         features = frozen_features(data.teacher, query.public, data.inputs, data.cache_dir)
         if features.shape[1] != query.parameters["dim"]:
-            message = "This client's $key computes other features than the server's."
-            hint = "Use the scenario's [teacher] settings in client.toml."
-            raise PolicyError(message, key="teacher", code="encoder_mismatch", hint=hint)
+            raise encoder_mismatch()
         return features
 
 
@@ -133,8 +163,9 @@ class TextStatistics(GeneratorStatistic):
 
     reveals: ClassVar[str] = (
         "class sizes, and how many private texts of each class contain each word of a vocabulary "
-        f"(without DP, {_SMALL_CLASSES} and words of fewer than {UNMASKED.min_word_count} are left "
-        "out; counts of 1 remain, and exact values can still show whether a known person took part)"
+        f"(without DP, {SMALL_CLASSES} and words of fewer than "
+        f"{DEFAULT_SUPPRESSION.min_word_count} are left out; counts of 1 remain, and exact values "
+        "can still show whether a known person took part)"
     )
     parameter_names = ("vocabulary", "max_words")
 
@@ -148,6 +179,9 @@ class TextStatistics(GeneratorStatistic):
         words = vocabulary.split(" ") if isinstance(vocabulary, str) else ()
         return TextKind(query.num_classes, tuple(words), max_words)
 
+    def _exact_plan(self, kind: TextKind) -> Fields:
+        return {"max_words": MAX_WORDS}  # The vocabulary only selects columns.
+
 
 class Words(Statistic):
     """A client's frequent words in a :class:`~fedkd.generators.WordSketch`, which can be masked.
@@ -159,10 +193,11 @@ class Words(Statistic):
 
     reveals: ClassVar[str] = (
         f"the most frequent words of private texts, each used by at least "
-        f"{UNMASKED.min_word_count} people, without their counts"
+        f"{DEFAULT_SUPPRESSION.min_word_count} people, without their counts"
     )
     protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
     parameter_names = ("max_words", "capacity")
+    has_nested_answers = True  # Each answer is the start of one ranked list.
 
     def parameters(self, sketch: WordSketch) -> Fields:
         """Return the request fields from which clients rebuild ``sketch``."""
@@ -184,7 +219,7 @@ class Words(Statistic):
 
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
         """Insert the words of enough people, selected as for a topic model's vocabulary."""
-        min_count = (data.suppression or UNMASKED).min_word_count
+        min_count = (data.suppression or DEFAULT_SUPPRESSION).min_word_count
         counts = release_word_counts(_by_person(data.inputs, data.groups), min_df=min_count)
         words = sorted(counts, key=lambda word: (-counts[word], word))
         limit = MAX_WORDS_PER_SAMPLE * len(data.inputs)
@@ -199,6 +234,13 @@ class Words(Statistic):
             if np.array_equal(sketch.encode(words), table):
                 return
         raise ReleaseError("$key does not encode a valid list of words.", key="sketch")
+
+
+def encoder_mismatch() -> PolicyError:
+    """Build the refusal of a client whose frozen features are not the server's."""
+    message = "This client's $key computes other features than the server's."
+    hint = "Use the scenario's [teacher] settings in client.toml."
+    return PolicyError(message, key="teacher", code="encoder_mismatch", hint=hint)
 
 
 _table_kind = lru_cache(maxsize=4, typed=True)(TableKind)  # It is rebuilt for every shape check.

@@ -24,7 +24,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
-from fedkd.generators.suppression import UNMASKED, Suppression
+from fedkd.generators.suppression import DEFAULT_SUPPRESSION, Suppression
 from fedkd.models.spec import ModelSpec
 
 STATISTIC_ROWS = (0, 1)  # A statistic is accounted as one query.
@@ -70,7 +70,7 @@ class PrivateData:
     cache_dir: Path | None = None
     public_cache_dir: Path | None = None
     groups: Sequence[str] = ()
-    suppression: Suppression | None = UNMASKED
+    suppression: Suppression | None = DEFAULT_SUPPRESSION
     predictions: Float64Array | None = None
 
 
@@ -83,10 +83,14 @@ class Statistic(BaseConfig, Declaration):
 
     Attributes:
         parameter_names: The keys of ``Query.parameters``. Clients ignore all other values.
+        has_nested_answers: Whether the exact answers to all queries that :meth:`check_exact`
+            accepts are parts of one table. If not, a job gets only one for all its seeds, since
+            the difference of two answers could isolate a person.
     """
 
     additive: ClassVar[bool] = True
     parameter_names: ClassVar[tuple[str, ...]] = ()
+    has_nested_answers: ClassVar[bool] = False
 
     name: str
 
@@ -108,6 +112,9 @@ class Statistic(BaseConfig, Declaration):
         Round real values per record: rounding their sum would raise the sensitivity. Whether this
         method raises an error must not depend on the private data.
         """
+
+    def check_exact(self, query: Query) -> None:
+        """Raise ``PolicyError`` for parameters that are only safe with noise."""
 
     def replay_key(self, query: Query) -> str:
         """Return an ID of the query. Queries with the same ID get the same noisy answer."""
@@ -133,6 +140,25 @@ class Statistic(BaseConfig, Declaration):
             query: The query that they answer.
             num_samples: The size that the client declared.
         """
+
+    def client_weights(
+        self,
+        query: Query,
+        replies: Sequence[Arrays],
+        sizes: Sequence[int],
+        stddevs: Sequence[float],
+    ) -> Float64Array:
+        """Return factors of at most 1 that clip outlying clients, shape (num_clients,).
+
+        By default nobody is clipped, since that would bias a total.
+
+        Args:
+            query: The query that the clients answered.
+            replies: Their unmasked arrays, in the units of :meth:`compute`.
+            sizes: The sizes that they declared.
+            stddevs: The noise that they report in each value.
+        """
+        return np.ones(len(replies))
 
     def max_reply_bytes(self, query: Query) -> int:
         """Return the size above which the server drops a reply without parsing it."""

@@ -14,7 +14,8 @@ from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.gaussian import Gaussian
-from fedkd.generators.prototypes import SENSITIVITY, Projection, class_sums
+from fedkd.generators import SENSITIVITY
+from fedkd.generators.prototypes import ClassSumKind, Projection
 
 NUM_TRIALS = 20_000
 CANARY_NOTE = (
@@ -53,7 +54,7 @@ def canary_scores(mechanism: Gaussian, num_honest: int, key: NoiseKey) -> Float6
     hostile = Projection(np.zeros(1), np.array([[1e9]]))
     features = np.ones((100 if client_level else 1, 1))
     labels = np.zeros(len(features), np.int64)
-    (canary,) = class_sums(features, labels, 1, hostile)
+    (canary,) = ClassSumKind(1, 1).compute(hostile.directions(features), labels, None)["sums"]
     if client_level:
         canary = scale_to_norm(canary, SENSITIVITY)
     share = NoiseShare(mechanism.scale, SENSITIVITY, num_honest)
