@@ -62,7 +62,7 @@ def measure(partition: str, seed: int, *, has_public: bool) -> dict[str, tuple[f
     features, labels = load("ag_news", "train")
     test, public, private = np.split(rng.permutation(len(labels)), [NUM_HELD_OUT, 2 * NUM_HELD_OUT])
     num_classes = int(labels.max()) + 1
-    samples = Samples(Texts(map(str, private)), labels[private])
+    samples = Samples.of(Texts(map(str, private)), labels[private])
     config = ClientsConfig(count=NUM_CLIENTS, partition=PARTITIONS[partition])
     parts: list[Int64Array] = [private[rows] for rows in partition_indices(samples, config, seed)]
     sizes = [len(rows) for rows in parts]
