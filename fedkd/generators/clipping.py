@@ -75,18 +75,24 @@ def clipping_weights(
         rows = [np.atleast_2d(arrays[name]).astype(np.float64) for arrays in statistics]
         if is_by_class and np.count_nonzero(size_weights) == 1:
             rows = [values[:, size_weights == 0] for values in rows]  # Sizes are limited above.
-        limits.append(_limit_norms(rows, row_sizes, noise, votes))
+        max_sizes = row_sizes + margins[:, None] / 2
+        limits.append(_limit_norms(rows, row_sizes, max_sizes, noise, votes))
     return np.asarray(np.min(limits, axis=0))
 
 
 def _limit_norms(
-    rows: Sequence[Float64Array], sizes: Float64Array, noise: Float64Array, votes: Float64Array
+    rows: Sequence[Float64Array],
+    sizes: Float64Array,
+    max_sizes: Float64Array,
+    noise: Float64Array,
+    votes: Float64Array,
 ) -> Float64Array:
     """Return the factors that keep all rows of each client within the limit, shape (num_clients,).
 
     Args:
         rows: Each client's sums, shape (num_rows, width).
         sizes: The number of samples in each sum, shape (num_clients, num_rows).
+        max_sizes: The same with a margin for their noise.
         noise: Standard deviation of each client's values, shape (num_clients,).
         votes: Each client's weight in the median, shape (num_clients,).
     """
@@ -95,7 +101,7 @@ def _limit_norms(
     squared_means = (energies - noise_energy).sum(axis=1) / np.square(sizes).sum(axis=1).clip(1)
     has_samples = sizes.sum(axis=1) >= 1  # Suppression can leave a client with none.
     typical = _weighted_median(squared_means.clip(0), votes * has_samples)
-    signal = sizes * SENSITIVITY**2 + typical * np.square(NORM_TOLERANCE * sizes)
+    signal = max_sizes * SENSITIVITY**2 + typical * np.square(NORM_TOLERANCE * max_sizes)
     limits = np.sqrt(noise_energy + signal) + NUM_STDDEVS * noise[:, None]
     return np.asarray(_shrink(np.sqrt(energies), limits).min(axis=1))
 

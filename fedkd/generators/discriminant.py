@@ -131,10 +131,14 @@ def _shrink_means(
     size = max(counts.sum(), 1)
     center = sums.sum(axis=0) / size
     residuals = np.where(counts[:, None] > 0, sums - np.outer(counts, center), 0)
-    noise = stddev**2 * sums.shape[1] * (1 - 1 / len(sums))
+    shares = counts / size
+    noise = stddev**2 * sums.shape[1] * (1 - 2 * shares + len(sums) * shares**2).clip(0)
     energies = np.square(residuals).sum(axis=1)
     sizes = counts.clip(1) ** 2
-    typical = max((energies - noise).sum(), 0.01 * energies.sum(), 1e-12) / sizes.sum()
+    # A large class pulls the overall mean toward its own, and thus away from the small ones.
+    spreads = (1 - 2 * shares + shares @ shares).clip(1e-12)
+    signal = max((energies - noise).sum(), 0.01 * energies.sum(), 1e-12)
+    typical = spreads * signal / (sizes @ spreads)
     reliability = typical / (typical + noise / sizes)
     own = reliability**2 * energies / sizes
     lengths = np.sqrt(reliability * (own + (1 - reliability) * typical))

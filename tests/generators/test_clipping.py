@@ -23,7 +23,8 @@ def messages(case, parts, stddev=0.0):
 @pytest.mark.parametrize("parts", [IID, SKEWED, [np.arange(0, 300, 3), *np.split(IID[4], 4)]])
 def test_honest_clients_of_any_size_and_skew_keep_their_weight(case, parts, stddev):
     sizes = [len(rows) for rows in parts]
-    weights = clipping_weights(case.kind, messages(case, parts, stddev), sizes, [stddev] * 5)
+    stddevs = [stddev] * len(parts)
+    weights = clipping_weights(case.kind, messages(case, parts, stddev), sizes, stddevs)
     assert weights.min() > 0.95
 
 
