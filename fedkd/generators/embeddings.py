@@ -118,7 +118,7 @@ class EmbeddingKind(GeneratorKind):
     @property
     def size_weights(self) -> Float64Array:
         """Select the first column, which counts the samples."""
-        return np.eye(1, 1 + self.dim)[0] / count_unit(self._sum_norm)
+        return np.eye(1, 1 + self.dim).ravel() / count_unit(self._sum_norm)
 
     @property
     def _norm_unit(self) -> int:

@@ -100,7 +100,7 @@ class TextKind(GeneratorKind):
     @property
     def size_weights(self) -> Float64Array:
         """Select the first column, which counts the texts."""
-        return np.eye(1, 1 + len(self.vocabulary))[0] / self.unit
+        return np.eye(1, 1 + len(self.vocabulary)).ravel() / self.unit
 
     @property
     def shapes(self) -> Shapes:
