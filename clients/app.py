@@ -221,7 +221,7 @@ def receive_student(client: Client, fields: Fields) -> RecordDict:
 @gated
 def evaluate(client: Client, fields: Fields) -> RecordDict:
     """Evaluate the teacher on the local test set."""
-    # This shares its kind with the student's evaluation, which a job without teachers can have.
+    # Evaluating a teacher would train it, even in a job that has none.
     check_requests(client.policy, {"train": "evaluating a teacher"})
     return metrics_content(ClassifierClient(client).evaluate())
 

@@ -88,7 +88,7 @@ class StatisticRequest:
         if not mechanism.unit:
             self.statistic.check_exact(self.query)
         if client.config.deployed:
-            if not (mechanism.unit or self.statistic.has_nested_answers):
+            if not (mechanism.unit or self.statistic.allows_query_per_seed):
                 self._pin_query(client.folder.parent)
             self._pin_query(client.folder)
         data = self._read_data(None if mechanism.unit else Suppression())

@@ -71,7 +71,7 @@ class ClassMeans:
         """Decode a noisy result of :func:`sum_directions`, shape (num_classes, 1 + dim)."""
         counts = total[:, 0]
         if stddev:
-            counts = _shrink_counts(counts / stddev) * stddev
+            counts = shrink_counts(counts / stddev) * stddev
         counts = counts.clip(0) / count_unit(sensitivity)
         unit = sensitivity * math.sqrt(1 - COUNT_FEATURE**2)
         sums = total[:, 1:] / unit
@@ -114,7 +114,7 @@ class ClassMeans:
         return weight, log_prior(self.counts) - offsets
 
 
-def _shrink_counts(counts: Float64Array) -> Float64Array:
+def shrink_counts(counts: Float64Array) -> Float64Array:
     """Shrink class sizes with noise of variance 1 toward their mean, shape (num_classes,)."""
     counts = counts.mean() + (counts - counts.mean()) * (1 - 1 / max(counts.var(), 1))
     return counts.clip(0.05 * max(counts.mean(), 1))

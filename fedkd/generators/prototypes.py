@@ -16,13 +16,14 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
-from fedkd.generators.base import Shapes
-from fedkd.generators.discriminant import RIDGE, ClassMeans, normalize
+from fedkd.generators.base import SENSITIVITY, Shapes
+from fedkd.generators.discriminant import RIDGE, ClassMeans, normalize, shrink_counts
 from fedkd.generators.embeddings import EmbeddingKind
 
 MIN_DIM = 32
 MAX_DIM = 4096
 DIM_PER_SNR = 8
+MIN_STDDEV = 0.01 * SENSITIVITY  # The prior is estimated in units of the noise, so it cannot be 0.
 WHITENING = 0.25
 MIN_RELATIVE_NORM = 1e-3
 MAX_SHRINKAGE = 0.9
@@ -136,7 +137,6 @@ def fit_head(
         Weights of shape (num_classes, num_features) and biases of shape (num_classes,).
 
     Example:
-        >>> from fedkd.generators import SENSITIVITY
         >>> rng, labels = np.random.default_rng(0), np.arange(400) % 2
         >>> private, public = rng.normal(size=(2, 400, 8)) + 4 * labels[:, None]
         >>> projection, stddev = fit_projection(public, 4), 3.73 * SENSITIVITY  # epsilon 1

@@ -25,6 +25,7 @@ class StudentEvaluation(Statistic):
     )
     protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
     parameter_names = ("sha256",)
+    allows_query_per_seed = True  # Each seed has its own student.
 
     def shapes(self, query: Query) -> Shapes:
         """Declare the arrays of :func:`~fedkd.metrics.additive.sum_scores`."""

@@ -54,7 +54,7 @@ class GeneratorStatistic(Statistic):
     """
 
     protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
-    has_nested_answers = True
+    allows_query_per_seed = True  # All exact answers are parts of one table; see `check_exact`.
 
     def parameters(self, kind: GeneratorKind) -> Fields:
         """Return the request fields from which clients rebuild ``kind``."""
@@ -197,7 +197,7 @@ class Words(Statistic):
     )
     protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
     parameter_names = ("max_words", "capacity")
-    has_nested_answers = True  # Each answer is the start of one ranked list.
+    allows_query_per_seed = True  # Each answer is the start of one ranked list.
 
     def parameters(self, sketch: WordSketch) -> Fields:
         """Return the request fields from which clients rebuild ``sketch``."""

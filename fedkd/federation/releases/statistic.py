@@ -83,14 +83,13 @@ class Statistic(BaseConfig, Declaration):
 
     Attributes:
         parameter_names: The keys of ``Query.parameters``. Clients ignore all other values.
-        has_nested_answers: Whether the exact answers to all queries that :meth:`check_exact`
-            accepts are parts of one table. If not, a job gets only one for all its seeds, since
-            the difference of two answers could isolate a person.
+        allows_query_per_seed: Whether each seed of a job may get an exact answer to another query.
+            By default they share one, since the difference of two answers could isolate a person.
     """
 
     additive: ClassVar[bool] = True
     parameter_names: ClassVar[tuple[str, ...]] = ()
-    has_nested_answers: ClassVar[bool] = False
+    allows_query_per_seed: ClassVar[bool] = False
 
     name: str
 
