@@ -126,7 +126,7 @@ def test_hostile_requests_are_refused_or_replayed(tmp_path):
 
 
 def test_sums_are_not_released_to_a_job_that_does_not_declare_them(tmp_path):
-    assert_refused(Coordinator(tmp_path / "d", overrides=()).ask(), PolicyError, key="request")
+    assert_refused(Coordinator(tmp_path / "d", overrides=()).ask(), PolicyError, key="statistic")
 
 
 def test_second_student_spends_no_budget(tmp_path):
