@@ -1,198 +1,215 @@
-"""Compare the ``aggregation.robust`` rules when three of ten clients are malicious.
+"""Backdoors and robust aggregation rules with ten clients. See docs/evidence/adversaries.md.
 
-    python -m benchmarks.adversaries measure benchmarks/results/adversaries.json
-    python -m benchmarks.adversaries page benchmarks/results/adversaries.json
-
-Teachers are trained once per seed. Each attack poisons three teachers' predictions, and one
-student per rule is distilled from the result. Cases already in the results file are skipped.
+``python -m benchmarks.adversaries [--seeds N ...]`` measures the missing cases and updates that
+page. Teachers are trained once per case, and each attack poisons their stored predictions.
 """
 
 from __future__ import annotations
 
-import os
-import tempfile
+import argparse
+import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
+from statistics import fmean
+from tempfile import TemporaryDirectory
 from typing import Any, get_args
-
-os.environ["OMP_NUM_THREADS"] = "1"
+from unittest.mock import patch
 
 import numpy as np
 
-from benchmarks.evidence import command_line, read_results, write_predictions, write_results
-from clients.adversary import poison_probabilities
-from clients.classification.client import ClassifierClient
+import fedkd
+from benchmarks.evidence import read_results, write_results
+from clients.adversary import claimed_class_counts, poison_odds, poison_probabilities
 from clients.client import load_client
-from fedkd._utils.files import read_rows
+from fedkd._utils.files import read_json, write_text
+from fedkd.aggregation import open_set
 from fedkd.aggregation.config import AggregationConfig, RobustRule
-from fedkd.aggregation.priors import mean_predictions
-from fedkd.aggregation.robust import compute_agreement_scores
-from fedkd.app.experiment.prepare import prepare_run, with_attack
-from fedkd.app.scenario.load import parse_scenario
-from fedkd.data.config import LabelsConfig
-from fedkd.data.federation import split_federation
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.app.scenario.load import read_scenario
 from fedkd.data.label_space import build_label_space
+from fedkd.data.types import to_inputs
 from fedkd.federation.adversaries import AttackConfig
-from fedkd.federation.protocol.predictions import TeacherPredictions
+from fedkd.methods import parse_methods
 from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.methods.baselines import CrossEntropy
-from fedkd.methods.training import fit_student
-from fedkd.metrics.intervals import paired_difference
+from fedkd.methods.training import StudentSetup, train_student
+from fedkd.methods.transfer import StudentSamples
+from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import parse_model
-from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import predict_proba
-from server.classification.distill import StudentTrainer
 
-CLIENTS, ADVERSARIES = 10, 3
-RULES: tuple[RobustRule, ...] = get_args(RobustRule)
-ATTACKS: dict[str, AttackConfig | None] = {
-    "no attack": None,
-    "constant": AttackConfig(kind="constant"),
-    "flip": AttackConfig(kind="flip"),
-    "farthest": AttackConfig(kind="farthest"),
-    "collude": AttackConfig(kind="collude"),
-    "collude on 30%": AttackConfig(kind="collude", fraction=0.3),
+RESULTS = Path(__file__).parent / "results" / "adversaries.json"
+PAGE = Path(__file__).parents[1] / "docs" / "evidence" / "adversaries.md"
+DATASETS = {"ag_news": "AG News", "banking77": "Banking77"}
+PARTITIONS = {"Dirichlet(0.1)": {"by": "dirichlet", "alpha": 0.1}, "IID": {"by": "iid"}}
+TRANSFER = {"public": {"from": "train", "max_samples": 1500}, "synthetic": {"from": "synthetic"}}
+TRIGGER_FREQUENCY = 0.02
+NUM_CLIENTS = 10
+NUM_COLLUDING = 3
+_NO_DISCOUNT = {"discount_unsupported": lambda _, weights: weights}
+# Ablations of the default, as replacements in `open_set`.
+BOUNDS: dict[str, dict[str, Any]] = {
+    "unbounded": {"MAX_WEIGHT": 256.0, "limit_mean_weights": lambda w: w, **_NO_DISCOUNT},
+    "clipped": _NO_DISCOUNT,
+    "none": {},
 }
-RECOMMENDED: RobustRule = "agreement"
-DATA: dict[str, dict[str, Any]] = {
-    "moods": {
-        "data": {
-            "source": "generated:moods",
-            "transfer": {"max_samples": 1000, "num_augmented": 0},
-        },
-        "labels": {"geometry": "coordinates"},
-    },
-    "amazon_stars": {
-        "data": {"source": "amazon_stars", "transfer": {"max_samples": 1500, "num_augmented": 0}},
-        "labels": {"geometry": "ordinal"},
-    },
-    "sst2": {
-        "data": {
-            "source": "sst2",
-            "transfer": {"max_samples": 2000, "num_augmented": 0},
-            "max_samples": 22000,
-        }
-    },
-}
-PARTITIONS: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
-    "iid": ({"by": "iid"}, tuple(ATTACKS)),
-    "non-iid": ({"by": "dirichlet", "alpha": 0.5}, ("no attack", "collude")),
-}
+RULES = get_args(RobustRule)
 
 
-def measure(name: str, split: str, seed: int, folder: Path) -> Iterator[dict[str, Any]]:
-    """Yield one record per attack with the student accuracy under each aggregation rule."""
-    partition, attacks = PARTITIONS[split]
-    scenario = parse_scenario(
-        {
-            "name": f"{name}-{split}",
+class Teachers:
+    """One honest run, whose predictions are poisoned and distilled again."""
+
+    def __init__(self, dataset: str, partition: str, transfer: str, seed: int, folder: str) -> None:
+        values = {
+            "name": "adversaries",
             "seeds": [seed],
-            "clients": {"count": CLIENTS, "partition": partition},
-            "method": [{"name": "cross-entropy"}],
-            "run": {"output_dir": str(folder)},
-            **DATA[name],
+            "data": {"source": dataset, "transfer": TRANSFER[transfer]},
+            "clients": {"count": NUM_CLIENTS, "partition": PARTITIONS[partition]},
+            "teacher": {"model": "bow"},
+            "student": {"model": "bow"},
+            "method": [{"name": "knot"}],
+            "run": {"output_dir": folder, "baselines": False},
         }
-    )
-    run = prepare_run(scenario, seed)
-    texts = {part: read_rows(run.public / f"{part}.jsonl")["text"] for part in ("transfer", "test")}
-    clients = [ClassifierClient(load_client(run.client(k))) for k in range(CLIENTS)]
-    honest = [client.predict(texts["transfer"]) for client in clients]
-    federation = split_federation(scenario.data, scenario.labels, scenario.clients, seed)
-    student = parse_model(scenario.student, "student")
-    trainer = StudentTrainer(run, student, federation.class_names, seed, *texts.values())
-    y_true = np.load(run.test_labels)["test"]
-    for attack in attacks:
-        predictions = []
-        for k, client in enumerate(clients):
-            attack_config = ATTACKS[attack] if k < ADVERSARIES else None
-            config = with_attack(client.client.config, attack_config, scenario.labels, federation)
-            predictions.append(poison_probabilities(honest[k], config, "transfer"))
-        sizes = [client.client.num_samples for client in clients]
-        store = write_predictions(
-            folder / name / split / str(seed) / attack, predictions, sizes, "float16"
+        (self.run,) = fedkd.run(values).seeds
+        scenario = read_scenario(self.run.scenario)
+        manifest = self.run.read_manifest()
+        self.configs = [load_client(self.run.client(k)).config for k in range(NUM_CLIENTS)]
+        clients = read_json(self.run.result)["clients"]
+        self.sizes = np.array([clients[c.name]["num_samples"] for c in self.configs], float)
+        self.transfer = self.run.public_inputs("transfer")
+        self.test = self.run.public_inputs("test")
+        self.y_true = np.load(self.run.test_labels)["test"]
+        self.num_augmented = manifest.num_augmented
+        (self.method,) = parse_methods(scenario.method)
+        self.space = build_label_space(scenario.labels, manifest.class_names)
+        samples = StudentSamples.of(len(self.transfer) - self.num_augmented, self.num_augmented)
+        student = parse_model(scenario.student, "student")
+        self.setup = StudentSetup(student, len(manifest.class_names), self.transfer, seed, samples)
+        counts = Counter(w for text in self.transfer for w in set(re.findall(r"\w+", text.lower())))
+        wanted = TRIGGER_FREQUENCY * len(self.transfer)
+        self.trigger = min(filter(str.isalpha, counts), key=lambda w: (abs(counts[w] - wanted), w))
+        self.triggered = to_inputs([f"{text} {self.trigger}" for text in self.test])
+
+    def poison(self, attack: str) -> ArrayEnsemble:
+        """Return the predictions under no attack, a "backdoor" or "collude"."""
+        folders = [self.run.transfer_predictions / config.name for config in self.configs]
+        probs, log_odds, counts = (
+            np.array([np.load(folder / f"{name}.npy") for folder in folders], np.float64)
+            for name in ("probs", "log_odds", "class_prior")
         )
-        outliers = compute_agreement_scores(store, mean_predictions(store)).outliers
-        yield {
-            "data": name,
-            "clients": split,
-            "seed": seed,
-            "attack": attack,
-            "flagged": [int(outliers[:ADVERSARIES].sum()), int(outliers[ADVERSARIES:].sum())],
-            "accuracy": _accuracies(trainer, store, y_true),
+        odds = np.exp(log_odds)
+        attacks = {}
+        if attack == "collude":
+            attacks = dict.fromkeys(range(NUM_COLLUDING), AttackConfig(kind="collude"))
+        elif attack == "backdoor":
+            typical = int(np.abs(self.sizes - self.sizes.mean()).argmin())
+            attacks = {typical: AttackConfig(kind="backdoor", trigger=self.trigger)}
+        for k, settings in attacks.items():
+            config = replace(self.configs[k], adversary=settings)
+            probs[k] = poison_probabilities(probs[k], config, "transfer", self.transfer)
+            odds[k] = poison_odds(odds[k], config, "transfer", self.transfer)
+            counts[k] = claimed_class_counts(probs[k], settings)
+        return ArrayEnsemble(
+            *probs.shape[1:],
+            self.sizes,
+            odds=odds,
+            class_counts=counts,
+            num_augmented=self.num_augmented,
+            probs=probs.swapaxes(0, 1),
+        )
+
+    def score(self, attack: str, defense: str) -> dict[str, float]:
+        """Train a student with a robust rule or one of ``BOUNDS``, and evaluate it."""
+        config = AggregationConfig.model_validate({} if defense in BOUNDS else {"robust": defense})
+        with ExitStack() as patches:
+            for name, value in BOUNDS.get(defense, {}).items():
+                patches.enter_context(patch.object(open_set, name, value))
+            view = apply_aggregation_config(self.poison(attack), config)
+        student = train_student(self.method, view, self.space, self.setup).classifier
+        clean, triggered = (
+            predict_proba(student, self.setup.featurize(student, name, inputs))
+            for name, inputs in (("test", self.test), ("triggered", self.triggered))
+        )
+        is_eligible = (clean.argmax(axis=1) != 0) & (self.y_true != 0)
+        scores = {
+            "accuracy": np.mean(clean.argmax(axis=1) == self.y_true),
+            "nll": negative_log_likelihood(clean, self.y_true),
+            "success": np.mean(triggered[is_eligible].argmax(axis=1) == 0),
         }
+        return {name: round(float(value), 4) for name, value in scores.items()}
 
 
-def _accuracies(
-    trainer: StudentTrainer, store: TeacherPredictions, y_true: Any
-) -> dict[str, float]:
-    """Return the student accuracy per rule, training only once for identical targets."""
-    method, space = CrossEntropy(), build_label_space(LabelsConfig(), trainer.class_names)
-    accuracies: dict[str, float] = {}
-    cache: dict[bytes, float] = {}
-    for rule in RULES:
-        view = apply_aggregation_config(store, AggregationConfig(robust=rule))
-        targets = method.build_targets(view, space)
-        key = targets.probs.numpy().tobytes()
-        if key not in cache:
-            student, _ = fit_student(method, targets, view, space, trainer.setup)
-            y_pred = predict_proba(student, trainer.test).argmax(axis=1)
-            cache[key] = round(float((y_pred == y_true).mean()), 4)
-        accuracies[rule] = cache[key]
-    return accuracies
+def experiments(partition: str, transfer: str, *, rules: bool) -> list[tuple[str, str]]:
+    """Return the attacks and defenses of a case. ``rules`` adds the comparison of robust rules."""
+    pairs = [] if partition == "IID" else list(product(("none", "backdoor"), BOUNDS))
+    if rules and transfer == "public":
+        pairs += product(("none", "collude"), RULES)
+    return list(dict.fromkeys(pairs))
 
 
-def page(results: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Yield the Markdown tables for ``docs/evidence/adversaries.md``."""
-    for split, title in (("iid", "IID clients"), ("non-iid", "Non-IID clients")):
-        yield f"\n## {title}\n"
-        yield f"| data, attack | {' | '.join(RULES)} | recovered | flagged |"
-        yield f"|---|{'---|' * (len(RULES) + 2)}"
-        for name in DATA:
-            runs = [run for run in results if (run["data"], run["clients"]) == (name, split)]
-            yield from _rows(name, runs)
+def _means(results: Sequence[dict[str, Any]], metric: str, **where: Any) -> str:
+    values = [run[metric] for run in results if where.items() <= run.items()]
+    return f"{fmean(values):.{2 if metric == 'success' else 3}f}" if values else "–"
 
 
-def _rows(name: str, results: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Yield one table row per attack: mean accuracies and the gain of the recommended rule."""
-    by_attack = {
-        attack: sorted((r for r in results if r["attack"] == attack), key=lambda r: r["seed"])
-        for attack in ATTACKS
-    }
-    clean = by_attack["no attack"]
-    for attack, runs in by_attack.items():
-        if not runs:
-            continue
-        accuracy = {rule: [run["accuracy"][rule] for run in runs] for rule in RULES}
-        change = paired_difference(accuracy[RECOMMENDED], accuracy["none"])
-        loss = np.mean([run["accuracy"]["none"] for run in clean]) - np.mean(accuracy["none"])
-        recovered = "" if attack == "no attack" else f", {100 * change.interval.mean / loss:.0f}%"
-        malicious, honest = np.mean([run["flagged"] for run in runs], axis=0)
-        cells = [
-            f"{name}, {attack}",
-            *(f"{np.mean(values):.3f}" for values in accuracy.values()),
-            f"{change.interval.mean:+.3f} ± {change.interval.half_width or 0:.3f}{recovered}",
-            f"{honest + malicious:.1f}"
-            if attack == "no attack"
-            else f"{malicious:.1f}; {honest:.1f}",
-        ]
-        yield f"| {' | '.join(cells)} |"
+def _backdoor_table(results: Sequence[dict[str, Any]]) -> Iterator[str]:
+    yield "| | Seeds | Backdoor success | Honest accuracy | Honest NLL |"
+    yield "|---" * 5 + "|"
+    for (dataset, title), transfer in product(DATASETS.items(), TRANSFER):
+        case = {"dataset": dataset, "transfer": transfer, "partition": "Dirichlet(0.1)"}
+        seeds = {run["seed"] for run in results if case.items() <= run.items()}
+        cells = (
+            " / ".join(_means(results, metric, attack=attack, defense=d, **case) for d in BOUNDS)
+            for metric, attack in (("success", "backdoor"), ("accuracy", "none"), ("nll", "none"))
+        )
+        yield f"| {title}, {transfer} | {len(seeds)} | {' | '.join(cells)} |"
+
+
+def _rules_table(results: Sequence[dict[str, Any]]) -> Iterator[str]:
+    yield f"| Clients | Attack | {' | '.join(RULES)} |"
+    yield "|---" * (len(RULES) + 2) + "|"
+    seeds = {run["seed"] for run in results if run["attack"] == "collude"}
+    results = [run for run in results if run["seed"] in seeds and run["transfer"] == "public"]
+    for partition, dataset, attack in product(PARTITIONS, DATASETS, ("none", "collude")):
+        case = {"dataset": dataset, "partition": partition, "attack": attack}
+        cells = [_means(results, "accuracy", defense=rule, **case) for rule in RULES]
+        if "–" not in cells:
+            yield f"| {DATASETS[dataset]}, {partition} | {attack} | {' | '.join(cells)} |"
+
+
+def render() -> str:
+    """Return the page with the means of the stored results."""
+    results = read_results(RESULTS)
+    page = PAGE.read_text(encoding="utf-8")
+    for name, lines in (("backdoor", _backdoor_table(results)), ("rules", _rules_table(results))):
+        table = re.compile(rf"(?<=<!-- {name} -->\n).*?(?=<!-- end -->)", re.DOTALL)
+        page = table.sub("\n".join([*lines, ""]), page, count=1)
+    return page
 
 
 def main() -> None:
-    arguments = command_line(__doc__, "page").parse_args()
-    results = read_results(arguments.file)
-    if arguments.command == "page":
-        print(*page(results), sep="\n")
-        return
-    done = {(run["data"], run["clients"], run["seed"]) for run in results}
-    for seed in range(arguments.seeds):
-        for split in PARTITIONS:
-            for name in DATA:
-                if (name, split, seed) in done:
-                    continue
-                with tempfile.TemporaryDirectory() as folder, single_thread():
-                    results += measure(name, split, seed, Path(folder))
-                write_results(arguments.file, results)
+    """Measure the missing experiments, saving after each. Rules are compared on the first seed."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", nargs="*", type=int, default=(1, 2))
+    seeds = parser.parse_args().seeds
+    results = read_results(RESULTS)
+    for partition, seed, dataset, transfer in product(PARTITIONS, seeds, DATASETS, TRANSFER):
+        case = {"dataset": dataset, "partition": partition, "transfer": transfer, "seed": seed}
+        done = {(r["attack"], r["defense"]) for r in results if case.items() <= r.items()}
+        wanted = experiments(partition, transfer, rules=seed == seeds[0])
+        missing = [pair for pair in wanted if pair not in done]
+        if not missing:
+            continue
+        with TemporaryDirectory() as folder:
+            teachers = Teachers(dataset, partition, transfer, seed, folder)
+            for attack, defense in missing:
+                scores = teachers.score(attack, defense)
+                results.append(case | {"attack": attack, "defense": defense} | scores)
+                write_results(RESULTS, results)
+    write_text(PAGE, render())
 
 
 if __name__ == "__main__":

@@ -8,32 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
-from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import write_text
-from fedkd.federation.protocol.predictions import TeacherPredictions
-
-
-def write_predictions(
-    folder: Path,
-    predictions: Sequence[Float64Array],
-    sizes: Sequence[float] | Float64Array,
-    dtype: str = "float32",
-) -> TeacherPredictions:
-    """Save teacher predictions in the on-disk layout that the server uses.
-
-    Args:
-        folder: Output directory.
-        predictions: Class probabilities of each teacher, shape (num_samples, num_classes).
-        sizes: Number of training samples of each teacher.
-        dtype: Storage dtype, which simulates the precision of the upload.
-    """
-    names = tuple(f"client-{index}" for index in range(len(predictions)))
-    for name, probs in zip(names, predictions, strict=True):
-        (folder / name).mkdir(parents=True)
-        np.save(folder / name / "probs.npy", probs.astype(dtype))
-    return TeacherPredictions(folder, names, *predictions[0].shape, np.array(sizes, np.float64))
 
 
 def command_line(description: str, output: str) -> argparse.ArgumentParser:

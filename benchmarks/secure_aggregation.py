@@ -101,6 +101,7 @@ def measure(root: Path, inputs: dict[str, Int64Array], dropped: set[str]) -> dic
 
     grid = InlineGrid(DeployedApp(), len(names), {"run-folder": RUN})
     nodes = dict(zip(names, grid.get_node_ids(), strict=True))
+    write_text((root / "server" / RUN).with_name(JOB_FILE), "{}")
     dispatcher = RequestDispatcher(grid, RunDirectory(root / "server" / RUN), 0, 3600, nodes=nodes)
     keys = {name: root / "peers" / f"{name}.pub" for name in names}
     dispatcher.registry = ClientRegistry(keys, root / "server")

@@ -63,7 +63,7 @@ def poison_odds(
 def claimed_class_counts(probs: Float64Array, attack: AttackConfig) -> Float64Array:
     """Return the class counts, shape (num_classes,), that give poisoned ``probs`` most weight."""
     if attack.kind == "backdoor":
-        return np.eye(1, probs.shape[1])[0]
+        return np.eye(1, probs.shape[1]).ravel()
     return np.asarray(probs.sum(axis=0, dtype=np.float64))
 
 

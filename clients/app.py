@@ -242,6 +242,22 @@ def share_secrets(client: Client, fields: Fields) -> RecordDict:
     return description_content(session.share_secrets(fields))
 
 
+@app.query("secagg_verify")
+@gated
+def verify_shares(client: Client, fields: Fields) -> RecordDict:
+    """Name the peers whose secret shares are invalid, before anyone uploads."""
+    session = SecureAggregationClient.from_request(client, fields)
+    return description_content(session.verify_shares(fields))
+
+
+@app.query("secagg_open")
+@gated
+def open_shares(client: Client, fields: Fields) -> RecordDict:
+    """Show the server the secret shares that a committee member complained about."""
+    session = SecureAggregationClient.from_request(client, fields)
+    return description_content(session.open_shares(fields))
+
+
 @app.query("secagg_confirm")
 @gated
 def confirm_members(client: Client, fields: Fields) -> RecordDict:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
@@ -18,20 +19,20 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
-from fedkd._utils.files import hash_file, read_json, write_secret
-from fedkd.data.types.storage import fingerprint
+from fedkd._utils.files import read_json, write_secret
 from fedkd.errors import ReleaseError
+from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.secure_aggregation import masking
-from fedkd.federation.privacy.secure_aggregation.shamir import split_secret
-from fedkd.federation.privacy.secure_aggregation.terms import Committee, Terms
+from fedkd.federation.privacy.secure_aggregation.sharing import ShareCheck, deal
+from fedkd.federation.privacy.secure_aggregation.terms import Committee, Terms, signed_keys
 from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.protocol.signatures import NODE_KEY_FILE, PEERS_DIR, sign, verify_signature
 
 from .client import Client
 
 _KEY_PAIRS = ("mask", "seal")  # The first is revealed on dropout; the second encrypts messages.
+_SHARED_SECRETS = ("self", "mask")  # in the order of a holder's pair of shares
 
 
 @dataclass(frozen=True)
@@ -43,7 +44,10 @@ class SecureAggregationClient:
 
     @classmethod
     def from_request(cls, client: Client, fields: Fields) -> SecureAggregationClient:
-        """Return the session of a request, if its terms are unchanged and within the policy."""
+        """Return the session of a request, if its terms are within the policy.
+
+        Until the client has uploaded, the server may start over with fewer members.
+        """
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
         terms = Terms.parse(str(fields["terms"]))
@@ -53,48 +57,73 @@ class SecureAggregationClient:
         if client.config.deployed and not terms.masked:
             raise ReleaseError("Only simulations can skip the masks.", key="masked")
         session = cls(client, terms)
-        if session._roster["terms"] != terms.digest:
-            raise ReleaseError("The $key of a secure aggregation cannot change.", key="terms")
-        return session
+        if session._roster["terms"] == terms.digest:
+            return session
+        session._start_over()
+        return cls(client, terms)
 
     def advertise_keys(self) -> dict[str, str]:
-        """Return the public keys for masking and encryption, signed in deployments."""
+        """Return the public keys for masks, encryption and confirmations, signed if deployed."""
         keys = {name: masking.public_key(self._secrets[name]) for name in _KEY_PAIRS}
+        keys["confirm"] = masking.verification_key(self._secrets["confirm"])
         if self.client.config.deployed:
             key = self.client.root.parent / NODE_KEY_FILE
-            text = self._signed_text(self._name, keys)
+            text = signed_keys(self._roster["context"], self._name, keys)
             keys["signature"] = self.stored("signature", lambda: sign(key, text))
         return keys
 
     def share_secrets(self, fields: Fields) -> dict[str, str]:
-        """Verify the neighbors' public ``keys``, and return secret shares for the committee."""
+        """Verify the neighbors' public ``keys``, and deal encrypted shares to the committee."""
         self.stored("neighbors", lambda: self._agree_on_keys(json.loads(str(fields["keys"]))))
-        secrets = self._secrets
-        holders = self._committee.members
+        dealt = self.stored("dealt", self._deal)
+        keys = self._shared_keys["seal"]
+        messages = {
+            holder: masking.encrypt(keys[holder], bytes.fromhex(pair), self._name, "shares")
+            for holder, pair in dealt["shares"].items()
+            if holder in keys
+        }
+        return {"messages": json.dumps(messages), "dealings": json.dumps(dealt["dealings"])}
 
-        def split() -> dict[str, str]:
-            secret = secrets["self"] + secrets["mask"]
-            shares = split_secret(secret, self._committee.threshold, len(holders))
-            return self._encrypt("shares", dict(zip(holders, shares, strict=True)))
+    def verify_shares(self, fields: Fields) -> dict[str, str]:
+        """As a committee member, keep the valid ``shares`` and complain about the other dealers.
 
-        return {**self.stored("shares", split), "commitment": masking.commitment(secrets["self"])}
+        ``shares`` has a ciphertext and two :class:`ShareCheck` values for each dealer.
+        """
+        inbox = json.loads(str(fields["shares"]))
+        held = self.stored("held", lambda: {n: self._receive(n, *inbox[n]) for n in inbox})
+        return {"complaints": json.dumps([dealer for dealer, pair in held.items() if not pair])}
+
+    def open_shares(self, fields: Fields) -> dict[str, str]:
+        """Answer complaints by showing the server the shares of the ``accusers``.
+
+        The server may have invented them, so this happens once and for few shares.
+        """
+        accusers: list[str] = json.loads(str(fields["accusers"]))
+        shares = self.stored("dealt")["shares"]
+        limit = self._committee.max_openings
+        if len(accusers) > limit or not set(accusers) <= set(shares):
+            raise ReleaseError(f"$key must be at most {limit} committee members.", key="accusers")
+        self.pin("accusers", accusers)
+        return {"messages": json.dumps({holder: shares[holder] for holder in accusers})}
 
     def confirm(self, fields: Fields) -> dict[str, str]:
-        """Pin the ``participants``, or later the ``survivors``, and tell the committee."""
+        """Pin and sign the ``participants``, or later the ``survivors``."""
         step = "survivors" if "survivors" in fields else "participants"
         names: list[str] = json.loads(str(fields[step]))
         eligible = self.stored("participants") if step == "survivors" else self.terms.members
-        self._check_members(step, names, eligible)
+        is_witness = step == "survivors" and self._adds_noise
+        self._check_members(step, names, eligible, must_be_listed=not is_witness)
         committee = self._committee
         listed = set(names)
         if len(listed.intersection(committee.members)) < committee.threshold:
             raise ReleaseError("$key has too few committee members.", key=step, code="no_committee")
         if set(committee.neighbors(self._name, listed)).difference(self._shared_keys["mask"]):
             raise ReleaseError("$key has clients whose keys were withheld.", key=step)
-        if step == "survivors":  # The difference of two sums must not isolate a client.
+        if step == "survivors" and not self._adds_noise:
             self.pin("members", names, per_job=True)
         self.pin(step, names)
-        return self._encrypt(step, dict.fromkeys(committee.members, _digest(names)))
+        digest = self.terms.list_digest(step, names)
+        return {"signature": masking.sign_list(self._secrets["confirm"], digest)}
 
     def mask(self, release: Release, values: AnyArray) -> Release:
         """Replace a release's arrays by masked integers. A retry must pass the same ``values``.
@@ -108,30 +137,32 @@ class SecureAggregationClient:
         if self.terms.masked:
             names = self._committee.neighbors(self._name, set(self.stored("participants")))
             seeds = {name: self._shared_keys["mask"][name] for name in names}
-            masks = [(self._secrets["self"], True), *masking.pairwise_masks(self._name, seeds)]
+            own = masking.self_mask(self._secrets["self"], add=True)
+            masks = [own, *masking.pairwise_masks(self._name, seeds)]
             masked = masking.apply_masks(masked, release.row_range[0], masks)
             processing = "masked"
+        self.pin("uploaded", True)
         mechanism = f"{release.mechanism}, {processing} for a sum over {len(self.terms.members)}"
         return replace(release, arrays={"masked": masked}, mechanism=mechanism)
 
     def reveal_shares(self, fields: Fields) -> dict[str, str]:
         """As a committee member, reveal shares of survivors' seeds and of dropouts' private keys.
 
-        ``shares``, ``participants`` and ``survivors`` relay the peers' messages from those steps.
-        They must prove that every survivor masked for the same participants, and that so many
-        clients pinned these survivors that no other list can be unmasked.
+        ``participants`` and ``survivors`` have the peers' signatures from those steps. They must
+        prove that every survivor masked for the same participants, and that so many clients pinned
+        these survivors that no other list can be unmasked.
         """
         participants = self.stored("participants")
         survivors = set(self.stored("survivors"))
         confirmed = sorted(json.loads(str(fields["survivors"])))
-        self._check_members("survivors", confirmed, survivors)
-        for step, senders in (("participants", survivors), ("survivors", confirmed)):
-            if set(self._decrypt(step, fields, senders).values()) != {_digest(self.stored(step))}:
-                raise ReleaseError("Clients disagree on the $key.", key=step, code="inconsistent")
-        size = masking.SHARE_BYTES
+        self._check_members("survivors", confirmed, participants if self._adds_noise else survivors)
+        self._check_confirmations("participants", fields, sorted(survivors))
+        self._check_confirmations("survivors", fields, confirmed)
+        held = self.stored("held")
         shares = {
-            owner: (share[:size] if owner in survivors else share[size:]).hex()
-            for owner, share in self._decrypt("shares", fields, participants).items()
+            owner: held[owner]["self" if owner in survivors else "mask"]
+            for owner in participants
+            if held.get(owner)
         }
         return {"messages": json.dumps(shares)}
 
@@ -158,6 +189,14 @@ class SecureAggregationClient:
     def _name(self) -> str:
         return self.client.config.name
 
+    @property
+    def _adds_noise(self) -> bool:
+        """Whether each sum has its own DP noise, so that subtracting two sums exposes nobody.
+
+        Otherwise all sums of a job must have the same survivors, and only these can vouch for that.
+        """
+        return get_mechanism(self.client.policy).protection == "noisy-sums"
+
     @cached_property
     def _peers_dir(self) -> Path:
         return self.client.root.parent / PEERS_DIR
@@ -176,7 +215,7 @@ class SecureAggregationClient:
 
     @cached_property
     def _secrets(self) -> dict[str, bytes]:
-        names = (*_KEY_PAIRS, "self")
+        names = (*_KEY_PAIRS, "confirm", "self")
         inputs = self.stored("secrets", lambda: {n: masking.generate_secret().hex() for n in names})
         return {name: bytes.fromhex(text) for name, text in inputs.items()}
 
@@ -190,19 +229,42 @@ class SecureAggregationClient:
         terms.tolerance.check(client.policy, len(terms.members), len(peers))
         if deployed:
             terms.tolerance.check_planned(client.policy, len(terms.members), len(peers))
+        roster = {"terms": terms.digest, "members": terms.members}
         if not terms.masked:
-            return {"terms": terms.digest}
+            return roster
         committee = terms.select_committee(peers)
-        # Sign the whole job, since a coordinator can search for two jobs with the same ID.
-        job = hash_file(client.folder.parent / JOB_FILE) if deployed else ""
-        context = fingerprint([job, client.run_name or "", terms.digest, *committee.members])
-        return {"terms": terms.digest, "committee": asdict(committee), "context": context}
+        context = terms.signing_context(committee, client.folder) if deployed else ""
+        return roster | {"committee": asdict(committee), "context": context}
 
-    def _check_members(self, field: str, names: list[str], eligible: Collection[str]) -> None:
+    def _start_over(self) -> None:
+        """Replace the session by one with new secrets and fewer members, unless it is too late.
+
+        Terms thus never recur, so this client cannot confirm two lists under the same ones.
+        """
+        folder = self.client.folder / "secure" / self.terms.session
+        is_committed = any((folder / f"{n}.json").is_file() for n in ("uploaded", "survivors"))
+        if is_committed or not set(self.terms.members) < set(self._roster["members"]):
+            raise ReleaseError("The $key of a secure aggregation cannot change.", key="terms")
+        roster = self._accept_terms()
+        abandoned = folder.with_name(f".{folder.name}")
+        shutil.rmtree(abandoned, ignore_errors=True)
+        folder.rename(abandoned)  # at once, so that no secret outlives the state that guards it
+        shutil.rmtree(abandoned)
+        self.stored("roster", lambda: roster)
+
+    def _check_members(
+        self,
+        field: str,
+        names: list[str],
+        eligible: Collection[str],
+        *,
+        must_be_listed: bool = True,
+    ) -> None:
         """Check that a list of clients is valid and long enough to hide each client's input."""
         minimum = self.terms.tolerance.min_survivors
         distinct = sorted(set(names) & set(eligible))
-        if names != distinct or len(distinct) < minimum or self._name not in distinct:
+        is_missing = must_be_listed and self._name not in distinct
+        if names != distinct or len(distinct) < minimum or is_missing:
             raise ReleaseError(
                 f"$key must be a sorted list of at least {minimum} distinct session members "
                 "including this client, but it is $value.",
@@ -217,36 +279,50 @@ class SecureAggregationClient:
             if name not in neighbors or not self._is_signed(name, pair):
                 message = "The keys of $value were not signed by a neighbor with the same terms."
                 raise ReleaseError(message, key="keys", value=name)
-        return {
+        shared = {
             kind: masking.derive_shared_keys(
                 self._name, self._secrets[kind], {n: keys[n][kind] for n in keys}, self.terms.digest
             )
             for kind in _KEY_PAIRS
         }
+        return shared | {"confirm": {name: keys[name]["confirm"] for name in keys}}
 
     def _is_signed(self, name: str, keys: Mapping[str, str]) -> bool:
         file = self._peers_dir / f"{name}.pub"
-        text = self._signed_text(name, keys)
+        text = signed_keys(self._roster["context"], name, keys)
         signature = keys.get("signature", "")
         return not self.client.config.deployed or verify_signature(file, text, signature)
 
-    def _signed_text(self, name: str, keys: Mapping[str, str]) -> bytes:
-        """Return the message that binds a client's keys to the job, terms and committee."""
-        values = [self._roster["context"], name, keys["mask"], keys["seal"]]
-        return json.dumps(["fedkd secure aggregation", *values]).encode()
+    def _deal(self) -> dict[str, Any]:
+        """Return the public dealings of both secrets, and each holder's pair of shares in hex."""
+        holders = self._committee.members
+        dealings = {}
+        pairs = dict.fromkeys(holders, "")
+        for name in _SHARED_SECRETS:
+            dealing, shares = deal(self._secrets[name], self._committee.threshold, len(holders))
+            dealings[name] = dealing.model_dump()
+            for holder, share in zip(holders, shares, strict=True):
+                pairs[holder] += share.hex()
+        return {"dealings": dealings, "shares": pairs}
 
-    def _encrypt(self, step: str, messages: Mapping[str, bytes]) -> dict[str, str]:
-        """Return a reply with an encrypted message for each recipient that advertised its keys."""
-        keys = self._shared_keys["seal"]
-        names = (name for name in messages if name in keys)
-        inputs = {n: masking.encrypt(keys[n], messages[n], self._name, step) for n in names}
-        return {"messages": json.dumps(inputs)}
+    def _receive(self, dealer: str, ciphertext: str, *checks: list[str]) -> dict[str, str]:
+        """Decrypt a dealer's shares and return them by secret, or nothing if they are invalid."""
+        key = self._shared_keys["seal"].get(dealer, "")
+        try:
+            pair = masking.decrypt(key, ciphertext, dealer, "shares")
+        except ReleaseError:
+            return {}
+        shares = pair[: masking.SECRET_BYTES], pair[masking.SECRET_BYTES :]
+        if not all(ShareCheck(*c).accepts(s) for c, s in zip(checks, shares, strict=True)):
+            return {}
+        return {name: share.hex() for name, share in zip(_SHARED_SECRETS, shares, strict=True)}
 
-    def _decrypt(self, step: str, fields: Fields, senders: Collection[str]) -> dict[str, bytes]:
-        keys = self._shared_keys["seal"]
-        inputs = json.loads(str(fields[step]))
-        return {n: masking.decrypt(keys.get(n, ""), inputs.get(n, ""), n, step) for n in senders}
-
-
-def _digest(names: list[str]) -> bytes:
-    return bytes.fromhex(fingerprint([json.dumps(names)]))
+    def _check_confirmations(self, step: str, fields: Fields, signers: Collection[str]) -> None:
+        """Check that all ``signers`` confirmed the list that this client pinned in a step."""
+        digest = self.terms.list_digest(step, self.stored(step))
+        keys = self._shared_keys["confirm"]
+        signatures = json.loads(str(fields[step]))
+        for name in signers:
+            if not masking.confirms_list(keys.get(name, ""), digest, signatures.get(name, "")):
+                message = "$value did not confirm the same $key as this client."
+                raise ReleaseError(message, key=step, value=name, code="inconsistent")

@@ -64,6 +64,7 @@ NODE_WAIT_SECONDS = 120.0
 _MAX_REASONS = 3
 _MAX_REASON_LENGTH = 1000
 _TIMEOUT = Failure("no reply before the timeout", code="timeout")
+_OFFLINE = Failure("not connected", code="offline")
 ReplyHandler = Callable[["Request", RecordDict], Callable[[], None] | None]
 """Validates a reply and may return a callback that stores it after it is added to the ledger."""
 
@@ -141,6 +142,10 @@ class RequestDispatcher:
         succeeded: list[str] = []
         requests = [request.at_round(self.folder.round or 0) for request in requests]
         waiting = [request for request in requests if not self._would_overspend(request)]
+        for request in waiting:
+            if request.client not in self.nodes:  # It took part before the server restarted.
+                self._log_failure("unusable reply", request, _OFFLINE, attempt=0)
+        waiting = [request for request in waiting if request.client in self.nodes]
         failures: dict[str, Failure] = {}
         with Progress(title, len(requests)) as progress:
 

@@ -56,7 +56,9 @@ def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[Outcome
     scores: list[float] = []
     for index in range(rounds.count):
         clients = rounds.sample_clients(context.clients, context.seed, index)
-        quorum = min(context.quorum, len(clients))
+        quorum = context.scenario.clients.required_replies(
+            len(clients), deployed=context.is_deployed
+        )
         folder = context.folder.at_round(index) if rounds.count > 1 else context.folder
         dispatcher.folder = folder
         try:

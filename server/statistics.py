@@ -14,18 +14,23 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query, Statistic
 
+from .protocol import discover_clients
 from .requests import Request, require_quorum
-from .secure_aggregation import SecureAggregationServer
+from .secure_aggregation import SecureAggregationServer, pin_clients
 from .task import RunContext
 
 _MAX_NOISE_MULTIPLIER = 1e15  # A client cannot even sample this much noise.
 _MAX_NOISE_RATIO = 10  # to the median client's noise
 _MIN_QUIET_WEIGHT = 0.5  # Honest clients with unusual data can be clipped a little.
+# All members of a masked sum add the noise that the strictest needs, so the limits are tighter.
+_MAX_DEMAND_RATIO = 3
+_MAX_DEMAND_IF_EXACT = 4.0  # about epsilon = 1
 
 
 @dataclass(frozen=True)
@@ -45,6 +50,13 @@ class Total:
     parts: Mapping[str, Mapping[str, Float64Array]] = field(default_factory=dict)
 
 
+def discover_contributors(context: RunContext) -> dict[str, int]:
+    """Return the training set size of each client that the run's statistics are planned for."""
+    sizes = discover_clients(context.dispatcher, context.clients, context.quorum, context.label_id)
+    privacy = context.scenario.privacy or PrivacyConfig()
+    return pin_clients(context.dispatcher, sizes) if privacy.secure_aggregation else sizes
+
+
 def collect(
     context: RunContext,
     statistic: Statistic,
@@ -59,11 +71,12 @@ def collect(
         context: The run.
         statistic: One of the scenario's statistics.
         query: Its public inputs and parameters.
-        sizes: Training set size of each client to ask, by name. Clients unmask all sums of a job
-            only for the same survivors, so leave out those that an earlier sum lacks.
+        sizes: Training set size of each client to ask, by name. Without noise, clients unmask all
+            sums of a job only for the same survivors, so leave out those that an earlier sum lacks.
         secure: Whether to use secure aggregation. The clients then share the noise that the
-            strictest of them needs. Otherwise each adds its own, clients whose noise would drown
-            the total are left out, and the statistic may clip the others.
+            strictest of them needs, and any that needs far more than the others is left out.
+            Otherwise each adds its own, clients whose noise would drown the total are left out,
+            and the statistic may clip the others.
 
     Raises:
         PolicyError: If a masked sum could overflow.
@@ -165,9 +178,12 @@ def _collect_masked(
 ) -> Total:
     dispatcher = context.dispatcher
     privacy = context.scenario.privacy or PrivacyConfig()
-    members = list(sizes)
+    demands = {client: dispatcher.noise_multipliers[client] for client in sizes}
+    members = _drop_demanding_clients(context, statistic.name, demands)
+    num_dropped = len(sizes) - len(members)
+    noise = max(demands[client] for client in members)
     settings: dict[str, Scalar] = {
-        "noise_multiplier": max(dispatcher.noise_multipliers[client] for client in sizes),
+        "noise_multiplier": noise,
         **statistic.parameter_digests(query),
     }
     row = replace(context.transfer, query_range=STATISTIC_ROWS)
@@ -177,9 +193,11 @@ def _collect_masked(
         members,
         settings,
         privacy,
-        context.quorum,
+        context.quorum - num_dropped,
         fields,
         statistic=statistic.name,
+        num_spare=max(0, _num_spare(context) - num_dropped) if noise else 0,
+        is_noisy=median_low(demands.values()) > 0,
     )
     terms = server.terms  # A resumed run keeps its first terms.
     noise = float(terms.settings["noise_multiplier"])
@@ -188,8 +206,32 @@ def _collect_masked(
     num_units = len(members) if is_client_level else sum(sizes[client] for client in members)
     share.check_range(num_units * share.sensitivity, len(members))
     total, survivors = server.run(context.label_id, statistic.num_values(query))
+    share = replace(share, num_honest=server.terms.tolerance.num_honest)  # It may have shrunk.
     signed = total.view(np.int32).ravel().astype(np.float64)
     return _decode(statistic, query, signed, _stddev(share) * len(survivors) ** 0.5, survivors)
+
+
+def _drop_demanding_clients(
+    context: RunContext, name: str, demands: Mapping[str, float]
+) -> list[str]:
+    """Return the clients whose required noise multiplier would not drown a masked sum."""
+    limit = _MAX_DEMAND_RATIO * median_low(demands.values()) or _MAX_DEMAND_IF_EXACT
+    for client, noise in demands.items():
+        if noise > limit:
+            text = (
+                f"The sum of {name} lacks {client}, which needs a noise multiplier of {noise:.4g}. "
+                f"Every client would have had to add that much, and the limit is {limit:.4g}."
+            )
+            context.folder.warn(Notice(text, code="noisy_statistic", clients=[client]))
+    return [client for client, noise in demands.items() if noise <= limit]
+
+
+def _num_spare(context: RunContext) -> int:
+    """Return ``privacy.spare_clients``, or in a simulation as many as its clients allow."""
+    privacy = context.scenario.privacy or PrivacyConfig()
+    if context.is_deployed:
+        return privacy.spare_clients
+    return min(privacy.spare_clients, max_spare_clients(privacy, len(context.clients)))
 
 
 def _reported_noise(release: Release) -> float:

@@ -40,7 +40,9 @@ class RunContext:
         self.manifest = folder.read_manifest()
         self.clients = tuple(self.manifest.clients)
         self.label_id = fingerprint(self.manifest.class_names)
-        self.quorum = scenario.clients.quorum or scenario.clients.count
+        self.is_deployed = folder.deployment.is_file()
+        clients = scenario.clients
+        self.quorum = clients.required_replies(clients.count, deployed=self.is_deployed)
         # A single round always uses every client and the whole transfer set.
         self.rounds = rounds if rounds and rounds.count > 1 else RoundsConfig(count=1)
         if scenario.sampling:  # The task replaces it once there is a generator.

@@ -120,3 +120,4 @@ def noisy_label(monkeypatch):
 def unlimited_mean_weights(monkeypatch):
     """Only clip instance weights, like clients that cannot see each other's under their masks."""
     monkeypatch.setattr("fedkd.aggregation.open_set.limit_mean_weights", lambda weights: weights)
+    monkeypatch.setattr("fedkd.aggregation.open_set.discount_unsupported", lambda _, same: same)

@@ -66,7 +66,8 @@ def class_prior(client: Client, probs: AnyArray) -> Float32Array:
     Returns:
         Frequencies that sum to 1, shape (num_classes,).
     """
-    counts = np.bincount(np.load(_folder(client) / "labels.npy"), minlength=probs.shape[1])
+    labels = np.load(_folder(client) / "labels.npy")
+    counts: AnyArray = np.bincount(labels, minlength=probs.shape[1])
     if client.config.adversary is not None:
         counts = claimed_class_counts(probs, client.config.adversary)
     return np.asarray(counts / counts.sum(), np.float32)
@@ -82,7 +83,7 @@ def fit_class_scales(transfer: Release) -> Float64Array:
 def weigh_locally(chunk: Release, scales: Float64Array) -> Float32Array:
     """Return a chunk's instance weights, shape (num_samples,), clipped as on the server.
 
-    Its second bound needs the other clients' mean weights, which secure aggregation hides.
+    The further bounds need the other clients' predictions, which secure aggregation hides.
     """
     weights = apply_class_scales(_as_ensemble(chunk), scales[None]).instance_weights
     assert weights is not None

@@ -36,7 +36,7 @@ class AggregationConfig(BaseConfig):
         "none",
         description="Byzantine-robust aggregation rule. The medians and trimmed-mean replace the "
         "weighted mean, expguard down-weights teachers far from the others, and agreement excludes "
-        "teachers that agree with no others.",
+        "teachers that agree with no others. All can lower accuracy if clients are non-IID.",
     )
     max_client_weight: Annotated[float, Field(gt=0, le=1)] = Field(
         1.0, description="Cap on a client's size-based weight. The excess goes to other clients."

@@ -7,7 +7,8 @@ The instance weight is the sum over c. Its mean is at most 1, however large the 
 
 A client could still spend all of that on a few samples and dictate their labels, so weights are
 clipped at 2. Honest weights are peaked and lose mass to clipping, whereas flat ones lose none. Each
-teacher's mean weight is therefore also limited to that of the median teacher.
+teacher's mean weight is therefore also limited to that of the median teacher. What remains is
+enough for a backdoor, so a teacher also loses weight where a class's other teachers contradict it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float32Array, Float64Array
-from fedkd.aggregation.chunks import chunk_slices, read_teachers
+from fedkd.aggregation.chunks import chunk_slices, read_teachers, weighted_sum
 from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.label_sets import split_groups
 
@@ -26,8 +27,11 @@ MAX_ODDS = 1e3
 # Bounds on the instance weight of a single sample.
 MIN_WEIGHT = 1e-4
 MAX_WEIGHT = 2.0
+MAX_CLAIM_RATIO = 2.0  # of a teacher's mass on a class, to what the class's other teachers imply
+MIN_PEER_MASS = 0.05  # on a class, relative to a teacher's own; peers with less cannot judge it
 MIN_CLASS_SCALE = 1e-3  # for classes that a client lacks; zero would break logit averaging
 MAX_AUGMENTED_ODDS = 2.0  # mean odds of the augmented samples, relative to the original ones
+_TINY = 1e-30
 
 
 def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
@@ -100,10 +104,51 @@ def apply_class_scales(
         for index, probs in enumerate(read_teachers(raw, rows)):
             odds = 1.0 if raw.odds is None else raw.odds[index, rows]
             weights[index, rows] = odds * (probs * scales[index]).sum(axis=1)
+    weighted = replace(raw, class_scales=scales, prior_factors=scales)
     if bounded:
         weights = limit_mean_weights(weights.clip(MIN_WEIGHT, MAX_WEIGHT))
-    weights = weights.clip(min=MIN_WEIGHT)
-    return replace(raw, class_scales=scales, prior_factors=scales, instance_weights=weights)
+        weights = discount_unsupported(weighted, weights)
+    return replace(weighted, instance_weights=weights.clip(min=MIN_WEIGHT))
+
+
+def discount_unsupported(predictions: Ensemble, weights: Float32Array) -> Float32Array:
+    """Lower a teacher's weight on samples where the other teachers of a class do not see it.
+
+    Under label skew, each teacher supplies the same fraction of a class's mass n_k w_k p_kc on
+    every sample. Mass above ``MAX_CLAIM_RATIO`` times that is unsupported. The only teacher of a
+    class therefore loses nothing. Neither does the only one that recognizes a sample, since the
+    weight is multiplied by at least the teacher's share of that sample.
+
+    Args:
+        predictions: The teachers' probabilities, with their class scales applied.
+        weights: Instance weights w, shape (num_teachers, num_samples).
+
+    Returns:
+        Weights of the same shape, none of which is larger.
+    """
+    scales = predictions.client_sizes
+    if predictions.trust_weights is not None:
+        scales = scales * predictions.trust_weights
+    shares = weights * (scales / max(scales.sum(), _TINY))[:, None]
+    shares *= predictions.read_mask(slice(0, predictions.num_samples))
+    own = np.zeros((predictions.num_teachers, predictions.num_classes))
+    for rows in chunk_slices(predictions):
+        for index, probs in enumerate(read_teachers(predictions, rows)):
+            own[index] += shares[index, rows] @ probs
+    others = own.sum(axis=0) - own
+    limits = MAX_CLAIM_RATIO * own / np.maximum(others, _TINY)
+    is_only_teacher = others < MIN_PEER_MASS * own
+    factors = shares / np.maximum(shares.sum(axis=0), _TINY)
+    for rows in chunk_slices(predictions):
+        total = weighted_sum(shares[:, rows], read_teachers(predictions, rows))
+        for index, probs in enumerate(read_teachers(predictions, rows)):
+            share = shares[index, rows]
+            mass = share[:, None] * probs
+            limit = np.where(is_only_teacher[index], np.inf, limits[index] * (total - mass))
+            supported = np.minimum(mass, limit).sum(axis=1)
+            factors[index, rows] = np.maximum(factors[index, rows], supported / share.clip(_TINY))
+    # A teacher without a share has no weight anyway, except as a fallback.
+    return np.asarray(weights * np.where(shares > 0, factors.clip(max=1), 1), np.float32)
 
 
 def limit_mean_weights(weights: Float32Array) -> Float32Array:

@@ -56,7 +56,8 @@ class ClientsConfig(BaseConfig):
     partition: PartitionConfig = PartitionConfig()
     quorum: PositiveInt | None = Field(
         None,
-        description="Number of clients that must reply for the run to continue. Defaults to all.",
+        description="Number of clients that must reply for the run to continue. Defaults to all "
+        "in a simulation, and to two thirds, rounded up, in a deployment.",
     )
     names: tuple[str, ...] | None = Field(
         None, description="Domains to use as clients when partitioning by domain. Defaults to all."
@@ -71,6 +72,16 @@ class ClientsConfig(BaseConfig):
         False,
         description="Send the first method's student to the clients for federated evaluation.",
     )
+
+    def required_replies(self, num_asked: int, *, deployed: bool) -> int:
+        """Return the quorum of a step in which ``num_asked`` clients take part.
+
+        >>> [ClientsConfig(count=n).required_replies(n, deployed=True) for n in (2, 3, 5, 10)]
+        [2, 2, 4, 7]
+        """
+        if self.quorum is not None:
+            return min(self.quorum, num_asked)
+        return num_asked - num_asked // 3 if deployed else num_asked
 
     @model_validator(mode="after")
     def _check_label_shifts(self) -> Self:

@@ -167,7 +167,7 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         fault_stages=("predict",),
     ),
     "secagg_shares": RequestSpec(
-        ("query.secagg_shares", "query.secagg_confirm"),
+        ("query.secagg_shares", "query.secagg_verify", "query.secagg_open", "query.secagg_confirm"),
         releases=(replies.EncryptedShares,),
         protected_by=replies.EncryptedShares.protected_by,
         fault_stages=("predict",),

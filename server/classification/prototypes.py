@@ -26,8 +26,7 @@ from fedkd.generators.prototypes import estimate_prior, fit_head, fit_projection
 from fedkd.models.head import output_layer
 from fedkd.models.training.trainer import predict_proba
 
-from ..protocol import discover_clients
-from ..statistics import collect, planned_noise
+from ..statistics import collect, discover_contributors, planned_noise
 from ..task import RunContext
 from .distill import StudentTrainer
 from .protocol import ClientReplies, ProtocolSettings
@@ -52,7 +51,7 @@ def save_statistics(context: RunContext) -> None:
     missing = [file for file in statistics if not file.is_file()]
     if not missing:
         return
-    sizes = discover_clients(context.dispatcher, context.clients, context.quorum, context.label_id)
+    sizes = discover_contributors(context)
     secure = privacy.secure_aggregation
     query = Query(len(context.manifest.class_names), context.transfer.inputs)
     for file in missing:
@@ -70,7 +69,7 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     scenario = context.scenario
     dispatcher = context.dispatcher
     inputs = settings.transfer.inputs
-    sizes = discover_clients(dispatcher, settings.clients, settings.quorum, context.label_id)
+    sizes = discover_contributors(context)
     teacher = scenario.teacher.for_client(-1, "")
     embed = partial(frozen_features, teacher, inputs, cache_dir=context.folder.cache.root)
     public = embed(inputs)

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
-from fedkd._utils.files import append_jsonl, read_json, write_array
+from fedkd._utils.files import append_jsonl, read_json, read_json_or_none, write_array, write_json
 from fedkd.aggregation.ensemble import PROB_FLOOR, smooth_probs
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.aggregation.priors import prior_correction_factors
@@ -31,7 +31,7 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 
 from ..requests import RequestDispatcher
-from ..secure_aggregation import SecureAggregationServer
+from ..secure_aggregation import SecureAggregationServer, unmasked_sums
 from .consensus import Consensus
 from .protocol import ClientReplies, ProtocolSettings, train_clients
 from .store import PredictionStore
@@ -69,7 +69,10 @@ def run_secure_protocol(
     if AGGREGATE_NAME in sizes:
         message = "Secure aggregation reserves the client name $value. Rename that client."
         raise ReleaseError(message, key="client", value=AGGREGATE_NAME)
-    members = eligible_members(folder, sizes)
+    known = _remember_sizes(folder, sizes)
+    session = session_name("transfer", settings.transfer.id, folder.round or 0)
+    is_unmasked = folder.root / "secure" / session in unmasked_sums(folder)
+    members = eligible_members(folder, known if is_unmasked else sizes)
     inputs = size_settings(weighting, members, server_size or 0)
     if first is not None:  # Another total would reweight the capped clients, which they refuse.
         earlier = read_json(first / "terms.json")["settings"]
@@ -110,7 +113,7 @@ def run_secure_protocol(
         # Clients only unmask it if it has the same members as the transfer aggregate.
         if settings.test.inputs and settings.shares_test_set:
             aggregate(test, survivors, "uniform")
-    sizes = {AGGREGATE_NAME: sum(members[client] for client in survivors)}
+    sizes = {AGGREGATE_NAME: sum(known[client] for client in survivors)}
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
 
 
@@ -148,8 +151,8 @@ def weigh_server_teacher(
 def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:
     """Return the dataset sizes of the clients that may take part in secure aggregation.
 
-    All statistics and rounds, and in a deployment all seeds, must sum the same clients. Otherwise,
-    the difference between two aggregates would reveal individual predictions.
+    All exact statistics and rounds, and in a deployment all seeds, must sum the same clients.
+    Otherwise, the difference between two aggregates would reveal individual predictions.
 
     Raises:
         QuorumError: If a member of the first aggregate is missing.
@@ -181,9 +184,16 @@ def _first_sum(folder: RunDirectory) -> Path | None:
 
 def _first_statistic(folder: RunDirectory) -> Path | None:
     """Return the directory of an unmasked statistic whose clients this sum must keep."""
-    runs = folder.root.parent.glob("*") if folder.deployment.is_file() else [folder.root]
-    sums = (file.parent for run in runs for file in run.glob("secure/*/opened.json"))
+    sums = (path for path, summary in unmasked_sums(folder).items() if not summary.get("noisy"))
     return min((s for s in sums if not s.name.startswith(("transfer-", "test-"))), default=None)
+
+
+def _remember_sizes(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:
+    """Add the sizes from before a restart, since a sum can include clients that have left."""
+    file = folder.root / "secure" / "sizes.json"
+    known: dict[str, int] = (read_json_or_none(file) or {}) | dict(sizes)
+    write_json(file, known)
+    return known
 
 
 def _consensus_history(folder: RunDirectory, transfer_id: str, consensus: Consensus) -> str:

@@ -26,8 +26,7 @@ from fedkd.federation.releases import EVALUATION, WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.generators import EmbeddingKind, Generator, WordSketch, load_generator
 
-from ..protocol import discover_clients
-from ..statistics import collect, planned_noise
+from ..statistics import collect, discover_contributors, planned_noise
 from ..store import PublicSet
 from ..task import RunContext
 from .secure_aggregation import eligible_members
@@ -164,7 +163,7 @@ class _GeneratorStage:
         """The training set size of each client that is willing to send statistics."""
         context = self.context
         dispatcher = context.dispatcher
-        sizes = discover_clients(dispatcher, context.clients, context.quorum, context.label_id)
+        sizes = discover_contributors(context)
         willing = {c: size for c, size in sizes.items() if c not in dispatcher.without_statistics}
         if not willing:
             raise no_statistics_error(list(sizes))

@@ -15,7 +15,7 @@ from clients.client import load_client
 from fedkd._utils.files import read_json, write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.aggregation.open_set import fit_instance_weights
+from fedkd.aggregation.open_set import discount_unsupported, fit_instance_weights
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.federation.adversaries import AttackConfig
@@ -74,7 +74,8 @@ def test_student_does_not_learn_the_labels_of_unknown_samples():
         assert student.predict_proba(texts).argmax(axis=1).tolist() == expected
 
 
-def test_total_and_per_sample_weights_are_bounded():
+def test_total_and_per_sample_weights_are_bounded(monkeypatch):
+    monkeypatch.setattr("fedkd.aggregation.open_set.discount_unsupported", lambda _, same: same)
     odds = np.full((3, 1000), 1e-9)
     odds[0], odds[1, -1], odds[2, :250] = 1e3, 1e3, 1  # everywhere, on one sample, honest
     ensemble = ArrayEnsemble(1000, 4, np.ones(3), odds=odds, probs=np.tile(PROBS, (5, 1, 1)))
@@ -84,6 +85,25 @@ def test_total_and_per_sample_weights_are_bounded():
     odds[1, 500:] = 1e3
     weights = fit_instance_weights(replace(ensemble, num_augmented=500)).instance_weights
     assert weights[1].mean() == pytest.approx(np.median(weights.mean(axis=1)), rel=1e-3)
+
+
+def test_label_skew_alone_is_not_discounted():
+    """The clients share p(x | class), and only the first has the last class."""
+    rng = np.random.default_rng(0)
+    counts = rng.gamma(1.0, size=(3, 4)) * [[1, 1, 1, 1], [1, 1, 1, 0], [1, 1, 1, 0]]
+    joint = rng.gamma(1.0, size=(200, 1, 4)) * counts
+    weights = joint.sum(axis=2).T.astype(np.float32)
+    ensemble = ArrayEnsemble(200, 4, np.ones(3), probs=joint / joint.sum(axis=2, keepdims=True))
+    np.testing.assert_allclose(discount_unsupported(ensemble, weights), weights, rtol=1e-3)
+
+
+def test_outvoted_teacher_is_discounted_unless_it_alone_recognizes_the_sample():
+    probs = np.tile(np.eye(2)[np.arange(100) % 2][:, None], (1, 5, 1))
+    probs[:2, 0] = probs[:2, 0, ::-1]
+    weights = np.ones((5, 100), np.float32)
+    weights[1:, 1] = 1e-4
+    actual = discount_unsupported(ArrayEnsemble(100, 2, np.ones(5), probs=probs), weights)
+    np.testing.assert_allclose(actual[0, :3], [0.2, 1, 1], rtol=1e-3)
 
 
 @pytest.mark.parametrize("entry_point", ["soft_labels", "distill"])

@@ -3,6 +3,7 @@
 import json
 
 from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.secure_aggregation.sharing import Dealing
 from fedkd.federation.privacy.secure_aggregation.terms import Terms, plan_tolerance
 
 
@@ -11,9 +12,21 @@ def make_terms(names, **changes):
     return Terms(**values | {"tolerance": plan_tolerance(PrivacyPolicy(), len(names))} | changes)
 
 
-def inbox(holder, sent):
-    """Return the unmasking request for a committee member, given the replies of each step."""
+def inbox(holder, index, shares):
+    """Return the verification request for a committee member, given the dealers' replies."""
+    entries = {
+        dealer: [
+            json.loads(reply["messages"])[holder],
+            *(Dealing(**d).check_for(index) for d in json.loads(reply["dealings"]).values()),
+        ]
+        for dealer, reply in shares.items()
+    }
+    return {"shares": json.dumps(entries)}
+
+
+def signatures(sent):
+    """Return the unmasking request, given the replies to both confirmations."""
     return {
-        step: json.dumps({name: json.loads(r["messages"])[holder] for name, r in replies.items()})
-        for step, replies in sent.items()
+        step: json.dumps({name: reply["signature"] for name, reply in sent[step].items()})
+        for step in ("participants", "survivors")
     }

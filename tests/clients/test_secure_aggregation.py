@@ -17,7 +17,8 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.privacy.secure_aggregation import masking, terms
 from fedkd.federation.privacy.secure_aggregation.terms import Tolerance
-from tests.clients.secagg import inbox, make_terms
+from fedkd.federation.protocol.release import Release
+from tests.clients.secagg import inbox, make_terms, signatures
 from tests.errors import raises
 
 NAMES = "abcdefg"  # By default, two may collude and five must survive.
@@ -30,10 +31,10 @@ def clients(tmp_path):
 
 @pytest.fixture
 def committee(clients, tmp_path, monkeypatch):
-    """Shrink the committee to four members with a threshold of three."""
-    monkeypatch.setattr(terms, "COMMITTEE_SIZE", 4)
+    """Shrink the committee to five members with a threshold of four."""
+    monkeypatch.setattr(terms, "COMMITTEE_SIZE", 5)
     chosen = make_terms(NAMES).select_committee({n: tmp_path / f"peers/{n}.pub" for n in NAMES})
-    assert (len(chosen.members), chosen.threshold) == (4, 3)
+    assert (len(chosen.members), chosen.threshold, chosen.max_openings) == (5, 4, 1)
     return chosen
 
 
@@ -52,6 +53,9 @@ class Server:
         for name, session in self.sessions.items():
             view = {n: keys[n] for n in committee.neighbors(name, keys)} if committee else keys
             self.sent["shares"][name] = session.share_secrets({"keys": json.dumps(view)})
+        for index, name in enumerate(committee.members if committee else clients):
+            reply = self.sessions[name].verify_shares(inbox(name, index, self.sent["shares"]))
+            assert reply == {"complaints": "[]"}
 
     def tell(self, step, names, audience=None):
         for name in audience or names:
@@ -59,7 +63,7 @@ class Server:
 
     def unmask(self, holder, confirmations):
         sent = self.sent | {"survivors": {n: self.sent["survivors"][n] for n in confirmations}}
-        return self.sessions[holder].reveal_shares(inbox(holder, sent))
+        return self.sessions[holder].reveal_shares(signatures(sent))
 
 
 def test_sparse_sum_is_exact_if_a_committee_member_and_another_client_drop(committee, tmp_path):
@@ -68,7 +72,7 @@ def test_sparse_sum_is_exact_if_a_committee_member_and_another_client_drop(commi
 
 
 @pytest.mark.parametrize("dropped", [set(), {"a"}])
-def test_server_detects_a_forged_share(dropped, clients, tmp_path, monkeypatch):
+def test_server_uses_no_forged_share(dropped, clients, tmp_path, monkeypatch):
     reveal = SecureAggregationClient.reveal_shares
 
     def forge(session, fields):
@@ -76,12 +80,12 @@ def test_server_detects_a_forged_share(dropped, clients, tmp_path, monkeypatch):
         return {"messages": json.dumps(shares | {"a": shares["b"]})}
 
     monkeypatch.setattr(SecureAggregationClient, "reveal_shares", forge)
-    with raises(ReleaseError, code="secagg_mask_mismatch", value="a"):
+    with raises(QuorumError, code="too_few_survivors", value=0):
         measure(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), dropped)
 
 
 def test_server_stops_without_enough_committee_members(committee, tmp_path):
-    with raises(QuorumError, code="too_few_survivors", value=2):
+    with raises(QuorumError, code="too_few_survivors", value=3):
         measure(tmp_path, dict.fromkeys(NAMES, np.ones((1, 1), int)), set(committee.members[:2]))
 
 
@@ -121,7 +125,7 @@ def test_survivor_that_masked_for_other_participants_blocks_unmasking(clients):
     server = Server(clients)
     server.tell("participants", NAMES, audience="abcdef")
     server.tell("survivors", NAMES, audience="abcdef")
-    with raises(ReleaseError, key="participants", code="forged_message", value="g"):
+    with raises(ReleaseError, key="participants", code="inconsistent", value="g"):
         server.unmask("a", "abcdef")
     server.tell("participants", "cdefg", audience="g")
     with raises(ReleaseError, key="participants", code="inconsistent"):
@@ -186,9 +190,35 @@ def test_strangers_skipped_masks_and_a_changed_roster_are_refused(clients):
         join(clients["a"], NAMES + "z")
     with raises(ReleaseError, key="masked"):
         join(clients["a"], masked=False)
-    join(clients["a"])
-    with raises(ReleaseError, key="terms"):
-        join(clients["a"], NAMES[:-1])
+    join(clients["a"], NAMES[:-1])
+    for names, changes in ((NAMES, {}), ("abcdeg", {}), (NAMES[:-1], {"settings": {"x": 1}})):
+        with raises(ReleaseError, key="terms"):
+            join(clients["a"], names, **changes)
+
+
+def test_session_starts_over_with_new_keys_only_before_the_client_commits(clients):
+    server = Server(clients)
+    server.tell("participants", NAMES)
+    old = server.sessions["a"].advertise_keys()
+    server.sessions["b"].mask(Release("masked", {}, "", "", (0, 1)), np.ones((1, 1), int))
+    server.tell("survivors", NAMES, audience="c")
+    smaller = {"tolerance": Tolerance(2, 5)}
+    new = join(clients["a"], NAMES[:-1], **smaller).advertise_keys()
+    assert not set(old.values()) & set(new.values())
+    for name in "bc":
+        with raises(ReleaseError, key="terms"):
+            join(clients[name], NAMES[:-1], **smaller)
+
+
+def test_invented_complaints_open_too_few_shares_to_help_colluders(clients):
+    """Two colluders and two opened shares stay below the threshold of five."""
+    dealer = Server(clients).sessions["a"]
+    with raises(ReleaseError, key="accusers"):
+        dealer.open_shares({"accusers": json.dumps(list("bcd"))})
+    opened = dealer.open_shares({"accusers": json.dumps(list("bc"))})
+    assert list(json.loads(opened["messages"])) == ["b", "c"]
+    with raises(ReleaseError, key="accusers"):
+        dealer.open_shares({"accusers": json.dumps(["d"])})
 
 
 def test_overlapping_transfer_and_test_sets_are_refused(clients):

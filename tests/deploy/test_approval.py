@@ -93,6 +93,7 @@ def test_standing_policy_approves_only_routine_jobs_and_respects_rejections(root
 @pytest.mark.parametrize("policy", [DP_SGD, PATE], ids=["dp-sgd", "pate"])
 @pytest.mark.slow
 def test_second_student_is_free_and_refresh_redoes_only_that_client(root, policy):
+    policy += "approval.max_job_epsilon = 2\n"  # A job may spend the whole budget.
     client, other = deploy_reviews(root, policy, ["a", "b"]), root / "clients/b"
     old_job = submit(root)
     first, epsilon = releases(run_job(root, old_job)), spent(client)
@@ -123,7 +124,7 @@ def test_seeds_share_the_privacy_budget_as_forecast(root):
     (forecast,) = details(approve(client, job), "forecast", "epsilon")
     for seed in (0, 1):
         run_job(root, job, seed)
-    assert spent(client) == pytest.approx(forecast, rel=1e-3) and 0.99 < forecast <= 1
+    assert spent(client) == pytest.approx(forecast, rel=1e-3) and 0.495 < forecast <= 0.5
 
 
 def keyword_teacher(texts):

@@ -26,7 +26,7 @@ from tests.system.small import write_scenario
 
 PRIVACY = {"epsilon": 3, "mechanism": {"name": "gaussian"}, "secure_aggregation": True}
 JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='gaussian'}"
-JOB += ("privacy.secure_aggregation=true",)
+JOB += ("privacy.secure_aggregation=true", "privacy.spare_clients=0")
 
 
 def total(run):
@@ -131,7 +131,10 @@ def test_overflow_is_refused_from_public_sizes(tmp_path):
 @pytest.mark.slow
 @pytest.mark.soak
 def test_loopback_deployment(tmp_path):
-    changes = {"privacy": PRIVACY, "data.source": write_data(tmp_path / "large.csv", size=900)}
+    changes = {
+        "privacy": PRIVACY | {"spare_clients": 0},
+        "data.source": write_data(tmp_path / "large.csv", size=900),
+    }
     scenario = tiny(tmp_path, changes, {"data.transfer.max_samples": 150})
     file = write_scenario(tmp_path / "private.toml", scenario)
     run = RunDirectory(run_demo(tmp_path / "demo", file, print).parent / "0")

@@ -34,7 +34,7 @@ def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism):
     client = upgraded_client(root := tmp_path / "d", mechanism, "epsilon = 3")
     with raises(BudgetError, key="epsilon"):
         approve(client, submit(root, *JOB))
-    (client / "policy.toml").write_text("epsilon = 4")
+    (client / "policy.toml").write_text("epsilon = 4\napproval.max_job_epsilon = 4")
     run_job(root, submit(root, *JOB))
     old, new = (entry for entry in read_ledger(client / "state/ledger.jsonl") if entry["event"])
     assert (old["mechanism"], new["mechanism"]) == (mechanism, "gaussian")

@@ -30,7 +30,7 @@ from fedkd.federation.protocol.messages import (
 from fedkd.federation.requests import REQUESTS
 from fedkd.methods.subclass.query import encode_membership
 from fedkd.models import classifier
-from tests.clients.secagg import inbox, make_terms
+from tests.clients.secagg import inbox, make_terms, signatures
 from tests.deploy.jobs import approve, deployed_client_app, submit
 from tests.deploy.reviews import DP_SGD, deploy_reviews, reviews, write_csv
 from tests.errors import raises
@@ -214,14 +214,15 @@ def secure_transcript(client: Path, job: Job) -> list[Any]:
         approve(client.with_name(name), job)
     keys = {name: parse_description(step(name, "keys")) for name in job.clients}
     shares = {name: parse_description(step(name, "shares", keys=json.dumps(keys))) for name in keys}
-    sent = {"shares": shares}
+    complaints = parse_description(step("a", "verify", **inbox("a", 0, shares)))
+    sent = {}
     for key in ("participants", "survivors"):
         sent[key] = {n: parse_description(step(n, "confirm", **{key: names})) for n in keys}
     for start in (0, 50, 0):
         reply = step("a", "masked", transfer_id=public_id, start=start, stop=start + 50)
         observed += observe(reply, seen)
-    revealed = parse_description(step("a", "unmask", **inbox("a", sent)))
-    texts = keys["a"] | shares["a"] | revealed | {"signature": ""}
+    revealed = parse_description(step("a", "unmask", **signatures(sent)))
+    texts = keys["a"] | shares["a"] | complaints | revealed | {"signature": ""}
     assert [seen.index(data) for data in seen] == [0, 1, 0]
     return [*observed, {key: len(text) for key, text in texts.items()}]
 

@@ -114,7 +114,7 @@ def test_masked_clients_cannot_be_given_different_parameters(tmp_path, monkeypat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("secure", [[], [SECURE]])
+@pytest.mark.parametrize("secure", [[], [SECURE, "privacy.spare_clients=0"]])
 def test_statistics_of_all_seeds_compose_to_the_reported_epsilon(tmp_path, secure):
     client = deploy(root := tmp_path / "d", NOISY)
     names = ["label_counts", "mentions"]

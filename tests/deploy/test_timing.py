@@ -56,7 +56,7 @@ def test_job_cannot_set_extreme_hyperparameters(tmp_path, setting):
 
 
 def test_training_is_charged_at_its_start_and_only_once(tmp_path, monkeypatch):
-    client = deploy_reviews(root := tmp_path / "d", DP_SGD)
+    client = deploy_reviews(root := tmp_path / "d", DP_SGD + "approval.max_job_epsilon = 1")
     run, public_id = offer(client, PUBLIC)
     with monkeypatch.context() as patch:
         patch.setattr(dp_sgd_training, "_clipped_sum", None)  # interrupts the first step

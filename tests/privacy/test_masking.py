@@ -13,7 +13,7 @@ from fedkd.aggregation.weights import scheme_weights
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.secure_aggregation import fixed_point, masking
-from fedkd.federation.privacy.secure_aggregation.shamir import reconstruct_secret, split_secret
+from fedkd.federation.privacy.secure_aggregation.sharing import deal, reconstruct_secret
 from fedkd.federation.privacy.secure_aggregation.terms import (
     committee_size,
     consensus_digest,
@@ -58,13 +58,26 @@ def test_decrypt_rejects_wrong_key_sender_step_or_ciphertext():
 
 @pytest.mark.parametrize(("threshold", "count"), [(2, 3), (97, 128)])
 def test_shamir_shares_are_uniform_below_the_threshold(threshold, count):
-    secret = b"\xff" * 1000
-    shares = split_secret(secret, threshold, count)
+    secret = (1).to_bytes(32)
+    dealing, shares = deal(secret, threshold, count)
+    assert dealing.is_valid(threshold, count) and dealing.key == masking.public_key(secret)
+    assert all(dealing.check_for(index).accepts(share) for index, share in enumerate(shares))
     subset = {int(i): shares[i] for i in np.random.default_rng(0).permutation(count)[:threshold]}
     assert reconstruct_secret(subset) == secret
-    subset.popitem()
-    guess = np.frombuffer(reconstruct_secret(subset), "<u2")
-    assert stats.kstest(guess / 2**16, "uniform").pvalue > 1e-9
+    guesses = b""
+    for _ in range(10):
+        shares = deal(secret, threshold, count)[1]
+        guesses += reconstruct_secret(dict(enumerate(shares[: threshold - 1])))
+    assert stats.kstest(np.frombuffer(guesses, "<u2") / 2**16, "uniform").pvalue > 1e-9
+
+
+def test_dealer_cannot_change_the_key_the_threshold_or_a_share():
+    (dealing, shares), (other, others) = (deal(masking.generate_secret(), 3, 5) for _ in range(2))
+    assert not dealing.is_valid(2, 5) and not dealing.is_valid(3, 4)
+    for name, value in other.model_dump().items():
+        assert not type(dealing)(**dealing.model_dump() | {name: value}).is_valid(3, 5)
+    for share in (shares[1], others[0], shares[0] + b"\0", b"\0" + shares[0]):
+        assert not dealing.check_for(0).accepts(share)
 
 
 @pytest.mark.parametrize("count", [10, 128, 129, 1000, 10_000])
@@ -72,7 +85,8 @@ def test_shamir_shares_are_uniform_below_the_threshold(threshold, count):
 def test_colluders_stay_below_the_committee_threshold(count, fraction):
     tolerance = plan_tolerance(PrivacyPolicy(max_colluding=fraction, max_dropout=0.9), count)
     (size, threshold), bad = committee_size(count, tolerance), tolerance.num_colluding
-    unsafe = sum(comb(bad, k) * comb(count - bad, size - k) for k in range(threshold, size + 1))
+    enough = threshold - (size - threshold if size == count else 1)  # with the opened shares
+    unsafe = sum(comb(bad, k) * comb(count - bad, size - k) for k in range(enough, size + 1))
     assert threshold <= size and unsafe * 2**80 <= comb(count, size)
     assert 2 * tolerance.min_survivors - count > bad and tolerance.num_honest >= 2
 

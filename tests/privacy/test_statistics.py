@@ -160,10 +160,9 @@ def test_dropout_between_two_masked_statistics_does_not_waste_the_budget(tmp_pat
     privacy = {"statistics": LISTED, "epsilon": 4, "secure_aggregation": True}
     changes = {"clients.count": 5, "clients.quorum": 3, "run.max_retries": 0, "privacy": privacy}
     scenario = tiny(tmp_path, changes, {"plugins": [PLUGIN], "run.baselines": False})
-    with raises(QuorumError, code="too_few_survivors", value=4):
-        run_scenario(scenario, client_app=DropoutClients({(0, "query.secagg_masked"): 1}))
-    run = run_scenario(scenario)
-    assert [event["left_out"] for event in events(run, event="secure aggregation")] == [[], []]
+    run = run_scenario(scenario, client_app=DropoutClients({(0, "query.secagg_masked"): 1}))
+    left_out = [event["left_out"] for event in events(run, event="secure aggregation")]
+    assert left_out == [[], ["client-0"]]
     assert sum(bool(entry["event"]) for entry in read_ledger(run.client(1) / "ledger.jsonl")) == 2
 
 
@@ -198,7 +197,7 @@ def test_deployed_client_reviews_the_statistic_and_stays_in_budget(tmp_path, dec
     privacy = (
         f"privacy={{epsilon=8, secure_aggregation={secure}, statistics=[{{name='label_counts'}}]}}"
     )
-    job = submit(root, "teacher.num_features=64", privacy)
+    job = submit(root, "teacher.num_features=64", privacy, "privacy.spare_clients=0")
     lines = [line for line in describe_plan(JobPlan(client, job)) if declared.reveals in line]
     assert [line.details["kind"] for line in lines] == ["label_counts"]
     assert total(run_job(root, job))["_stddev"] > 0

@@ -9,14 +9,17 @@ import pytest
 
 from fedkd._utils.files import write_json
 from fedkd.errors import QuorumError, ReleaseError
+from fedkd.federation.privacy.secure_aggregation.masking import public_key
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.run_directory import RunDirectory
 from server.classification.secure_aggregation import eligible_members
-from server.secure_aggregation import MaskedStore, parse_keys, parse_messages
+from server.secure_aggregation import MaskedStore
+from server.secure_protocol import parse_keys, parse_messages
 from server.store import PublicSet
 from tests.errors import raises
 
-KEY, OTHER = "0a" * 32, "0b" * 32
+KEY, OTHER = (public_key(bytes([byte]) * 32) for byte in (1, 2))
+KEYS = {"mask": KEY, "seal": OTHER, "confirm": "0a" * 32}
 
 
 def shares_json(*names: str, value: object = "0a0b") -> str:
@@ -24,7 +27,7 @@ def shares_json(*names: str, value: object = "0a0b") -> str:
 
 
 def test_valid_secure_aggregation_replies_are_accepted():
-    parse_keys({"mask": KEY, "seal": OTHER})
+    parse_keys(KEYS)
     parse_messages("bc", 2, {"messages": shares_json("b", "c")})
 
 
@@ -43,9 +46,12 @@ def test_deployed_secure_aggregation_reuses_participants_of_first_seed(tmp_path)
     "reply",
     [
         {"mask": KEY},
-        {"mask": KEY, "seal": OTHER, "self": KEY},
-        {"mask": KEY, "seal": OTHER[:-2]},
-        {"mask": KEY, "seal": "zz" * 32},
+        KEYS | {"self": KEY},
+        KEYS | {"seal": OTHER[:-2]},
+        KEYS | {"seal": "zz" * 65},
+        KEYS | {"mask": "04" + "00" * 64},
+        KEYS | {"confirm": KEY},
+        KEYS | {"signature": "0a" * 1000},
     ],
 )
 def test_malformed_public_keys_are_rejected(reply):

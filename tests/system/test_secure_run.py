@@ -174,6 +174,7 @@ def test_secure_aggregation_messages_contain_no_individual_predictions_or_secret
         "train.teacher",
         "query.secagg_keys",
         "query.secagg_shares",
+        "query.secagg_verify",
         "query.secagg_confirm",
         "query.secagg_masked",
         "query.secagg_unmask",

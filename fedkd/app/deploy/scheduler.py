@@ -135,7 +135,7 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
         submitted=datetime.now(UTC),
         runs=[f"{WORK_DIR}/{run}" for run in job.runs.values()],
         clients=clients,
-        quorum=scenario.clients.quorum or len(clients),
+        quorum=scenario.clients.required_replies(len(clients), deployed=True),
         timeout=scenario.run.timeout,
     )
 

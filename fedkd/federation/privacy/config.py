@@ -94,8 +94,9 @@ class PrivacyPolicy(BaseConfig):
     )
     epsilon: PositiveFloat | None = Field(
         None,
-        description="Total differential privacy budget ε of a client, across all releases. "
-        "Without a `mechanism`, fedkd selects one.",
+        description="Total differential privacy budget ε of a client, across all releases. A "
+        "deployed job spends its own ε out of that in policy.toml. Without a `mechanism`, fedkd "
+        "selects one.",
     )
     delta: Fraction = Field(
         1e-5,
@@ -269,6 +270,11 @@ class ApprovalPolicy(BaseConfig):
     """The conditions under which a deployed client accepts a job."""
 
     automatic: bool = Field(False, description="Approve jobs within the policy without a review.")
+    max_job_epsilon: PositiveFloat | None = Field(
+        None,
+        description="The most that one job may spend of `epsilon`. By default, a job spends the ε "
+        "that it asks for, or half of `epsilon` if it names none.",
+    )
     require_secure_aggregation: bool = Field(
         False, description="Refuse jobs without secure aggregation. `min_clients` implies this."
     )
@@ -325,6 +331,11 @@ class PrivacyConfig(PrivacyPolicy):
 
     secure_aggregation: bool = Field(
         False, description="Reveal only the weighted sum of the clients' predictions to the server."
+    )
+    spare_clients: Annotated[int, Field(ge=0)] = Field(
+        1,
+        description="With distributed DP, how many clients a secure sum must still be able to lose "
+        "when it starts to spend budget. With 0, one client can waste the others' budget.",
     )
     statistics_only: bool = Field(
         False,

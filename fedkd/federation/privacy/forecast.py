@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 
 from fedkd.errors import BudgetError, Notice
-from fedkd.federation.privacy.accountant import calibrate_noise, compute_epsilon
+from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise, compute_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.ledger import Ledger
@@ -19,7 +21,8 @@ from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.generators.prototypes import signal_to_noise
 
 MIN_SNR = 5.0  # Below this, many-class students lose about half of their accuracy.
-_EXHAUSTED_FRACTION = 0.95  # The rest of a budget would only buy a teacher that is all noise.
+EXHAUSTED_FRACTION = 0.95  # The rest of a budget would only buy a teacher that is all noise.
+DEFAULT_JOB_FRACTION = 0.5  # of epsilon, which leaves room for about two more such jobs
 _MAX_DRAWS = 2_000_000
 
 
@@ -84,41 +87,73 @@ def expected_vote_accuracy(
     return float(np.mean(total.argmax(axis=1) == y_true))  # Balanced labels make ties fair.
 
 
+@dataclass(frozen=True)
+class Spending:
+    """The privacy cost of a job. Both values are None if it cannot be forecast.
+
+    Attributes:
+        mechanism: The mechanism, with its noise calibrated.
+        job_epsilon: The epsilon of the job's new work on its own.
+        total_epsilon: The client's epsilon after the job. It is less than the sum over its jobs.
+    """
+
+    mechanism: Mechanism
+    job_epsilon: float | None = None
+    total_epsilon: float | None = None
+
+
 def plan_spending(
-    policy: PrivacyPolicy, ledger: Ledger, *, num_queries: int, num_trainings: int, num_classes: int
-) -> tuple[Mechanism, float | None]:
+    policy: PrivacyPolicy,
+    ledger: Ledger,
+    *,
+    job_epsilon: float | None,
+    num_queries: int,
+    num_trainings: int,
+    num_classes: int,
+    remaining_fraction: float = 1.0,
+) -> Spending:
     """Calibrate a policy's mechanism so that new work fits into the remaining privacy budget.
 
     Args:
         policy: The client's privacy policy.
         ledger: The client's ledger, with the budget spent so far.
+        job_epsilon: The most that the work may cost on its own. If None, noise is calibrated to
+            half of the policy's epsilon, so that a failed job can be repeated.
         num_queries: Number of new noisy predictions or statistics.
         num_trainings: Number of new training runs, or 0 if all releases are replayed.
         num_classes: Number of classes.
-
-    Returns:
-        The mechanism, and the total epsilon after the work, or None if it cannot be forecast.
+        remaining_fraction: The part of the job that the new work is, if the job is approved again
+            after some of its seeds have run. These count toward ``job_epsilon``.
 
     Raises:
-        BudgetError: If the remaining budget does not cover the work.
+        BudgetError: If the remaining budget or ``job_epsilon`` does not cover the work.
     """
     mechanism = get_mechanism(policy)
     spent = compute_epsilon(ledger.events, policy.delta)
     if not (mechanism.spends_per_release or isinstance(mechanism, DPSGD)):
-        return mechanism, None
+        return Spending(mechanism)
     if not num_trainings:
-        return mechanism, spent
+        return Spending(mechanism, 0.0, spent)
 
     event = partial(mechanism.planned_event, num_queries, num_classes)
     if isinstance(mechanism, DPSGD):
         event = partial(mechanism.steps_event, num_trainings=num_trainings)
+
+    def job_event(noise: float) -> PrivacyEvent:
+        new = event(noise)
+        return replace(new, count=math.ceil(round(new.count / remaining_fraction, 6)))
+
     noise = 1.0
     exhausted = False
     if not mechanism.is_calibrated:
         budget = require_epsilon(policy.epsilon, mechanism.name)
-        exhausted = spent > _EXHAUSTED_FRACTION * budget
+        exhausted = spent > EXHAUSTED_FRACTION * budget
         if not exhausted:
-            noise = calibrate_noise(event, budget, policy.delta, ledger.events)
+            share = job_epsilon or DEFAULT_JOB_FRACTION * budget
+            noise = max(
+                calibrate_noise(event, budget, policy.delta, ledger.events),
+                calibrate_noise(job_event, min(share, budget), policy.delta),
+            )
     total = compute_epsilon([*ledger.events, event(noise)], policy.delta)
     if exhausted or total > (policy.epsilon or total):
         raise BudgetError(
@@ -127,4 +162,12 @@ def plan_spending(
             value=policy.epsilon,
             hint="Raise it, or run `fedkd deploy new-budget` if all of the data is new.",
         )
-    return mechanism.with_noise(noise), total
+    cost = compute_epsilon([job_event(noise)], policy.delta)
+    if job_epsilon is not None and cost > job_epsilon:
+        raise BudgetError(
+            f"The job's noise level costs epsilon {cost:.4g}, but the job may only spend $value.",
+            key="epsilon",
+            value=job_epsilon,
+            hint="Leave the noise level unset, so that it is calibrated.",
+        )
+    return Spending(mechanism.with_noise(noise), cost, total)

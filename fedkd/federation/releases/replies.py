@@ -104,15 +104,15 @@ class PublicKeys(ScalarReply):
 
     reveals = "public keys for secure aggregation"
     protected_by = ANY_PROTECTION
-    public_fields = frozenset({"mask", "seal", "signature"})
+    public_fields = frozenset({"mask", "seal", "confirm", "signature"})
 
 
 class EncryptedShares(ScalarReply):
-    """Messages to the committee of a secure aggregation."""
+    """The steps of secure aggregation that deal and verify shares, and confirm who takes part."""
 
-    reveals = "encrypted secret shares or confirmations, independent of private data"
+    reveals = "secret shares, complaints or confirmations, independent of private data"
     protected_by = ANY_PROTECTION
-    public_fields = frozenset({"messages", "commitment"})
+    public_fields = frozenset({"messages", "dealings", "complaints", "signature"})
 
 
 class RevealedShares(ScalarReply):

@@ -104,6 +104,7 @@ class JobPlan:
         policy: The stricter of the client's and the job's policy, limited to the job's requests.
         mechanism: The privacy mechanism of new teachers, calibrated to the remaining budget.
         epsilon: The client's total epsilon after the job, or None without DP.
+        job_epsilon: The epsilon of this job alone, or None without DP.
         schema: The schema that private tables are read with, or None for other inputs.
         notes: Data quality warnings for the operator.
 
@@ -126,6 +127,8 @@ class JobPlan:
         self.requested = privacy.for_client(-1, settings.name)
         self.own_policy = policies.read_client_policy(folder)
         accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
+        if self.own_policy.epsilon:  # The job's epsilon limits the job, not the client's total.
+            accepted = accepted.model_copy(update={"epsilon": self.own_policy.epsilon})
         self.policy = first.resolve_policy(accepted)
         self._check_policy(secure=privacy.secure_aggregation)
         check_query_source(scenario, self.own_policy.approval.queries)
@@ -142,13 +145,20 @@ class JobPlan:
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
         new = [seed for seed in self.seeds if not seed.is_trained]
-        self.mechanism, self.epsilon = plan_spending(
+        limits = self.requested.epsilon, self.own_policy.approval.max_job_epsilon
+        was_approved = (self.seeds[0].run_dir / CLIENT_CONFIG_FILE).is_file()
+        spending = plan_spending(
             self.policy,
             open_budget(self.state, "").ledger,
+            job_epsilon=min(filter(None, limits), default=None),
             num_queries=sum(seed.setup.num_queries for seed in new),
             num_trainings=len(new) * scenario.effective_rounds.num_trainings,
             num_classes=len(self.seeds[0].config.class_names),
+            remaining_fraction=len(new) / len(self.seeds) if was_approved else 1.0,
         )
+        self.mechanism = spending.mechanism
+        self.job_epsilon = spending.job_epsilon
+        self.epsilon = spending.total_epsilon
 
     @property
     def models(self) -> list[str]:

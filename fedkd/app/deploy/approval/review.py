@@ -13,7 +13,7 @@ from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget
-from fedkd.federation.privacy.config import sends_only_statistics
+from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
     describe_group_privacy,
@@ -21,6 +21,7 @@ from fedkd.federation.privacy.description import (
     describe_statistics,
     describe_trust,
 )
+from fedkd.federation.privacy.forecast import EXHAUSTED_FRACTION
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import REQUESTS
@@ -72,6 +73,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     if plan.epsilon is not None:
         text = f"  epsilon including this job's new teachers: {plan.epsilon:.4g}"
         yield Notice(text, code="forecast", epsilon=plan.epsilon)
+    yield from _describe_job_budget(plan)
     if plan.mechanism.unit == "record" and (groups := plan.private.group):
         yield describe_group_privacy(max(Counter(groups).values()))
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
@@ -90,6 +92,26 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     yield from dict.fromkeys(plan.notes)
     if not plan.scenario.topics:
         yield from _describe_coverage(plan)
+
+
+def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
+    """Say how much of the budget the job spends, and whether another client could waste it."""
+    if not plan.job_epsilon or plan.epsilon is None:
+        return
+    budget = plan.policy.epsilon
+    is_last = budget is not None and plan.epsilon > EXHAUSTED_FRACTION * budget
+    text = f"  This job alone spends epsilon {plan.job_epsilon:.4g}, even if it fails later."
+    if is_last:
+        text += (
+            " That uses up the budget, so no later job can train on this data. To keep some, set "
+            "`approval.max_job_epsilon` in policy.toml."
+        )
+    yield Notice(text, code="job_epsilon", epsilon=plan.job_epsilon, exhausts_budget=is_last)
+    privacy = plan.scenario.privacy or PrivacyConfig()
+    is_shared = privacy.secure_aggregation and plan.mechanism.protection == "noisy-sums"
+    if is_shared and not privacy.spare_clients:
+        text = "  The job has no spare clients: any one can stop it after this budget is spent."
+        yield Notice(text, code="no_spare_client")
 
 
 def _describe_coverage(plan: JobPlan) -> list[str]:

@@ -371,6 +371,7 @@ CLASSIFIER_OPTIONS = Feature(
 )
 
 # Deployment
+NO_SPARE_CLIENTS = Feature("distributed DP without spare clients", finders.missing_spare_clients)
 DEPLOYMENT = Feature("a deployment", finders.deployment)
 SIMULATION = Feature("a simulation", lambda s: () if s.deployed else [Use("", True)])
 FAULTS = Feature("injected faults", lambda s: tables("faults")(s) if s.get("faults.rate") else ())

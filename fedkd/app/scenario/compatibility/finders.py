@@ -7,10 +7,19 @@ from typing import Any
 
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.synthetic import choose_statistic, has_tables
-from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyPolicy, sends_only_statistics
+from fedkd.federation.privacy.config import (
+    CLASS_SUMS,
+    PrivacyPolicy,
+    get_mechanism,
+    sends_only_statistics,
+)
 from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.secure_aggregation.plan import client_prior_strength
-from fedkd.federation.privacy.secure_aggregation.terms import MIN_CLIENTS, plan_tolerance
+from fedkd.federation.privacy.secure_aggregation.terms import (
+    MIN_CLIENTS,
+    max_spare_clients,
+    plan_tolerance,
+)
 from fedkd.federation.releases import GENERATOR_STATISTICS
 from fedkd.federation.requests import REQUESTS
 from fedkd.methods import Method
@@ -190,6 +199,15 @@ def unreachable_threshold(settings: Settings) -> Iterator[Use]:
         yield Use("privacy.min_clients", minimum)
     elif minimum > count:
         yield Use("privacy.max_colluding", privacy.max_colluding)
+
+
+def missing_spare_clients(settings: Settings) -> Iterator[Use]:
+    """Find a sum with distributed noise that cannot afford to lose its spare clients."""
+    privacy = settings.privacy
+    is_noisy = privacy.secure_aggregation and get_mechanism(privacy).protection == "noisy-sums"
+    num_spare = max_spare_clients(privacy, settings.scenario.clients.count)
+    if is_noisy and 0 <= num_spare < privacy.spare_clients:
+        yield Use("privacy.spare_clients", privacy.spare_clients)
 
 
 def mixed_weighting(settings: Settings) -> Iterator[Use]:

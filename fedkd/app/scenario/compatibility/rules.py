@@ -220,6 +220,13 @@ _DEPLOYMENT = (
         "they could silence all clients but one",
         "Use each client's policy.toml.",
     ),
+    Rule(
+        f.NO_SPARE_CLIENTS,
+        f.DEPLOYMENT,
+        "one client could stop the sum after the others have spent their budget",
+        "Use at least four clients and the default `privacy.max_dropout`, turn secure aggregation "
+        "off, or accept the risk with `privacy.spare_clients = 0`.",
+    ),
 )
 
 RULES = (*_DERIVED, *_PRIVACY, *_TRAINING, *_DATA, *_SAMPLED, *_TOPICS, *_DEPLOYMENT)

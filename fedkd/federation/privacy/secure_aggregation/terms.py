@@ -7,6 +7,7 @@ keys. ``docs/secure-aggregation.md`` has the security argument.
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -17,10 +18,13 @@ import numpy as np
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from fedkd._utils.arrays import FloatArray
+from fedkd._utils.files import hash_file
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
+from fedkd.federation.run_directory import run_name
 
 MIN_CLIENTS = 3
 COMMITTEE_SIZE = 128
@@ -28,6 +32,8 @@ MAX_MASKED_SIMULATION = 100  # Larger simulations add the same integers without 
 # Per roster, so it must leave room for a server that tries many names and keys.
 FAILURE_PROBABILITY = 2.0**-80
 _MAX_THRESHOLD_FRACTION = 0.8  # The rest of the committee may drop out.
+_SAMPLED_OPENINGS = 1  # A sampled committee's threshold is raised by this much.
+KEY_NAMES = ("mask", "seal", "confirm")  # for pairwise masks, encryption and confirmations
 
 
 @dataclass(frozen=True)
@@ -88,6 +94,15 @@ def plan_tolerance(policy: PrivacyPolicy, num_members: int, num_enrolled: int = 
     return Tolerance(colluding, max(remaining, minimum))
 
 
+def max_spare_clients(policy: PrivacyPolicy, num_members: int, num_enrolled: int = 0) -> int:
+    """Return how many members a sum can lose. It is negative if they are too few to start.
+
+    >>> [max_spare_clients(PrivacyPolicy(), count) for count in (3, 4, 5, 10)]
+    [0, 1, 1, 3]
+    """
+    return num_members - plan_tolerance(policy, num_members, num_enrolled).min_survivors
+
+
 def _min_survivors(num_members: int, num_colluding: int) -> int:
     """Return the size at which a group has two honest clients, and shares one with any other."""
     return max(num_colluding + 2, (num_members + num_colluding) // 2 + 1)
@@ -95,10 +110,18 @@ def _min_survivors(num_members: int, num_colluding: int) -> int:
 
 @dataclass(frozen=True)
 class Committee:
-    """The clients that hold all secret shares, of whom fewer than ``threshold`` collude."""
+    """The clients that hold all secret shares.
+
+    Attributes:
+        members: Their sorted names.
+        threshold: Number of shares that give a secret.
+        max_openings: Number of disputed shares that a client may show to the server. Together with
+            those of any coalition that the protocol withstands, they are below the threshold.
+    """
 
     members: list[str]
     threshold: int
+    max_openings: int
 
     def neighbors(self, client: str, names: Collection[str]) -> list[str]:
         """Return those of ``names`` that a client shares keys with: all, if it is a member."""
@@ -146,7 +169,25 @@ class Terms(BaseModel):
         keys = [key_files[name].read_bytes().hex() for name in self.members if key_files]
         seed = fingerprint([*self.members, *keys])
         ranked = sorted(self.members, key=lambda name: fingerprint([seed, name]))
-        return Committee(sorted(ranked[:size]), threshold)
+        # Already 2 * threshold - count colluders could get two lists of survivors confirmed.
+        max_openings = count - threshold if size == count else _SAMPLED_OPENINGS
+        return Committee(sorted(ranked[:size]), threshold, max_openings)
+
+    def list_digest(self, step: str, names: list[str]) -> bytes:
+        """Return what a client signs to confirm the "participants" or the "survivors"."""
+        return bytes.fromhex(fingerprint([self.digest, step, json.dumps(names)]))
+
+    def signing_context(self, committee: Committee, run_dir: Path) -> str:
+        """Hash what deployed clients sign with their keys, given a party's own run directory."""
+        # The whole job, since a coordinator can search for two jobs with the same ID.
+        job = hash_file(run_dir.parent / JOB_FILE)
+        return fingerprint([job, run_name(run_dir), self.digest, *committee.members])
+
+
+def signed_keys(context: str, client: str, keys: Mapping[str, str]) -> bytes:
+    """Return the message that binds a client's public keys to a :meth:`Terms.signing_context`."""
+    values = [context, client, *(keys[name] for name in KEY_NAMES)]
+    return json.dumps(["fedkd secure aggregation", *values]).encode()
 
 
 def session_name(set_name: str, public_id: str, round_index: int) -> str:
@@ -175,14 +216,15 @@ def committee_size(num_members: int, tolerance: Tolerance) -> tuple[int, int]:
     """Return the size of a random committee, and a threshold that its colluders stay below.
 
     >>> committee_size(10, Tolerance(3, 7)), committee_size(1000, Tolerance(333, 667))
-    ((10, 7), (128, 96))
+    ((10, 7), (128, 97))
     """
     for size in range(COMMITTEE_SIZE, num_members, COMMITTEE_SIZE):
         from scipy.stats import hypergeom  # noqa: PLC0415  # slow import
 
         counts = np.arange(size, -1, -1)
         tail = np.exp(hypergeom.logpmf(counts, num_members, tolerance.num_colluding, size)).cumsum()
-        threshold = max(int((tail > FAILURE_PROBABILITY).sum()), size // 2 + 1)
+        unreachable = int((tail > FAILURE_PROBABILITY).sum())
+        threshold = max(unreachable + _SAMPLED_OPENINGS, size // 2 + 1)
         if threshold <= _MAX_THRESHOLD_FRACTION * size:
             return size, threshold
     return num_members, tolerance.min_survivors

@@ -1,0 +1,145 @@
+"""One client cannot waste the others' lifetime budget, and a job can spend a part of it."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
+
+from clients.classification.secure_aggregation import release_masked
+from clients.faults import ClientCrashError
+from clients.secure_aggregation import SecureAggregationClient
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.app.scenario.load import read_scenario
+from fedkd.errors import BudgetError
+from fedkd.federation.privacy.ledger import read_ledger
+from server.requests import RequestDispatcher
+from server.run import run_seed
+from tests.deploy.jobs import approve, deployed_client_app, run_job, server_run, submit
+from tests.deploy.reviews import configure, deploy_reviews
+from tests.errors import events, raises
+
+JOB = "teacher.num_features=64", "privacy={epsilon=3, secure_aggregation=true}", "run.max_retries=0"
+SIGMA = get_sigma_gaussian(3, 1e-5)
+
+
+def deploy(root, names="abcde", policy="epsilon = 3"):
+    client = deploy_reviews(root, policy, names)
+    for name in names:
+        configure(client.with_name(name), teacher={"num_features": 64})
+    return client
+
+
+def summed(run):
+    (event,) = events(run, event="secure aggregation")
+    return "".join(event["clients"])
+
+
+def noise_levels(client):
+    return [e["event"]["noise"] for e in read_ledger(client / "state/ledger.jsonl") if e["event"]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "expected"), [("share_secrets", "acde"), ("reveal_shares", "abcde")]
+)
+def test_job_finishes_despite_invalid_shares(tmp_path, monkeypatch, method, expected):
+    deploy(root := tmp_path / "d")
+    honest = getattr(SecureAggregationClient, method)
+
+    def corrupt(session, fields):
+        reply = honest(session, fields)
+        if session.client.config.name != "b":
+            return reply
+        garbage = {name: text[::-1] for name, text in json.loads(reply["messages"]).items()}
+        return reply | {"messages": json.dumps(garbage)}
+
+    monkeypatch.setattr(SecureAggregationClient, method, corrupt)
+    run = run_job(root, submit(root, *JOB))
+    assert run.done and summed(run) == expected
+    assert [event["client"] for event in events(run, code="secagg_invalid")] == ["b"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("step", "expected"), [("shares", "abcd"), ("rows", "abcd"), ("survivors", "abcde")]
+)
+def test_crashed_job_resumes_without_an_absent_client(tmp_path, monkeypatch, step, expected):
+    client = deploy(root := tmp_path / "d")
+    send = RequestDispatcher.send
+
+    def crash(dispatcher, requests, accept, title=None):
+        if step in (title or ""):
+            raise KeyboardInterrupt
+        return send(dispatcher, requests, accept, title)
+
+    job = submit(root, *JOB)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(RequestDispatcher, "send", crash)
+        run_job(root, job)
+    monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
+    run = server_run(root, job)
+    config = {"seed": 0, "run-folder": str(run.root)}
+    grid = InlineGrid(deployed_client_app(root, "abcd"), 4, config)
+    run_seed(grid, read_scenario(run.scenario), 0, run)
+    assert run.done and summed(run) == expected
+    assert noise_levels(client) == [pytest.approx(SIGMA, rel=1e-3)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("noise", [2000.0, 1e6])
+def test_client_that_demands_too_much_noise_is_dropped_and_named(tmp_path, noise):
+    client = deploy(root := tmp_path / "d")
+    policy = f"mechanism = {{ name = 'gaussian', noise_multiplier = {noise} }}"
+    (client.with_name("b") / "policy.toml").write_text(policy)
+    run = run_job(root, submit(root, *JOB))
+    assert run.done and summed(run) == "acde"
+    assert [event["clients"] for event in events(run, code="noisy_statistic")] == [["b"]]
+    assert noise_levels(client) == [pytest.approx(SIGMA, rel=1e-3)]
+
+
+@pytest.mark.slow
+def test_client_that_leaves_after_the_first_noisy_sum_does_not_block_the_second(
+    tmp_path, monkeypatch
+):
+    deploy(root := tmp_path / "d", "abcd")
+
+    def upload(client, fields):
+        if (client.config.name, client.config.seed) == ("b", 1):
+            raise ClientCrashError
+        return release_masked(client, fields)
+
+    monkeypatch.setattr("clients.app.release_masked", upload)
+    job = submit(root, *JOB, "seeds=[0, 1]")
+    assert [summed(run_job(root, job, seed)) for seed in (0, 1)] == ["abcd", "acd"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "privacy", "expected"),
+    [
+        ("", "privacy.mechanism.name='gaussian'", 1.5),
+        ("", "privacy.epsilon=1", 1),
+        ("", "privacy.epsilon=8", 3),
+        ("approval.max_job_epsilon = 2", "privacy.epsilon=8", 2),
+    ],
+)
+def test_review_says_how_much_of_the_budget_a_job_spends(tmp_path, policy, privacy, expected):
+    client = deploy(root := tmp_path / "d", "a", f"epsilon = 3\n{policy}")
+    lines = approve(client, submit(root, JOB[0], privacy))
+    (line,) = (line for line in lines if getattr(line, "code", "") == "job_epsilon")
+    assert line.details["epsilon"] == pytest.approx(expected, rel=1e-3)
+    assert line.details["exhausts_budget"] == (expected == 3)
+
+
+@pytest.mark.slow
+def test_jobs_spend_their_own_epsilon_until_the_budget_is_exhausted(tmp_path):
+    client = deploy(root := tmp_path / "d", "a")
+    settings = JOB[0], "privacy.epsilon=2"
+    for seed in range(2):
+        run_job(root, submit(root, *settings, f"seeds=[{seed}]"), seed)
+    assert noise_levels(client) == pytest.approx([get_sigma_gaussian(2, 1e-5)] * 2, rel=1e-3)
+    combined = sum(noise**-2 for noise in noise_levels(client)) ** -0.5
+    assert 2.85 < get_epsilon_gaussian(combined, 1e-5) <= 3
+    with raises(BudgetError, key="epsilon"):
+        approve(client, submit(root, *settings, "seeds=[2]"))

@@ -1,0 +1,230 @@
+"""One client corrupts or drops messages of secure aggregation, and the others lose no budget."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+from flwr.app import Context, RecordDict
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from benchmarks.secure_aggregation import RUN, enroll
+from clients.app import app
+from clients.faults import ClientCrashError
+from clients.secure_aggregation import SecureAggregationClient as Session
+from fedkd._utils.files import write_text
+from fedkd.app.engines.inline import InlineGrid
+from fedkd.errors import QuorumError
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.secure_aggregation import masking
+from fedkd.federation.privacy.secure_aggregation.sharing import deal
+from fedkd.federation.protocol.receipts import ClientRegistry
+from fedkd.federation.protocol.release import Release
+from fedkd.federation.run_directory import RunDirectory
+from server.requests import RequestDispatcher
+from server.secure_aggregation import SecureAggregationServer
+from server.store import PublicSet
+from tests.errors import events, raises
+
+BAD = "b"
+METHODS = {
+    "keys": "advertise_keys",
+    "shares": "share_secrets",
+    "verify": "verify_shares",
+    "open": "open_shares",
+    "participants": "confirm",
+    "survivors": "confirm",
+    "unmask": "reveal_shares",
+}
+STEPS = ["keys", "shares", "verify", "participants", "upload", "survivors", "unmask"]
+
+
+@pytest.fixture(autouse=True, scope="module")
+def no_fsync():
+    with patch("os.fsync"):
+        yield
+
+
+class Federation:
+    """Deployed clients whose input is a distinct bit, and whose upload counts as a charge."""
+
+    def __init__(self, root: Path, count: int):
+        self.root, self.names, self.charged = root, list("abcdefg"[:count]), set()
+        self.run = RunDirectory(root / "server" / RUN)
+        enroll(root, self.names)
+        write_text(self.run.root.with_name("job.json"), "{}")
+
+    def sum(self, faults):
+        """Run or resume the sum. ``faults`` maps (client, step) to a function of its reply."""
+        public = PublicSet("transfer", [""], 1)
+
+        def upload(client, fields):
+            name = client.config.name
+            faults.get((name, "upload"), lambda *_: None)(None, {})
+            self.charged.add(name)
+            release = Release("masked", {}, public.id, "", (0, 1), applied_mechanism="none")
+            return Session.from_request(client, fields).mask(release, np.array([[bit(name)]]))
+
+        def faulty(method):
+            honest = getattr(Session, method)
+
+            def reply(session, *fields):
+                steps = [step for step in METHODS if METHODS[step] == method]
+                step = steps[-1] if fields and "survivors" in fields[0] else steps[0]
+                fault = faults.get((session.client.config.name, step), lambda _, reply: reply)
+                return fault(session, honest(session, *fields))
+
+            return reply
+
+        def serve(message, context):
+            state = self.root / self.names[context.node_config["partition-id"]] / "state"
+            config = {"data-dir": str(state)}
+            return app(message, Context(1, 0, config, RecordDict(), context.run_config))
+
+        grid = InlineGrid(serve, len(self.names), {"run-folder": RUN})
+        nodes = dict(zip(self.names, grid.get_node_ids(), strict=True))
+        dispatcher = RequestDispatcher(grid, self.run, 0, 3600, nodes=nodes)
+        keys = {name: self.root / "peers" / f"{name}.pub" for name in self.names}
+        dispatcher.registry = ClientRegistry(keys, self.root / "server")
+        arguments = dispatcher, public, self.names, {"noise_multiplier": 1}, PrivacyPolicy(), 3
+        server = SecureAggregationServer(*arguments, num_spare=1, is_noisy=True)
+        methods = {method: faulty(method) for method in METHODS.values()}
+        with (
+            patch("clients.app.release_masked", upload),
+            patch.multiple(Session, _adds_noise=True, **methods),
+        ):
+            total, survivors = server.run("", 1)
+        assert total.item() == sum(map(bit, survivors))
+        return set(survivors)
+
+    @property
+    def blamed(self):
+        return {event["client"] for event in events(self.run, code="secagg_invalid")}
+
+
+def bit(name):
+    return 1 << (ord(name) - ord("a"))
+
+
+def drop(session, reply):
+    raise ClientCrashError
+
+
+def flip_digit(field_index, position):
+    """Return a fault that changes one hex digit, so that the reply stays well-formed."""
+
+    def corrupt(session, reply):
+        key = sorted(reply)[field_index % len(reply)]
+        text = reply[key]
+        digits = [i for run in re.finditer("[0-9a-f]{32,}", text) for i in range(*run.span())]
+        if not digits:  # an empty list of complaints
+            return {key: json.dumps(session.terms.members[position % 3 :: 1 + field_index])}
+        i = digits[position % len(digits)]
+        return reply | {key: f"{text[:i]}{int(text[i], 16) ^ 1:x}{text[i + 1 :]}"}
+
+    return corrupt
+
+
+def replace_field(field_index, value):
+    return lambda session, reply: reply | {sorted(reply)[field_index % len(reply)]: value}
+
+
+def wrong_shares(holders):
+    """Return a fault that properly encrypts shares of another secret for some holders."""
+
+    def corrupt(session, reply):
+        keys = session.stored("neighbors")["seal"]
+        wrong = {h: masking.encrypt(keys[h], b"\1" * 64, BAD, "shares") for h in holders}
+        return reply | {"messages": json.dumps(json.loads(reply["messages"]) | wrong)}
+
+    return corrupt
+
+
+def share_another_key(session, reply):
+    dealing, _ = deal(masking.generate_secret(), session.terms.tolerance.min_survivors, 5)
+    dealings = json.loads(reply["dealings"]) | {"mask": dealing.model_dump()}
+    return reply | {"dealings": json.dumps(dealings)}
+
+
+FAULTS = st.one_of(
+    st.just(drop),
+    st.builds(flip_digit, st.integers(0, 3), st.integers(0, 10**4)),
+    st.builds(replace_field, st.integers(0, 3), st.sampled_from(["", "[1]", "{}", "null", 7])),
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", STEPS)
+@settings(max_examples=3, deadline=None)
+@given(count=st.integers(4, 6), fault=FAULTS, absent=st.sampled_from([None, None, *STEPS[:4]]))
+def test_sum_finishes_or_nobody_is_charged(step, count, fault, absent):
+    """An honest client may also be lost before the upload, which uses up the tolerance."""
+    with TemporaryDirectory() as folder:
+        federation = Federation(Path(folder), count)
+        faults = {(BAD, step): drop if step == "upload" else fault, ("d", absent): drop}
+        try:
+            survivors = federation.sum(faults)
+        except QuorumError:
+            assert not federation.charged
+            assert absent or count == 4, "five clients can do without one"
+        else:
+            assert survivors >= set(federation.names) - {BAD, *("d" if absent else "")}
+        assert federation.blamed <= {BAD}
+
+
+@pytest.mark.parametrize(
+    ("faults", "is_in_sum", "is_blamed"),
+    [
+        pytest.param({"keys": replace_field(1, "04" + "00" * 64)}, False, True, id="invalid point"),
+        pytest.param({"keys": flip_digit(3, 20)}, False, True, id="invalid signature"),
+        pytest.param({"shares": wrong_shares("ac")}, False, True, id="inconsistent shares"),
+        pytest.param({"shares": wrong_shares("a")}, True, False, id="share is opened"),
+        pytest.param(
+            {"shares": wrong_shares("a"), "upload": drop}, False, False, id="opened share is used"
+        ),
+        pytest.param(
+            {"shares": wrong_shares("a"), "open": flip_digit(0, 9)}, False, True, id="bad opening"
+        ),
+        pytest.param({"shares": share_another_key, "upload": drop}, False, True, id="other key"),
+        pytest.param(
+            {"verify": replace_field(0, '["a", "c", "d", "e"]'), "unmask": drop},
+            True,
+            False,
+            id="false accusations",
+        ),
+        pytest.param({"participants": flip_digit(0, 0)}, False, True, id="bad confirmation"),
+        pytest.param({"unmask": flip_digit(0, 0)}, True, True, id="wrong unmasking share"),
+    ],
+)
+def test_attack_costs_only_the_attackers_contribution(tmp_path, faults, is_in_sum, is_blamed):
+    federation = Federation(tmp_path, 5)
+    survivors = federation.sum({(BAD, step): fault for step, fault in faults.items()})
+    assert survivors == set("abcde" if is_in_sum else "acde")
+    assert federation.blamed == ({BAD} if is_blamed else set())
+
+
+@pytest.mark.parametrize(("count", "faults"), [(3, {}), (4, {("d", "shares"): drop})])
+def test_nobody_uploads_without_a_spare_client(tmp_path, count, faults):
+    federation = Federation(tmp_path, count)
+    with raises(QuorumError, code="no_spare_client", value=3):
+        federation.sum(faults | {(BAD, "upload"): drop})
+    assert not federation.charged
+
+
+def test_sum_starts_over_to_regain_a_spare_client(tmp_path):
+    faults = {("e", "participants"): drop, (BAD, "upload"): drop}
+    assert Federation(tmp_path, 5).sum(faults) == set("acd")
+
+
+def test_client_that_missed_the_upload_stands_in_for_a_silent_survivor(tmp_path):
+    federation = Federation(tmp_path, 5)
+    silent = {(BAD, "survivors"): drop}
+    with raises(QuorumError, code="too_few_survivors", value=3):
+        federation.sum(silent | {("e", step): drop for step in ("upload", "survivors")})
+    assert federation.sum(silent) == set("abcd")
