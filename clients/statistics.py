@@ -77,20 +77,27 @@ class StatisticRequest:
         mechanism = get_mechanism(self.client.policy)
         return mechanism.scale if mechanism.unit else 0.0
 
-    def compute(self) -> Int64Array:
-        """Return the exact values in fixed point, shape (num_values,).
-
-        They are the same with and without masks, since the server may know the peers' values.
-        """
+    def admit(self) -> None:
+        """Raise a ``FedkdError`` for a query that the job does not allow, reading no data."""
         client = self.client
-        mechanism = get_mechanism(self.client.policy)
-        declared = self.statistic.declare(self.query)
+        mechanism = get_mechanism(client.policy)
+        self.statistic.declare(self.query)
         if not mechanism.unit:
             self.statistic.check_exact(self.query)
         if client.config.deployed:
             if not (mechanism.unit or self.statistic.allows_query_per_seed):
                 self._pin_query(client.folder.parent)
             self._pin_query(client.folder)
+
+    def compute(self) -> Int64Array:
+        """Return the exact values of an admitted query in fixed point, shape (num_values,).
+
+        They are the same with and without masks, since the server may know the peers' values.
+        Call this only for a new release: each replay would let the server time it again for free.
+        """
+        client = self.client
+        mechanism = get_mechanism(client.policy)
+        declared = self.statistic.declare(self.query)
         data = self._read_data(None if mechanism.unit else Suppression())
         arrays = {
             name: array.astype(np.int64) if array.dtype.kind in "biu" else array
@@ -146,10 +153,11 @@ def release_statistic(client: Client, fields: Fields) -> Release:
     statistic = request.statistic
     query = request.query
     mechanism = get_mechanism(client.policy)
-    exact = request.compute()
+    request.admit()
     share = NoiseShare(request.noise_multiplier, statistic.sent_sensitivity(query))
 
     def draw(stream: NoiseStream) -> dict[str, GenericArray]:
+        exact = request.compute()
         # One draw covers all arrays, because each call would restart the stream.
         values = share.add_to(exact, stream) if share.noise_multiplier else exact
         return statistic.unflatten(values, query)
@@ -175,9 +183,10 @@ def contribute_statistic(
     for name, digest in request.statistic.parameter_digests(request.query).items():
         if digest != terms.settings.get(name):
             raise ReleaseError("$key differs from the one that the peers agreed on.", key=name)
-    exact = request.compute()
+    request.admit()
 
     def draw(stream: NoiseStream) -> dict[str, GenericArray]:
+        exact = request.compute()
         return {"values": share.add_to(exact, stream) if share.noise_multiplier else exact}
 
     purpose = (request.statistic.name, client.run_name, terms.members, terms.tolerance, share)

@@ -9,6 +9,7 @@ from dp_accounting import GaussianDpEvent
 from dp_accounting.pld import PLDAccountant
 
 from clients.classification.secure_aggregation import release_masked
+from clients.client import Client
 from fedkd._utils.files import read_jsonl
 from fedkd._utils.registry import load_plugins
 from fedkd.data.types.storage import fingerprint
@@ -53,6 +54,14 @@ def test_one_approval_answers_one_query(tmp_path, policy):
     first = query(word="lamp")[ARRAYS]["counts"].data
     for word in ("sofa", "absent"):  # Not even the kind of refusal depends on the data.
         assert_refused(query(word=word), PolicyError, code="second_query")
+    assert query(word="lamp")[ARRAYS]["counts"].data == first
+
+
+@pytest.mark.parametrize("policy", [EXACT, NOISY])
+def test_replay_reads_no_private_data_that_the_server_could_time(tmp_path, monkeypatch, policy):
+    _, query = approved_client(tmp_path / "d", policy)
+    first = query(word="lamp")[ARRAYS]["counts"].data
+    monkeypatch.delattr(Client, "load_private_data")
     assert query(word="lamp")[ARRAYS]["counts"].data == first
 
 
