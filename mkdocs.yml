@@ -42,6 +42,7 @@ nav:
       - The coverage check: coverage.md
       - Languages and long texts: text.md
       - Tables: tables.md
+      - Inspecting a student: inspection.md
       - Data schema: schema.md
       - Several rows per person: groups.md
       - Continuous targets: regression.md

@@ -38,8 +38,11 @@ def train_open_set(client: Client) -> None:
     label = np.array(data["label"])
     seed = client.teacher_setup.seed
     cache = client.cache_dir
+    title = f"open-set model {client.config.name}"
     with single_thread():
-        model = fit_open_set(config, data["inputs"], label, public, seed=seed, cache_dir=cache)
+        model = fit_open_set(
+            config, data["inputs"], label, public, seed=seed, cache_dir=cache, progress=title
+        )
     model.save(_folder(client), [str(index) for index in range(model.num_classes)])
     (_folder(client) / README_FILE).unlink(missing_ok=True)
     write_array(_folder(client) / "labels.npy", label)  # Every chunk needs the class prior.

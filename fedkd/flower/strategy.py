@@ -104,7 +104,7 @@ class DistillationStrategy(Strategy):
     def __init__(
         self,
         transfer: Any,
-        student: str | Mapping[str, Any] | nn.Module | None = None,
+        student: Any = None,
         *,
         class_names: Sequence[Any],
         min_replies: int = 2,
@@ -157,7 +157,9 @@ class DistillationStrategy(Strategy):
         # A short trial rejects invalid options before any client trains its teacher.
         sample = inputs[:TRIAL_SAMPLES]
         uniform = np.full((len(sample), len(classes)), 1 / len(classes))
-        trial: dict[str, Any] = {"transfer": sample, "student": deepcopy(student), "epochs": 1}
+        trial: dict[str, Any] = {"transfer": sample, "student": deepcopy(student)}
+        if config.uses_gradients:
+            trial["epochs"] = 1
         if self._needs.follow_ups:
             trial["follow_up"] = lambda query: [missing_answer(query)]
         with warnings.catch_warnings(action="ignore"):

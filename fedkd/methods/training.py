@@ -43,6 +43,7 @@ from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import (
     History,
     LossFunction,
+    TargetLoss,
     as_inputs,
     fit,
     mean_loss,
@@ -181,6 +182,17 @@ def min_epochs(num_samples: int, batch_size: int) -> int:
     return MIN_STEPS // max(1, math.ceil(num_samples / batch_size))
 
 
+def check_student_loss(method: Method, model: TrainableModel) -> list[Notice]:
+    """Return a warning if the student only fits soft labels, but the method has its own loss."""
+    if model.uses_gradients or type(method).loss is Method.loss or method.name == "cross-entropy":
+        return []
+    text = (
+        f"A scikit-learn student fits the soft labels of {method.key!r}, but cannot use its loss. "
+        "Use the 'cross-entropy' method alone, or an 'mlp' student."
+    )
+    return [Notice(text, code="loss_not_used", method=method.key)]
+
+
 def train_student(
     method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
 ) -> TrainedStudent:
@@ -198,7 +210,8 @@ def train_student(
         ModelError: If the student cannot be built or trained.
     """
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
-    scores = _tuning_scores(method, predictions, space, setup)
+    can_tune = setup.model.uses_gradients  # Otherwise the loss has no effect.
+    scores = _tuning_scores(method, predictions, space, setup) if can_tune else ()
     tuned = candidates[int(np.argmin(scores)) if scores else 0]
     targets = checked_targets(tuned, predictions, space)
     student, history = fit_student(tuned, targets, predictions, space, setup)
@@ -400,10 +413,13 @@ def fit_student(
             val_loss_fn = partial(
                 mean_loss, trained, inputs, reindex(loss, val), np.arange(len(val))
             )
+        train_loss = reindex(loss, train)
+        if not setup.model.uses_gradients:
+            train_loss = TargetLoss(train_loss, targets.probs.numpy()[train])
         return fit(
             trained,
             data,
-            reindex(loss, train),
+            train_loss,
             setup.settings,
             seed=setup.seed,
             progress=title,

@@ -45,7 +45,7 @@ MODELS = Registry(
         "mlp": "fedkd.models.tabular.mlp:MLP",
         "nli": "fedkd.models.teachers.nli:NLITeacher",
         "prompt": "fedkd.models.teachers.prompt:CausalLMTeacher",
-        "sklearn": "fedkd.models.tabular.estimator:SklearnTeacher",
+        "sklearn": "fedkd.models.tabular.estimator:SklearnModel",
         "transformer": "fedkd.models.hf.transformer:Transformer",
     },
     key="model",
@@ -71,10 +71,11 @@ def parse_teacher(spec: ModelSpec, path: str) -> ModelConfig:
 def parse_model(spec: ModelSpec, path: str) -> TrainableModel:
     """Validate a model config and fill in its defaults, rejecting inference-only models."""
     model = parse_teacher(spec, path)
-    if not isinstance(model, TrainableModel):
-        message = "$key must be a network such as 'bow' or 'mlp', but $value is only a teacher."
+    student = model.as_student()
+    if student is None:
+        message = "$key must be a model such as 'bow' or 'mlp', but $value is only a teacher."
         raise ScenarioError(message, key=f"{path}.model", value=model.model)
-    return model
+    return student
 
 
 def parse_teachers(teacher: TeacherSpec, clients: Sequence[str]) -> tuple[ModelConfig, ...]:
@@ -95,7 +96,7 @@ def is_pretrained(kind: str) -> bool:
 
 
 def is_trainable(kind: str) -> bool:
-    """Return whether the model type ``kind`` learns by gradient descent, as students must."""
+    """Return whether the model type ``kind`` learns by gradient descent."""
     return issubclass(MODELS.find(kind) or TrainableModel, TrainableModel)
 
 

@@ -76,7 +76,7 @@ from typing import (
 
 from pydantic import Field, model_validator
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.config import BaseConfig, Fraction, PositiveInt
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, ScenarioError
@@ -151,6 +151,23 @@ class ClassifierWrapper(Protocol):
         """The wrapped classifier."""
 
 
+@runtime_checkable
+class SoftLabelClassifier(Protocol):
+    """A classifier that fits class probabilities itself, instead of following a gradient."""
+
+    def fit_soft_labels(
+        self, inputs: Any, indices: Int64Array, probs: AnyArray, *, seed: int
+    ) -> None:
+        """Fit the classifier from scratch.
+
+        Args:
+            inputs: Output of ``featurize``.
+            indices: The samples to fit on, shape (num_selected,).
+            probs: Their soft labels, shape (num_selected, num_classes).
+            seed: Seed of any randomness.
+        """
+
+
 class ModelConfig(BaseConfig):
     """Base class for the validated settings of a ``[teacher]`` or ``[student]`` table.
 
@@ -189,6 +206,10 @@ class ModelConfig(BaseConfig):
     def check_files(self) -> None:
         """Raise :class:`~fedkd.errors.ModelError` if a required model file is missing."""
 
+    def as_student(self) -> TrainableModel | None:
+        """Return the settings to train a student with, or None if this can only be a teacher."""
+        return None
+
 
 @dataclass(frozen=True)
 class StepConfig:
@@ -226,6 +247,8 @@ class TrainableModel(ModelConfig):
 
     Attributes:
         cosine_decay: Whether to use a cosine learning rate schedule even without ``max_steps``.
+        uses_gradients: Whether it can minimize any loss. If not, it is a
+            :class:`SoftLabelClassifier`.
         needs_smoke_test: Whether checking a scenario should build the model and run a few
             predictions, to detect unusable files or inputs.
         is_portable: Whether another machine can rebuild the classifier from only its settings and
@@ -237,6 +260,7 @@ class TrainableModel(ModelConfig):
     """
 
     cosine_decay: ClassVar[bool] = False
+    uses_gradients: ClassVar[bool] = True
     needs_smoke_test: ClassVar[bool] = True
     is_portable: ClassVar[bool] = False
     vocab_weight_names: ClassVar[tuple[str, ...]] = ()
@@ -272,6 +296,10 @@ class TrainableModel(ModelConfig):
     def step_config(self) -> StepConfig:
         """Gradient accumulation, clipping and warmup settings."""
         return StepConfig()
+
+    def as_student(self) -> TrainableModel:
+        """Return these settings."""
+        return self
 
     def with_sgd(self) -> Self:
         """Return settings that train on minibatches, so that ``epochs`` applies."""

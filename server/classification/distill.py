@@ -15,6 +15,7 @@ from fedkd._utils.cache.keys import digest, fields_except
 from fedkd._utils.files import read_arrays, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.data.bins import Bins
+from fedkd.data.labels import LabelSpec
 from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
@@ -69,6 +70,7 @@ class StudentTrainer:
         previous_round: Directory of the previous round, whose students are trained further.
         fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
         input_columns: The columns that saved students read.
+        labels: The label column, to save with the students.
         bins: The bins to save with the students, if the target is continuous.
         samples: Which transfer samples to train and validate on.
         code_version: The user's version of custom code, for cache keys.
@@ -88,6 +90,7 @@ class StudentTrainer:
     samples: StudentSamples = field(default_factory=StudentSamples)
     code_version: str | None = None
     input_columns: Sequence[str] = ()
+    labels: LabelSpec = field(default_factory=LabelSpec)
     bins: Bins | None = None
     _inputs: dict[str, ModelInputs] = field(default_factory=dict, init=False, repr=False)
 
@@ -174,6 +177,7 @@ class StudentTrainer:
         student.save(folder, self.class_names)
         save_calibration(folder, trained.calibration, trained.rule)
         InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
+        self.labels.save(folder)
         if self.bins is not None:
             self.bins.save(folder)
         num_original = len(self.transfer) - predictions.num_augmented

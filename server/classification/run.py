@@ -16,6 +16,7 @@ from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.data.bins import Bins
+from fedkd.data.labels import LabelSpec
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import to_inputs
 from fedkd.data.types.spec import InputSpec
@@ -93,7 +94,7 @@ class ClassificationServer:
         )
         has_texts = InputSpec.of(transfer).input_type == "text"
         columns = data.input_columns or ([data.text_column] if has_texts else ())
-        trainer = replace(trainer, input_columns=columns)
+        trainer = replace(trainer, input_columns=columns, labels=LabelSpec(data.label_column))
         if scenario.labels.bins and (values := spaces[geometry].coordinates) is not None:
             trainer = replace(
                 trainer, bins=Bins(scenario.labels.bins, tuple(values[:, 0].tolist()))

@@ -8,7 +8,8 @@ import pytest
 from sklearn.metrics import mean_absolute_error, root_mean_squared_error
 
 import fedkd
-from fedkd.app.experiment.results import find_student_dir, predict_arguments
+from fedkd.app.experiment.predictions import predict_arguments
+from fedkd.app.experiment.results import find_student_dir
 from fedkd.app.tasks.classification.calibrate import calibrate_student
 from fedkd.data.bins import Bins, assign_bins, quantile_bins
 from fedkd.data.config import DataConfig, LabelsConfig

@@ -16,7 +16,8 @@ from PIL import Image
 
 import fedkd
 from fedkd.app.audit.run import audit_run
-from fedkd.app.experiment.results import find_student_dir, predict_arguments
+from fedkd.app.experiment.predictions import predict_arguments
+from fedkd.app.experiment.results import find_student_dir
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.types.image import Images

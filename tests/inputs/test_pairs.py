@@ -11,7 +11,7 @@ import pytest
 import tomli_w
 
 import fedkd
-from fedkd.app.experiment.results import predict_arguments
+from fedkd.app.experiment.predictions import predict_arguments
 from fedkd.app.tasks.task_type import task_from_student
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import DataError, DeployError

@@ -10,7 +10,7 @@ import pytest
 from sklearn.linear_model import LogisticRegression
 
 import fedkd
-from fedkd.app.experiment.results import predict_arguments
+from fedkd.app.experiment.predictions import predict_arguments
 from fedkd.data.coverage.columns import ColumnSummary
 from fedkd.data.coverage.sites import find_recoding
 from fedkd.data.schema import DataSchema

@@ -9,13 +9,15 @@ import tomli_w
 from sklearn.compose import make_column_transformer
 from sklearn.ensemble import HistGradientBoostingClassifier
 from sklearn.linear_model import LogisticRegression
+from sklearn.neighbors import KNeighborsClassifier
 from sklearn.preprocessing import OneHotEncoder, RobustScaler
 from sklearn.svm import SVC
 
 import fedkd
 from fedkd.app.audit.run import audit_run
+from fedkd.app.experiment.predictions import predict_arguments
 from fedkd.app.experiment.profile import ColumnRoles, infer_column_roles
-from fedkd.app.experiment.results import find_student_dir, predict_arguments
+from fedkd.app.experiment.results import find_student_dir
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.tables import ColumnNames
@@ -25,7 +27,7 @@ from fedkd.data.types.table import parse_column
 from fedkd.errors import DataError, StructuredError
 from fedkd.models.classifier import load_classifier
 from fedkd.models.onnx_export import export_onnx
-from fedkd.models.tabular.estimator import ESTIMATORS, SklearnTeacher
+from fedkd.models.tabular.estimator import ESTIMATORS, SklearnModel
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.teachers.frozen import FrozenTeacher
@@ -127,7 +129,7 @@ def test_estimator_of_a_small_client_with_missing_classes_reloads(name, classes,
     table = rows(frame := customers(16), ["income"])
     label = np.where(frame.income > 5e4, *classes)
     sizes = ESTIMATORS[name]().get_params().keys() & {"n_estimators", "max_iter"}
-    teacher = SklearnTeacher(estimator=name, params=dict.fromkeys(sizes, 10))
+    teacher = SklearnModel(estimator=name, params=dict.fromkeys(sizes, 10))
     teacher.fit(table, label, 4, public=table, seed=0).save(tmp_path, "abcd")
     probs = predict_proba(load_classifier(tmp_path), table)
     assert (probs.argmax(axis=1) == label).all() and probs[:, 3].max() < 1e-5
@@ -140,7 +142,7 @@ def test_estimator_of_a_small_client_with_missing_classes_reloads(name, classes,
         ({"teacher": SVC()}, "teacher.estimator"),
         ({"teacher.params": {"max_depth": -1}}, "teacher.params"),
         ({"teacher.learning_rate": 0.1}, "teacher.learning_rate"),
-        ({"student.model": "sklearn"}, "student.model"),
+        ({"student": KNeighborsClassifier()}, "student.estimator"),
         ({"student.model": "bow"}, "student.model"),
         ({"method": "lelp"}, "teacher.model"),
         ({"privacy": {"epsilon": 3.0, "mechanism": {"name": "dp-sgd"}}}, "privacy.mechanism"),

@@ -19,7 +19,7 @@ from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.spec import ModelSpec, TeacherSpec
-from fedkd.models.tabular.estimator import SklearnTeacher
+from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.teachers.callable import CallableTeacher
 from fedkd.models.teachers.endpoint import EndpointTeacher
@@ -46,7 +46,7 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
         "endpoint": EndpointTeacher,
         "frozen": FrozenTeacher,
         "mlp": MLP,
-        "sklearn": SklearnTeacher,
+        "sklearn": SklearnModel,
         "nli": NLITeacher,
         "prompt": CausalLMTeacher,
         "transformer": Transformer,

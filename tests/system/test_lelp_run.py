@@ -12,7 +12,7 @@ from clients.classification.client import ClassifierClient
 from clients.client import load_client
 from fedkd._utils import registry
 from fedkd._utils.files import read_json, read_jsonl, read_rows
-from fedkd.app.experiment.results import predict_arguments
+from fedkd.app.experiment.predictions import predict_arguments
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import example_scenarios, load_scenario
 from fedkd.app.tasks.task_type import make_plan

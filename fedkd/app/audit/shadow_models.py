@@ -60,6 +60,8 @@ def shadow_predictions(
                 released.shape[1], seed=model_seed, public_inputs=transfer, fit_inputs=transfer
             )
             inputs = Subset(shadow.featurize(transfer), half)
-            trainer.fit(shadow, inputs, loss, model, seed=model_seed)
+            trainer.fit(
+                shadow, inputs, trainer.TargetLoss(loss, released[half]), model, seed=model_seed
+            )
             predictions.append(trainer.predict_proba(shadow, texts))
     return np.stack(predictions)

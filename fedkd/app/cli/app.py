@@ -195,20 +195,30 @@ def predict(
     inputs: Annotated[
         list[str], typer.Argument(help="Data files, texts, or one value per input column.")
     ],
+    *,
     method: MethodName = None,
     plugin: Annotated[list[Path] | None, typer.Option(help="File defining a custom model.")] = None,
     column: Annotated[str | None, typer.Option("--text", help="Text column of data files.")] = None,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output", "-o", help="CSV or Parquet file for the IDs, labels and all probabilities."
+        ),
+    ] = None,
 ) -> None:
     """Predict the classes or topics of new samples with a trained student."""
 
     with spinner("loading the student"):
         from fedkd._utils.registry import load_plugins
         from fedkd.app.experiment.integrity import report_corruption
-        from fedkd.app.experiment.results import predict_arguments
+        from fedkd.app.experiment.predictions import predict_arguments, write_predictions
 
         load_plugins(plugin or ())
         with report_corruption(run_folder):
-            lines = predict_arguments(run_folder, inputs, method, column)
+            if output is None:
+                lines = predict_arguments(run_folder, inputs, method, column)
+            else:
+                lines = write_predictions(run_folder, inputs, output, method=method, text=column)
     for line in lines:
         if isinstance(line, Notice):
             _print_warning(line)

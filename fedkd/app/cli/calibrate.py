@@ -18,8 +18,8 @@ def calibrate(
         Path | None, typer.Argument(help="Output directory. Defaults to STUDENT-calibrated.")
     ] = None,
     *,
-    text: Annotated[str, typer.Option(help="Name of the text column.")] = "text",
-    label: Annotated[str, typer.Option(help="Name of the label column.")] = "label",
+    text: Annotated[str | None, typer.Option(help="Text column, if not the run's.")] = None,
+    label: Annotated[str | None, typer.Option(help="Label column, if not the run's.")] = None,
     method: MethodName = None,
 ) -> None:
     """Fit a student's temperature and intercepts to a random sample of labeled data."""

@@ -13,7 +13,7 @@ from fedkd.app.scenario.schema import format_key, format_schema
 from fedkd.errors import ScenarioError, closest
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.methods import METHODS
-from fedkd.models import MODELS, is_trainable
+from fedkd.models import MODELS, is_pretrained
 from fedkd.topics.method import TopicMethod
 
 _MAX_NAMES = 12
@@ -148,5 +148,5 @@ def _mechanisms(*, private: bool | None = None) -> dict[str, type[BaseModel]]:
 
 def _models(*, trainable: bool) -> dict[str, type[BaseModel]]:
     return {
-        name: kind for name, kind in MODELS.built_in().items() if is_trainable(name) == trainable
+        name: kind for name, kind in MODELS.built_in().items() if is_pretrained(name) != trainable
     }

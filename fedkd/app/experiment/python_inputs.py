@@ -31,7 +31,7 @@ from fedkd.data.partitioners import apply_partitioner
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import ArgumentError, ArgumentTypeError, DataError, ModelError
 from fedkd.methods import METHODS, Method
-from fedkd.models.tabular.estimator import ESTIMATORS
+from fedkd.models.tabular.estimator import describe_estimator
 
 ScenarioLike = str | Path | Mapping[str, Any] | Scenario
 Table = dict[str, Any]
@@ -123,6 +123,8 @@ def _expand_shorthands(values: Table) -> None:
             raise ArgumentTypeError("$key cannot be an nn.Module here.", key=key, hint=hint)
         if isinstance(model, str):
             values[key] = {"model": model}
+    if _is_estimator(values.get("student")):
+        values["student"] = describe_estimator(values["student"], "student")
     teacher = values.get("teacher")
     if _is_estimator(teacher) and not _is_fitted(teacher):
         values["teacher"] = {"estimator": teacher}
@@ -160,7 +162,8 @@ def _bind_teachers(values: Table, session: Session) -> bool:
     common = _table(values, "teacher") if "teacher" in values else {}
     for table in (common, *common.get("override", ())):
         if "estimator" in table and _is_estimator(table["estimator"]):
-            table.update(_estimator_table(table["estimator"], table.get("params", {})))
+            settings = describe_estimator(table["estimator"], "teacher.estimator")
+            table.update(settings, params=settings["params"] | table.get("params", {}))
     tables = [t for t in (common, *common.get("override", ())) if "function" in t]
     for index, table in enumerate(tables):
         function = table["function"]
@@ -180,19 +183,6 @@ def _is_estimator(value: object) -> bool:
 
 def _is_fitted(classifier: object) -> bool:
     return hasattr(classifier, "classes_")
-
-
-def _estimator_table(estimator: Any, overrides: Table) -> Table:
-    """Describe a scikit-learn estimator by its name and the arguments that are not defaults."""
-    kind = type(estimator)
-    given = _copy(estimator.get_params(deep=False))
-    if kind in ESTIMATORS.values():
-        params = {key: given[key] for key, v in kind().get_params().items() if given[key] != v}
-        if all(isinstance(value, str | float | int | list) for value in params.values()):
-            return {"model": "sklearn", "estimator": kind.__name__, "params": params | overrides}
-    message = f"$key must be one of {', '.join(ESTIMATORS)} with plain arguments, not $value."
-    hint = "Fit other estimators yourself, and pass them to `fedkd.distill`."
-    raise ArgumentError(message, key="teacher.estimator", value=repr(estimator), hint=hint)
 
 
 def _bind_methods(values: Table, session: Session) -> None:

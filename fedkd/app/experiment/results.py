@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from html import escape
-from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,14 +15,7 @@ from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
-from fedkd.data.readers.conforming import lenient_columns
-from fedkd.data.readers.sources import read_table
-from fedkd.data.readers.tables import SUFFIXES, ColumnNames
-from fedkd.data.types import concat_inputs, get_input_type
-from fedkd.data.types.base import Inputs
-from fedkd.data.types.spec import InputSpec
-from fedkd.data.types.text import Texts
-from fedkd.errors import DataError, ModelError, Notice, closest, rescope_error_key
+from fedkd.errors import ModelError, Notice, closest
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
 from fedkd.models.serialization import check_model_format
 from fedkd.models.student import Student
@@ -89,53 +80,6 @@ class RunResults:
         reused = [f"Reused seeds: {list(self.reused_seeds)}"] if self.reused_seeds else []
         notes = (*self.warnings, *reused, f"Report: {self.report}")
         return table + "".join(f"<p>{escape(note)}</p>" for note in notes)
-
-
-def predict_arguments(
-    run: Path, arguments: Sequence[str], method: str | None = None, text: str | None = None
-) -> list[str]:
-    """Format a student's predictions for data files, or for one value per input column.
-
-    Args:
-        run: A run directory or a saved student.
-        arguments: Paths of data files and literal values, in any order.
-        method: Name of the method whose student predicts, or None for the first method.
-        text: Name of the files' text column, if it differs from the student's.
-
-    Returns:
-        The lines to print, followed by the coverage check's warnings as ``Notice`` objects.
-
-    Raises:
-        DataError: If a file is invalid, or the values do not fill the student's input columns.
-    """
-    student = find_student_dir(run, method)
-    task = task_from_student(student)
-    spec = InputSpec.load(student)
-    parts: list[tuple[str, Inputs]] = []
-    kind = get_input_type(spec.input_type)
-    names = spec.columns or kind.default_columns(["x"])
-    inputs = () if kind is Texts else spec.columns
-    columns = ColumnNames(text or names[0], input_type=kind.name, inputs=inputs)
-    columns = lenient_columns(replace(columns, infer_types=not spec.has_declared_types))
-    for is_file, consecutive in groupby(arguments, _is_data_file):
-        group = list(consecutive)
-        if is_file:
-            with rescope_error_key("data.text_column", "--text"):
-                tables = [read_table(Path(file), file, columns)[0] for file in group]
-            parts += [(t.origin, spec.conform(t.inputs, t.origin)) for t in tables]
-        elif len(group) % len(names):
-            message = "$key must be a data file, or one value for each of the columns $value."
-            raise DataError(message, key="INPUTS", value=list(names))
-        else:
-            cells = {name: group[i :: len(names)] for i, name in enumerate(names)}
-            parts.append(("the arguments", replace(spec, columns=names).read(cells, "INPUTS")))
-    by_origin = {name: concat_inputs(x for n, x in parts if n == name) for name, _ in parts}
-    return task.format_predictions(student, concat_inputs(x for _, x in parts), by_origin)
-
-
-def _is_data_file(argument: str) -> bool:
-    is_path = " " not in argument or os.path.lexists(argument)
-    return is_path and argument.lower().endswith(SUFFIXES)
 
 
 def find_student_dir(run: Path, method: str | None) -> Path:

@@ -12,6 +12,7 @@ from fedkd.app.report.charts.clients import (
     draw_labels,
     draw_partition,
     draw_stage_times,
+    project_labels,
 )
 from fedkd.app.report.charts.methods import MAX_PANELS, predictions_to_plot
 from fedkd.app.report.export.model_cards import write_model_cards
@@ -27,9 +28,11 @@ from fedkd.app.report.sections.client_evaluation import (
 from fedkd.app.report.sections.communication import draw_communication
 from fedkd.app.report.sections.confusions import MAX_METHODS, confusion_section
 from fedkd.app.report.sections.data_summary import data_summary_section
+from fedkd.app.report.sections.features import features_section
 from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.sections.risk import risk_section
 from fedkd.app.report.sections.rounds import rounds_section
-from fedkd.app.report.sections.scores import scores_section
+from fedkd.app.report.sections.scores import measured_metrics, scores_section
 from fedkd.app.report.sections.sites import sites_section
 from fedkd.app.report.sections.subclasses import subclass_section
 from fedkd.app.report.summary import METRIC_SPECS, Summary, SummaryRow, summarize, write_summary
@@ -77,7 +80,8 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         summary=summary,
         scores=scores_section(summary),
         data_summary=data_summary_section(results[0], labels),
-        geometry=draw_labels(labels),
+        geometry=draw_labels(labels) if labels is None or project_labels(labels) else None,
+        features=features_section(results[0], summary.students[0].name) if summary.students else "",
         seconds=draw_stage_times(results),
     )
     if results[0].num_held_out:
@@ -95,11 +99,12 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         results,
         gaps=[METRIC_SPECS[name] for name in GAP_METRICS],
         students=_distillation_gaps(summary),
-        metrics=[METRIC_SPECS[name] for name in METRIC_NAMES],
+        metrics=[METRIC_SPECS[name] for name in measured_metrics(summary, METRIC_NAMES)],
         clients=_clients(summary),
-        controlled=[METRIC_SPECS[name] for name in _CONTROL_METRICS],
+        controlled=[METRIC_SPECS[name] for name in measured_metrics(summary, _CONTROL_METRICS)],
         controls=compare_with_controls(summary),
         reliability={name: calibration_curve(p.probs, p.y_true) for name, p in predictions.items()},
+        risk=risk_section(results, summary),
         max_panels=MAX_PANELS,
         confusions=confusion_section(predictions, labels),
         label_header=label_header,
@@ -164,9 +169,10 @@ def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
 def _clients(summary: Summary) -> list[ScoreGroup]:
     """Tabulate all models on each client's local test set, unless there are too many clients."""
     tables: dict[str, list[ScoreRow]] = {}
+    names = measured_metrics(summary, METRIC_NAMES)
     for row in (*summary.methods_in_order, *summary.select_baselines(0)):
         for client, stats in row.clients.items():
-            tables.setdefault(client, []).append(_score_row(row, stats, METRIC_NAMES))
+            tables.setdefault(client, []).append(_score_row(row, stats, names))
         if len(tables) > MAX_CLIENTS:
             return []
     return [ScoreGroup(client, tuple(rows)) for client, rows in tables.items()]
@@ -175,9 +181,10 @@ def _clients(summary: Summary) -> list[ScoreGroup]:
 def compare_with_controls(summary: Summary) -> list[ScoreGroup]:
     """Tabulate each method's difference from cross-entropy at the same prediction entropy."""
     rows = []
+    names = measured_metrics(summary, _CONTROL_METRICS)
     for row in summary.students:
         if control := summary.row(CONTROL_PREFIX + row.name):
-            rows.append(_score_row(row, row.metrics, _CONTROL_METRICS, control))
+            rows.append(_score_row(row, row.metrics, names, control))
     return [ScoreGroup("", tuple(rows))] if rows else []
 
 

@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_json
 from fedkd._utils.runtime import default_device, use_runtime
 from fedkd._utils.uploads import check_output_dir
@@ -107,6 +108,11 @@ class TaskType(Protocol):
 
         ``parts`` holds the same inputs by file. Warnings about them come last, as ``Notice``.
         """
+
+    def tabulate_predictions(
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], /
+    ) -> tuple[dict[str, AnyArray], Sequence[str]]:
+        """Return the columns of a table with one row per sample, and warnings about ``parts``."""
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a saved student to ONNX and return a line that reports the numerical error."""

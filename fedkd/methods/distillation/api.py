@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import Float32Array, Float64Array
@@ -63,7 +63,13 @@ from fedkd.methods.distillation.teachers import (
     predict_teacher,
 )
 from fedkd.methods.lelp import LELP, NUM_AXES
-from fedkd.methods.training import StudentSetup, TrainedStudent, student_seed, train_student
+from fedkd.methods.training import (
+    StudentSetup,
+    TrainedStudent,
+    check_student_loss,
+    student_seed,
+    train_student,
+)
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage, save_reference
@@ -117,7 +123,7 @@ class DistillResult(TrainedClassifier):
 def distill(
     teachers: Any,
     transfer: Any,
-    student: str | Mapping[str, Any] | nn.Module | None = None,
+    student: Any = None,
     *,
     method: str | Method | type[Method] = "knot",
     plugins: Iterable[str | Path] = (),
@@ -156,6 +162,8 @@ def distill(
             or the result of ``augment``.
         student: A built-in model type, a module that returns logits and is trained in place, or a
             dict of ``[student]`` keys. The default depends on the input type: ``bow`` for texts.
+            For tables, it may be a scikit-learn estimator such as ``DecisionTreeClassifier()``. A
+            copy is fit on the soft labels, without the method's loss.
         method: The name of a method, such as ``knot``, ``kd`` or ``lelp``, or a ``Method``.
         plugins: Python files that define further methods.
         class_names: Classes in the order of the student's outputs, ``cost`` and unnamed teacher
@@ -227,7 +235,7 @@ def distill(
     _check_device(device, config)
     reference = _check_transfer(samples[: len(samples) - num_generated], config)
     _warn(check_columns(teachers, transfer, columns))
-    method = _adapt_method(method, config)
+    method = _adapt_method(method, config, has_cost=cost is not None)
     if embeddings is not None:
         follow_up = local_follow_up(
             teachers, embeddings, head_weights, num_samples=len(inputs), seed=seed
@@ -328,8 +336,8 @@ def open_set_odds(
     input_column = default_columns(transfer, input_column)
     config, public, spec = parse_student(model, transfer, input_column)
     own, _ = read_typed(private, input_column, "private")
-    if isinstance(config, ModuleConfig):
-        raise ArgumentTypeError("$key must be a built-in model type.", key="model")
+    if isinstance(config, ModuleConfig) or not config.uses_gradients:
+        raise ArgumentTypeError("$key must be a built-in network such as 'mlp'.", key="model")
     if not (own and public) or own.name != public.name:
         raise ArgumentError("$key and `transfer` need samples of the same kind.", key="private")
     if np.shape(labels) != (len(own),):
@@ -370,8 +378,15 @@ def _check_prior(class_prior: Any, classes: Sequence[Any] | None) -> Float64Arra
     return prior
 
 
-def _adapt_method(method: Method, student: TrainableModel) -> Method:
-    """Give all of LELP's candidates the same number of outputs, if a user's module fixes it."""
+def _adapt_method(method: Method, student: TrainableModel, *, has_cost: bool) -> Method:
+    """Fix LELP's number of outputs for a user's module, and refuse what an estimator cannot fit."""
+    needs = method.requirements
+    if not student.uses_gradients and (needs.follow_ups or not needs.one_output_per_class):
+        message = "$key cannot be $value for a scikit-learn student, which only fits soft labels."
+        hint = "Use `method='cross-entropy'`, or `student='mlp'`."
+        raise ArgumentError(message, key="method", value=method.name, hint=hint)
+    if has_cost or method.name != "knot":  # The default method must not warn by itself.
+        _warn(check_student_loss(method, student), stacklevel=4)
     is_tuned = isinstance(method, LELP) and method.splitter == "tuned" and not method.num_subclasses
     if is_tuned and student.fixed_outputs:
         return method.model_copy(update={"num_subclasses": NUM_AXES})

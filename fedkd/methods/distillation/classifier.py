@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NoReturn, Self
 
 import numpy as np
+import pandas as pd
 from numpy.typing import ArrayLike
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
@@ -21,13 +22,14 @@ from fedkd.data.bins import Bins
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.spec import InputSpec, select_samples
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.methods.distillation.inputs import read_inputs
+from fedkd.methods.distillation.masking import TableMasker
 from fedkd.methods.distillation.students import ModuleClassifier
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
-from fedkd.models.base import ClassifierWrapper
+from fedkd.models.base import ClassifierWrapper, SoftLabelClassifier
 from fedkd.models.classifier import find_tokenizer, load_class_names, load_classifier
 from fedkd.models.coverage import TextUse, check_coverage, load_reference
 from fedkd.models.determinism import single_thread
@@ -132,15 +134,18 @@ class TrainedClassifier:
         """Return the accuracy of :meth:`predict` on the labels ``y``, shape (num_samples,).
 
         Raises:
-            ValueError: If ``y`` has strings and ``classes_`` has numbers, or the reverse.
+            ValueError: If ``y`` has another shape, or only one of ``y`` and ``classes_`` is text.
         """
-        from sklearn.metrics import accuracy_score  # noqa: PLC0415  # slow import
-
         y = np.asarray(y)
         if len(y) and isinstance(y.flat[0], str) != (self.classes_.dtype == object):
             message = "$key must have labels of the same type as `classes_`, which is $value."
             raise ArgumentError(message, key="y", value=self.classes_.tolist())
-        return float(accuracy_score(y, self.predict(inputs), sample_weight=sample_weight))
+        predicted = self.predict(inputs)
+        if y.shape != predicted.shape:
+            message = f"$key must have shape {predicted.shape}, got $value."
+            raise ArgumentError(message, key="y", value=y.shape)
+        # scikit-learn's `accuracy_score` refuses classes such as 0.5.
+        return float(np.average(predicted == y, weights=sample_weight))
 
     def fit(self, *_: Any, **__: Any) -> NoReturn:
         """Raise ``TypeError``: a student learns from teachers, so it cannot be fit on labels."""
@@ -185,6 +190,56 @@ class TrainedClassifier:
         """
         return replace(self, rule=self.rule.select(rule, threshold=threshold, cost=cost))
 
+    @property
+    def estimator_(self) -> Any:
+        """The fitted estimator of a scikit-learn student. It takes encoded features."""
+        model: Any = self._unwrapped
+        if not isinstance(self._unwrapped, SoftLabelClassifier):
+            raise AttributeError("Only a scikit-learn student has `estimator_`.")
+        return model.estimator
+
+    def coefficients(self) -> pd.DataFrame:
+        """Return a logistic regression student's log-odds per original unit of each feature.
+
+        The first row is the intercept. There is one column for each of ``class_names`` but the
+        first, against which the odds are measured. Calibration is included.
+
+        Raises:
+            TypeError: If the student is not a ``LogisticRegression``.
+        """
+        from fedkd.models.tabular import inspection  # noqa: PLC0415  # imports scikit-learn
+
+        student = self._require_estimator("coef_", "LogisticRegression")
+        labels = self.labels.decode(self.class_names).tolist()
+        return inspection.linear_coefficients(self.model, student, labels)
+
+    def format_tree(self, max_depth: int = 10) -> str:
+        """Return the top levels of a decision tree student as text, in the original units.
+
+        Raises:
+            TypeError: If the student is not a ``DecisionTreeClassifier``.
+        """
+        from fedkd.models.tabular import inspection  # noqa: PLC0415  # imports scikit-learn
+
+        student = self._require_estimator("tree_", "DecisionTreeClassifier")
+        return inspection.format_tree(student, self.class_names, max_depth)
+
+    def shap_masker(self, background: Any) -> TableMasker:
+        """Return a masker for ``shap.Explainer``, whose own only handles numeric columns.
+
+        Args:
+            background: A DataFrame or array of up to about 100 typical rows. The rows to explain
+                must have the same columns, in the same order.
+
+        Raises:
+            ValueError: If an input column is missing.
+        """
+        columns = self.feature_names_in_.tolist()
+        if not isinstance(background, pd.DataFrame):
+            background = pd.DataFrame(background, columns=columns)
+        select_samples(background, columns, "background")
+        return TableMasker(background, columns)
+
     def check_coverage(self, datasets: Mapping[str, Inputs]) -> list[Notice]:
         """Return warnings about what the model cannot see in named inputs, or has never seen."""
         if self.reference is None:
@@ -216,8 +271,17 @@ class TrainedClassifier:
     @property
     def _takes_raw_inputs(self) -> bool:
         """Whether the model is a user's module, which does its own preprocessing."""
-        model = self.model.inner if isinstance(self.model, ClassifierWrapper) else self.model
-        return isinstance(model, ModuleClassifier)
+        return isinstance(self._unwrapped, ModuleClassifier)
+
+    @property
+    def _unwrapped(self) -> Classifier:
+        return self.model.inner if isinstance(self.model, ClassifierWrapper) else self.model
+
+    def _require_estimator(self, attribute: str, name: str) -> Any:
+        if not hasattr(getattr(self, "estimator_", None), attribute):
+            hint = f"Distill into `{name}()`, or use `sklearn.inspection` or SHAP."
+            raise ArgumentTypeError(f"$key is not a {name}.", key="student", hint=hint)
+        return self._unwrapped
 
 
 def _is_inspecting() -> bool:

@@ -17,7 +17,7 @@ from fedkd._utils.files import write_json
 from fedkd._utils.registry import parse_config
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
-from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError
+from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError, rescope_error_key
 from fedkd.methods.distillation.inputs import read_inputs, read_typed
 from fedkd.methods.training import min_epochs
 from fedkd.models import MODELS, Classifier, TrainableModel
@@ -151,12 +151,16 @@ def parse_student(
     """Return the ``student`` with all set ``overrides``, its inputs and their specification.
 
     Args:
-        student: A module, the name of a model type, or a table of model settings.
+        student: A module, an estimator, the name of a model type, or a table of model settings.
         data: The user's transfer set.
         columns: The input columns, if ``data`` is a table.
         **overrides: Settings that replace those of ``student``, unless they are None.
     """
     given = student if isinstance(student, Mapping) else {"model": student}
+    if hasattr(given.get("model"), "get_params"):
+        from fedkd.models.tabular.estimator import describe_estimator  # noqa: PLC0415  # slow
+
+        given = {**given, **describe_estimator(given["model"], "student")}
     table = {k: v for k, v in (*given.items(), *overrides.items()) if v is not None}
     for key in ("num_subclasses", "loss"):
         if key in table:
@@ -174,15 +178,16 @@ def parse_student(
         return module, inputs, _raw_spec(inputs, columns)
     inputs, spec = read_typed(data, columns, "transfer")
     model = table.setdefault("model", inputs.default_model)
-    config = MODELS.parse(table, "student") if isinstance(model, str) else None
-    if not isinstance(config, TrainableModel):
+    config = MODELS.parse(table, "student").as_student() if isinstance(model, str) else None
+    if config is None:
         message = "$key must be a trainable `nn.Module` or model type such as 'bow', got $value."
         raise ArgumentTypeError(message, key="student", value=str(model))
     try:
         config.check_inputs(inputs, "student")
     except ModelError as error:
         raise ArgumentError.from_errors([error]) from None
-    config.check_files()
+    with rescope_error_key("model", "student"):
+        config.check_files()
     return config, inputs, spec
 
 

@@ -1,4 +1,4 @@
-"""Teachers that are scikit-learn estimators, which each client fits on its own table."""
+"""scikit-learn estimators for tables: teachers fit on labels, and students on soft labels."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ import numpy as np
 import torch
 from pydantic import Field, JsonValue
 from sklearn import dummy, ensemble, linear_model, naive_bayes, neighbors, tree
+from sklearn.utils.validation import has_fit_parameter
 
 from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd.errors import ModelError, closest
-from fedkd.models.base import EstimatorModel
+from fedkd.errors import ArgumentError, ModelError, closest
+from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
-from fedkd.models.serialization import read_metadata, save_classifier
+from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
 
 ESTIMATORS = {
@@ -37,11 +38,19 @@ ESTIMATORS = {
 }
 _FILE = "estimator.skops"
 _MIN_PROBABILITY = 1e-6
+MIN_SOFT_LABEL = 1e-4
+MAX_CLASSES_PER_SAMPLE = 16  # bounds the memory of the repeated rows
+STUDENT_MAX_ITER = 1000  # of logistic regression, whose default of 100 often does not converge
+_ARRAY_TYPES = (tuple, np.generic, np.ndarray)
 _TRUSTED_TYPES = re.compile(r"sklearn\.[\w.]+(Tree|TreePredictor|Distance64)")
 
 
-class SklearnTeacher(EstimatorModel):
-    """A scikit-learn classifier for tables, such as gradient boosting, that each client trains."""
+class SklearnModel(EstimatorModel):
+    """A scikit-learn classifier for tables, such as gradient boosting or logistic regression.
+
+    As a student, it fits the soft labels through sample weights. It has no gradients to follow, so
+    it cannot use the loss of KNOT or LELP.
+    """
 
     input_types = ("table",)
     cpu_only = cheap_queries = True
@@ -56,7 +65,7 @@ class SklearnTeacher(EstimatorModel):
 
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
-        self._fit(np.eye(20), np.arange(20) % 2, seed=0)
+        self.fit_estimator(np.eye(20), np.arange(20) % 2, seed=0)
 
     def fit(
         self, inputs: Any, label: Int64Array, num_classes: int, *, public: Any, seed: int
@@ -71,10 +80,24 @@ class SklearnTeacher(EstimatorModel):
             seed: Seed for the estimator.
         """
         encoder = TableEncoder.fit(public)
-        estimator = self._fit(encoder.transform(inputs), label, seed)
+        estimator = self.fit_estimator(encoder.transform(inputs), label, seed)
         return EstimatorClassifier(num_classes, encoder, estimator)
 
-    def _fit(self, features: AnyArray, label: Int64Array, seed: int) -> Any:
+    def as_student(self) -> SklearnStudent:
+        """Return the settings of a student with this estimator."""
+        return SklearnStudent(estimator=self)
+
+    def fit_estimator(
+        self, features: AnyArray, label: Int64Array, seed: int, **fit_params: Any
+    ) -> Any:
+        """Return a new fitted estimator, or raise :class:`ModelError` for invalid settings.
+
+        Args:
+            features: Encoded rows, shape (num_samples, num_features).
+            label: Their class indices, shape (num_samples,).
+            seed: The ``random_state``, unless ``params`` has one.
+            **fit_params: Arguments of the estimator's ``fit``, such as ``sample_weight``.
+        """
         if self.estimator not in ESTIMATORS:
             message = f"$key must be one of {', '.join(ESTIMATORS)}, but it is $value."
             match = closest(self.estimator, ESTIMATORS)
@@ -82,26 +105,70 @@ class SklearnTeacher(EstimatorModel):
         if len(np.unique(label)) == 1:  # most estimators refuse a single class
             return dummy.DummyClassifier().fit(features, label)
         estimator = ESTIMATORS[self.estimator]()
+        if not all(has_fit_parameter(estimator, name) for name in fit_params):
+            message = "$key is $value, which cannot fit soft labels as it takes no sample weights."
+            hint = "Use LogisticRegression, a decision tree or boosting."
+            raise ModelError(message, key="model.estimator", value=self.estimator, hint=hint)
         params = estimator.get_params()
+        if fit_params and isinstance(estimator, linear_model.LogisticRegression):
+            params["max_iter"] = STUDENT_MAX_ITER
         for key in params.keys() & {"min_samples_leaf", "n_neighbors"}:
             params[key] = min(params[key], 1 + len(label) // 10)  # or small clients learn nothing
         params |= dict.fromkeys(params.keys() & {"random_state"}, seed % 2**32)
         try:
             with single_thread():
-                return estimator.set_params(**params | self.params).fit(features, label)
+                estimator.set_params(**params | self.params)
+                return estimator.fit(features, label, **fit_params)
         except (TypeError, ValueError) as error:
             message = f"Cannot fit {self.estimator} with $key = $value. {error}"
             raise ModelError(message, key="model.params", value=self.params) from error
 
     @classmethod
-    def load(cls, folder: Path, cache_dir: Path | None = None) -> EstimatorClassifier:
+    def load(
+        cls, folder: Path, cache_dir: Path | None = None
+    ) -> EstimatorClassifier | EstimatorStudent:
         """Load a saved estimator, refusing any type that the supported ones do not contain."""
         metadata = read_metadata(folder)
         skops = import_module("skops.io")  # slow import
         trusted = filter(_TRUSTED_TYPES.fullmatch, skops.get_untrusted_types(file=folder / _FILE))
         estimator = skops.load(folder / _FILE, trusted=list(trusted))
         encoder = TableEncoder.load(metadata.values)
-        return EstimatorClassifier(len(metadata.class_names), encoder, estimator)
+        num_classes = len(metadata.class_names)
+        if "student" not in metadata.values:
+            return EstimatorClassifier(num_classes, encoder, estimator)
+        student = EstimatorStudent(num_classes, encoder, cls(**metadata.values["student"]))
+        student.estimator = estimator
+        student.module.load_state_dict(read_weights(folder))
+        return student
+
+
+class SklearnStudent(TrainableModel):
+    """An estimator in the role of a student. Of the training settings, only the split applies."""
+
+    input_types = ("table",)
+    cpu_only = True
+    needs_smoke_test = uses_gradients = False
+
+    model: Literal["sklearn"] = "sklearn"
+    estimator: SklearnModel
+
+    def __hash__(self) -> int:
+        return hash(self.model_dump_json())  # The estimator's `params` are a dict.
+
+    def check_files(self) -> None:
+        """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
+        self.estimator.fit_estimator(np.eye(20), np.arange(20) % 2, 0, sample_weight=np.ones(20))
+
+    def build(self, num_classes: int, *, public_inputs: Any, **_: Any) -> EstimatorStudent:
+        """Build an unfitted student, with preprocessing from the transfer set or its schema."""
+        # Indicators of a numeric column's values would make its coefficient meaningless.
+        encoder = TableEncoder.fit(public_inputs).model_copy(update={"codes": []})
+        return EstimatorStudent(num_classes, encoder, self.estimator)
+
+    @classmethod
+    def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
+        """Load a saved student."""
+        return SklearnModel.load(folder)
 
 
 @dataclass(frozen=True)
@@ -135,3 +202,117 @@ class EstimatorClassifier:
         """Save the preprocessing as JSON and the estimator with skops."""
         save_classifier(self, folder, class_names, "sklearn", **self.encoder.model_dump())
         import_module("skops.io").dump(self.estimator, folder / _FILE)
+
+
+class EstimatorStudent:
+    """An estimator that is fit on soft labels, followed by a linear layer for calibration.
+
+    Attributes:
+        num_classes: Number of outputs.
+        encoder: The preprocessing. Numbers are scaled linearly, to keep coefficients meaningful.
+        settings: The estimator's name and arguments.
+        estimator: The fitted estimator, or None before :meth:`fit_soft_labels`.
+        module: Maps the estimator's log probabilities to logits. It is the identity, until
+            calibration is folded into it as into a network's output layer.
+    """
+
+    eval_batch_size = 8192
+
+    def __init__(self, num_classes: int, encoder: TableEncoder, settings: SklearnModel) -> None:
+        self.num_classes = num_classes
+        self.encoder = encoder
+        self.settings = settings
+        self.estimator: Any = None
+        self.module: torch.nn.Linear = torch.nn.utils.skip_init(  # type: ignore[no-untyped-call]  # untyped in PyTorch
+            torch.nn.Linear, num_classes, num_classes
+        )
+        self._reset_calibration()
+
+    def _reset_calibration(self) -> None:
+        torch.nn.init.eye_(self.module.weight)
+        torch.nn.init.zeros_(self.module.bias)
+
+    def featurize(self, samples: Any, /) -> VectorInputs:
+        """Standardize, impute and one-hot encode table rows."""
+        return VectorInputs(self.encoder.transform(samples, squash=False))
+
+    def fit_soft_labels(
+        self, inputs: Any, indices: Int64Array, probs: AnyArray, *, seed: int
+    ) -> None:
+        """Fit a new estimator on one row per sample and class, weighted by its probability.
+
+        The weighted log loss then equals the cross-entropy to the soft labels.
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The samples to fit on, shape (num_selected,).
+            probs: Their soft labels, shape (num_selected, num_classes).
+            seed: Seed for the estimator.
+        """
+        top = np.argsort(-probs, axis=1, kind="stable")[:, :MAX_CLASSES_PER_SAMPLE]
+        weights = np.take_along_axis(probs, top, axis=1).astype(np.float64)
+        rows, ranks = np.nonzero(weights >= MIN_SOFT_LABEL)
+        features = inputs.batch(indices)["vectors"].numpy()[rows].astype(np.float64)
+        self.estimator = self.settings.fit_estimator(
+            features, top[rows, ranks], seed, sample_weight=weights[rows, ranks]
+        )
+        self._reset_calibration()
+
+    def logits(self, inputs: Any, indices: Int64Array) -> torch.Tensor:
+        """Return logits, shape (batch_size, num_classes), which are equal before fitting.
+
+        Args:
+            inputs: Output of :meth:`featurize`.
+            indices: The batch, as indices into ``inputs``, shape (batch_size,).
+        """
+        if self.estimator is None:
+            return torch.zeros(len(indices), self.num_classes)
+        features = inputs.batch(indices)["vectors"].numpy().astype(np.float64)
+        with single_thread():
+            return self.output_layer(self.estimator.predict_proba(features))
+
+    def output_layer(self, probs: AnyArray) -> torch.Tensor:
+        """Convert the estimator's probabilities to logits, shape (batch_size, num_classes).
+
+        Args:
+            probs: One column for each class that it has seen, shape (batch_size, num_seen).
+        """
+        # A tree can predict 0. A linear model is not clipped, so that it stays linear.
+        floor = np.finfo(np.float64).tiny if hasattr(self.estimator, "coef_") else _MIN_PROBABILITY
+        padded = np.zeros((len(probs), self.num_classes))
+        padded[:, self.estimator.classes_] = probs
+        is_unseen = np.isin(np.arange(self.num_classes), self.estimator.classes_, invert=True)
+        padded[:, is_unseen] = _MIN_PROBABILITY * probs[:, :1]  # constant odds
+        log_probs = torch.from_numpy(np.log(np.fmax(padded, floor)))
+        weight, bias = self.module.weight.double(), self.module.bias.double()
+        return torch.nn.functional.linear(log_probs, weight, bias)
+
+    def save(self, folder: Path, class_names: Sequence[str]) -> None:
+        """Save the preprocessing as JSON, the estimator with skops and the layer as safetensors."""
+        values = {"student": self.settings.model_dump(), **self.encoder.model_dump()}
+        save_classifier(self, folder, class_names, "sklearn", self.module.state_dict(), **values)
+        import_module("skops.io").dump(self.estimator, folder / _FILE)
+
+
+def describe_estimator(estimator: Any, key: str) -> dict[str, Any]:
+    """Return the settings of an estimator object: its name and its non-default arguments.
+
+    Raises:
+        ValueError: If it is not one of ``ESTIMATORS``, or an argument is itself an object.
+
+    Example:
+        >>> describe_estimator(tree.DecisionTreeClassifier(max_depth=3), "student")
+        {'model': 'sklearn', 'estimator': 'DecisionTreeClassifier', 'params': {'max_depth': 3}}
+    """
+    kind = type(estimator)
+    if kind in ESTIMATORS.values():
+        given = {
+            name: np.asarray(value).tolist() if isinstance(value, _ARRAY_TYPES) else value
+            for name, value in estimator.get_params(deep=False).items()
+        }
+        params = {name: given[name] for name, v in kind().get_params().items() if given[name] != v}
+        if all(isinstance(value, str | float | int | list) for value in params.values()):
+            return {"model": "sklearn", "estimator": kind.__name__, "params": params}
+    message = f"$key must be one of {', '.join(ESTIMATORS)} with plain arguments, not $value."
+    hint = "Other estimators can be teachers of `fedkd.distill`, or be fit on its `soft_labels`."
+    raise ArgumentError(message, key=key, value=repr(estimator), hint=hint)

@@ -135,14 +135,18 @@ class TableEncoder(BaseModel, frozen=True):
             schema["data_schema"] = self.data_schema
         return InputSpec("table", self.columns, schema)
 
-    def transform(self, samples: Any) -> Float32Array:
-        """Encode table rows, a DataFrame or an array as features, shape (num_samples, dim)."""
+    def transform(self, samples: Any, *, squash: bool = True) -> Float32Array:
+        """Encode table rows, a DataFrame or an array as features, shape (num_samples, dim).
+
+        Without ``squash``, z-scores skip arcsinh and so stay linear in the original values.
+        """
         rows: Any = self.spec.read(samples, "inputs")
         if not len(rows):
             return np.empty((0, self.dim), np.float32)
         with np.errstate(over="ignore", invalid="ignore"):
             z = ((rows.numbers - self.center) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
-        parts = [np.arcsinh(np.nan_to_num(z)), np.isnan(z[:, self.incomplete])]
+        imputed = np.nan_to_num(z)
+        parts = [np.arcsinh(imputed) if squash else imputed, np.isnan(z[:, self.incomplete])]
         parts += [rows.numbers[:, [index]] == code for index, code in self.codes]
         for known, cells in zip(self.categories.values(), rows.categories.T, strict=True):
             parts.append(_one_hot(cells, known))

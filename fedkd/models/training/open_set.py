@@ -39,6 +39,7 @@ def fit_open_set(
     *,
     seed: int,
     cache_dir: Path | None = None,
+    progress: str = "open-set model",
 ) -> Classifier:
     """Train a classifier on the classes in ``label`` and, as its last output, the background.
 
@@ -49,6 +50,7 @@ def fit_open_set(
         public: The transfer set, of which evenly spaced samples form the background class.
         seed: Seed for initialization and training.
         cache_dir: Directory for caching embeddings.
+        progress: Title of the progress bar.
 
     Returns:
         A classifier with one output per class in ``np.unique(label)``, followed by the background.
@@ -69,7 +71,7 @@ def fit_open_set(
     # The background overlaps the classes, so a validation loss is too noisy for early stopping.
     steps = model.open_set_steps(len(inputs), len(classes))
     settings = model.model_copy(update={"max_steps": steps})
-    trainer.fit(classifier, inputs, loss, settings, seed=seed, progress="open-set model")
+    trainer.fit(classifier, inputs, loss, settings, seed=seed, progress=progress)
     return classifier
 
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int64Array
 from fedkd._utils.progress import track
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
@@ -22,6 +22,7 @@ from fedkd.models.base import (
     Classifier,
     ClassifierWrapper,
     ShallowModel,
+    SoftLabelClassifier,
     TrainableModel,
 )
 from fedkd.models.determinism import fork_rng
@@ -49,6 +50,23 @@ PROBE_LEARNING_RATE = 0.003
 # Training has ended too early if its last epoch lowered the validation loss by more than both.
 RELATIVE_LOSS_TOLERANCE = 0.02
 ABSOLUTE_LOSS_TOLERANCE = 0.01
+
+
+@dataclass(frozen=True)
+class TargetLoss:
+    """A loss that also exposes its targets, for a :class:`SoftLabelClassifier`.
+
+    Attributes:
+        function: The loss.
+        targets: Class indices (num_samples,) or probabilities (num_samples, num_classes).
+    """
+
+    function: LossFunction
+    targets: AnyArray
+
+    def __call__(self, logits: Tensor, indices: Tensor) -> Tensor:
+        """Return the mean loss of a batch."""
+        return self.function(logits, indices)
 
 
 @dataclass(frozen=True)
@@ -112,6 +130,15 @@ def fit(
     if val_loss_fn is None or settings.max_steps:
         scored = indices if settings.max_steps else val_indices
         val_loss_fn = partial(mean_loss, classifier, inputs, loss, scored)
+    if isinstance(classifier, SoftLabelClassifier):
+        assert isinstance(loss, TargetLoss), "an estimator needs the targets themselves"
+        probs = loss.targets
+        if probs.ndim == 1:  # There is no early stopping, so no labeled sample is set aside.
+            indices = np.arange(len(inputs))
+            probs = np.eye(classifier.num_classes)[probs]
+        initial_loss = val_loss_fn()
+        classifier.fit_soft_labels(inputs, indices, probs[indices], seed=seed)
+        return History((initial_loss, val_loss_fn()), 1, len(indices), len(val_indices))
     warnings: tuple[str, ...] = ()
     if np.array_equal(indices, val_indices):
         message = f"With only {len(indices)} samples, early stopping uses the training set."
@@ -236,9 +263,11 @@ def hard_label_loss(label: Int64Array) -> LossFunction:
         message = "$value training samples have no label. Label or remove them."
         raise ModelError(message, value=unknown, code="unlabeled_samples")
     y_true = torch.from_numpy(label.astype(np.int64))
-    return lambda logits, indices: functional.cross_entropy(
-        logits, take_rows(y_true, indices, logits.device)
-    )
+
+    def loss(logits: Tensor, indices: Tensor) -> Tensor:
+        return functional.cross_entropy(logits, take_rows(y_true, indices, logits.device))
+
+    return TargetLoss(loss, label)
 
 
 def reindex(loss: LossFunction, indices: Int64Array) -> LossFunction:

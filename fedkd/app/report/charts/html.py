@@ -14,6 +14,7 @@ from matplotlib.ticker import MaxNLocator
 from fedkd.app.report.formatting import format_interval, format_number
 from fedkd.app.report.metrics import MetricStats
 
+_MIN_SPAN = 0.05  # of the largest value, so that a negligible difference does not fill an axis
 _MARGIN = 0.05  # Padding at each end of an axis, as a fraction of the data range.
 
 
@@ -145,5 +146,6 @@ def interval_marks(stats: MetricStats, css_class: str) -> tuple[Mark, ...]:
 
 def _scale(values: Sequence[float], ticks: int) -> Scale:
     low, high = min(values, default=0.0), max(values, default=1.0)
-    margin = _MARGIN * (high - low) or 0.05 * (abs(high) or 1.0)
+    magnitude = max(abs(low), abs(high)) or 1.0
+    margin = max(_MARGIN * (high - low), (_MIN_SPAN * magnitude - (high - low)) / 2)
     return Scale(low - margin, high + margin, ticks)

@@ -14,6 +14,8 @@ from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import Summary
 from fedkd.app.report.summary_text import baseline_histories, local_baseline
 
+MIN_ACCURACY_SPAN = 0.05
+
 
 def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFigure | None:
     """Plot test accuracy against total traffic, averaged over seeds."""
@@ -43,6 +45,9 @@ def draw_communication(results: Sequence[SeedResult], summary: Summary) -> SvgFi
             ax.plot(curve[:, 1:].sum(axis=1), curve[:, 0], style, color=ORANGE, label=name)
         if local:
             ax.axhline(local.mean("accuracy") or 0.0, color=GREY, ls=":", label=local.name)
+        bottom, top = ax.get_ylim()
+        padding = max(0, MIN_ACCURACY_SPAN - (top - bottom)) / 2
+        ax.set_ylim(bottom - padding, top + padding)
         low, high = np.log10(ax.get_xlim())
         ax.set_xlim(10 ** np.floor(low), 10 ** np.ceil(high))  # at least two labeled ticks
         figure.legend(loc="outside lower center", ncols=3)

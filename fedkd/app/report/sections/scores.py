@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from fedkd.app.report.charts.methods import compare_methods
 from fedkd.app.report.metrics import Metric, ScoreGroup, ScoreRow, bootstrap_error_cell, score_cell
 from fedkd.app.report.parts import render_template
@@ -21,8 +23,14 @@ def scores_section(summary: Summary) -> str:
     )
 
 
+def measured_metrics(summary: Summary, names: Iterable[str]) -> list[str]:
+    """Return the metrics for which some model has a value, so that no column is empty."""
+    return [name for name in names if any(row.metrics[name].interval for row in summary.models)]
+
+
 def _columns(summary: Summary) -> dict[str, Metric]:
-    return {name: metric for name, metric in summary.titles.items() if name not in GAP_METRICS}
+    names = measured_metrics(summary, [name for name in summary.titles if name not in GAP_METRICS])
+    return {name: summary.titles[name] for name in names}
 
 
 def _groups(summary: Summary) -> list[ScoreGroup]:

@@ -16,7 +16,7 @@ from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Proba
 from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
 from fedkd.federation.releases.topics import TopicOutputs
 from fedkd.methods.subclass.query import FollowUpKind
-from fedkd.models import MODELS, TrainableModel, is_trainable
+from fedkd.models import MODELS, TrainableModel, is_pretrained, is_trainable
 
 _TEACHER_MODELS = ("teacher.model", "teacher.override.*.model")
 _OTHER_METHOD = "Use a method that only needs the mean probabilities, such as 'knot' or 'kd'."
@@ -37,7 +37,13 @@ def _num_sampled(settings: Settings) -> int:
 
 def _is_local_only(model: str) -> bool:
     kind = MODELS.find(model)
-    return kind is not None and issubclass(kind, TrainableModel) and not kind.is_portable
+    if kind is not None and issubclass(kind, TrainableModel):
+        return not kind.is_portable
+    return _is_estimator(model)
+
+
+def _is_estimator(model: str) -> bool:
+    return not (is_trainable(model) or is_pretrained(model))
 
 
 def _protection(name: str, protection: Protection) -> Feature:
@@ -265,6 +271,16 @@ CLIENT_EVALUATION = Feature("evaluating the student on clients", keys("clients.e
 LOCAL_STUDENT = Feature(
     "a student that cannot be sent to clients", keys("student.model", where=_is_local_only)
 )
+ESTIMATOR_STUDENT = Feature(
+    "a scikit-learn student",
+    keys("student.model", where=_is_estimator),
+    remedy="Use an 'mlp' student, which is linear with `hidden_sizes = []`.",
+)
+HIDDEN_TARGETS = Feature(
+    "a method that teaches embeddings or subclasses",
+    methods(lambda m: m.requirements.follow_ups or not m.requirements.one_output_per_class),
+    remedy="Use 'cross-entropy', or an 'mlp' student.",
+)
 
 # The server's labeled data
 SERVER_TEACHER = Feature("a server teacher", keys("server.use_as_teacher"))
@@ -279,6 +295,11 @@ NO_SERVER_DATA = Feature(
 # Data
 AUGMENTATION = Feature("an augmented transfer set", keys("data.transfer.num_augmented"))
 BASELINES = Feature("supervised baselines", tables("baseline"))
+WEIGHT_AVERAGING = Feature(
+    "a baseline that averages weights",
+    keys("baseline.*.name", where=lambda name: name in ("fedavg", "fedprox")),
+    remedy="Remove that [[baseline]] table.",
+)
 NO_TEST_SET = Feature("a simulation without a test set", finders.missing_test_set)
 UNLABELED = Feature(  # Topic models never need labels.
     "unlabeled data",

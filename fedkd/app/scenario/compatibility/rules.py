@@ -107,11 +107,14 @@ _TRAINING = (
         "clients build a student with one output per class",
         "List a method such as 'knot' first.",
     ),
+    Rule(f.HIDDEN_TARGETS, f.ESTIMATOR_STUDENT, "an estimator only fits soft labels"),
+    Rule(f.WARM_START, f.ESTIMATOR_STUDENT, "an estimator is always fit from scratch"),
+    Rule(f.WEIGHT_AVERAGING, f.ESTIMATOR_STUDENT, "an estimator is not trained in gradient steps"),
     Rule(
         f.LOCAL_STUDENT,
         f.CLIENT_EVALUATION,
         "clients cannot rebuild it from its weights",
-        "Use a model such as 'bow' or 'encoder', or set `clients.evaluate_student = false`.",
+        "Use a model such as 'bow' or 'mlp', or set `clients.evaluate_student = false`.",
     ),
 )
 

@@ -15,6 +15,7 @@ from fedkd.calibration import Calibration, DecisionRule, fit_class_weights, fit_
 from fedkd.data.bins import Bins
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_labeled
+from fedkd.data.labels import LabelSpec
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import DataError, rescope_error_key
 from fedkd.models import classifier
@@ -58,7 +59,7 @@ class CalibrationResult:
 
 
 def calibrate_student(
-    student: Path, source: str, target: Path, text: str, label: str
+    student: Path, source: str, target: Path, text: str | None = None, label: str | None = None
 ) -> tuple[CalibrationResult, tuple[str, ...]]:
     """Write a calibrated copy of a saved student; return the result and data warnings.
 
@@ -66,8 +67,9 @@ def calibrate_student(
         student: Directory of the student. It is not modified.
         source: Labeled data not used in training, in the format of ``data.source``.
         target: Output directory.
-        text: Name of the text column.
-        label: Name of the label column. Samples with a missing or unknown label are dropped.
+        text: Name of the text column, or None for the student's.
+        label: Name of the label column, or None for the student's. Samples with a missing or
+            unknown label are dropped.
 
     Raises:
         DataError: If there are too few samples or classes, or ``target`` cannot be written.
@@ -82,8 +84,10 @@ def calibrate_student(
             value=str(target),
         )
     names = classifier.load_class_names(student)
-    data = DataConfig(source=source, text_column=text, label_column=label, on_bad_rows="drop")
     spec = InputSpec.load(student)
+    text = text or (spec.columns[0] if spec.input_type == "text" and spec.columns else "text")
+    label = label or LabelSpec.load(student).column
+    data = DataConfig(source=source, text_column=text, label_column=label, on_bad_rows="drop")
     if spec.input_type != "text":
         data = data.model_copy(
             update={"input_type": spec.input_type, "input_columns": spec.columns}

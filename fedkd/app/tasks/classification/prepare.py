@@ -45,6 +45,7 @@ from fedkd.federation.run_directory import RANGES_FILE, RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
+from fedkd.methods.training import check_student_loss
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import DenseClassifier, EstimatorModel
 from fedkd.models.hf.hub import local_model_files
@@ -184,6 +185,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     ]
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
     for method in methods:
+        notes += check_student_loss(method, student)
         notes += method.limitations(
             num_classes=num_classes,
             num_teachers=len(names) + has_server_teacher,

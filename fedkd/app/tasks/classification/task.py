@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from rich.cells import cell_len
 
+from fedkd._utils.arrays import AnyArray
 from fedkd._utils.text import sanitize
 from fedkd.app.report.formatting import pad
 from fedkd.app.report.results import load_results, read_result
@@ -95,6 +96,18 @@ class ClassificationTask:
             expected = probs @ model.bins.values
             lines = [f"{value:<11.6g}  {line}" for value, line in zip(expected, lines, strict=True)]
         return [*lines, *model.check_coverage(parts)]
+
+    def tabulate_predictions(
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs]
+    ) -> tuple[dict[str, AnyArray], Sequence[str]]:
+        """Return the label, any expected value and each class's probability, and the warnings."""
+        model = self.load_student(student)
+        probs = replace(model, reference=None).output_probabilities(inputs)
+        columns = {"prediction": model.labels.decode(model.class_names)[model.rule.decide(probs)]}
+        if model.bins is not None:
+            columns["expected_value"] = probs @ model.bins.values
+        columns |= {f"probability_{name}": probs[:, i] for i, name in enumerate(model.class_names)}
+        return columns, model.check_coverage(parts)
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a classifier as an ONNX graph that outputs class probabilities."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from fedkd._utils.arrays import AnyArray
 from fedkd.app.report.results import load_results
 from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.compatibility import check_conflicts
@@ -56,6 +57,14 @@ class TopicTask:
     def format_predictions(self, student: Path, texts: Sequence[str], _: object) -> list[str]:
         """Format the largest topics of each text for the terminal."""
         return predict.format_predictions(predict.load_predictor(student), texts)
+
+    def tabulate_predictions(
+        self, student: Path, texts: Sequence[str], _: object
+    ) -> tuple[dict[str, AnyArray], Sequence[str]]:
+        """Return the largest topic's words and each topic's proportion, numbered from 1."""
+        model = predict.load_predictor(student)
+        proportions = enumerate(model.predict_proba(texts).T, 1)
+        return {"prediction": model.predict(texts)} | {f"topic_{n}": p for n, p in proportions}, ()
 
     def export_student(self, student: Path, file: Path) -> str:
         """Export a topic model as an ONNX graph that outputs topic proportions."""

@@ -1,0 +1,77 @@
+"""Report section for tables: feature importance, and a simple student's coefficients or tree."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from fedkd.app.report.charts.html import BarChart, Segment
+from fedkd.app.report.formatting import MINUS
+from fedkd.app.report.parts import render_template
+from fedkd.app.report.results import SeedResult
+from fedkd.data.types.spec import InputSpec
+from fedkd.data.types.table import TableRows
+from fedkd.errors import FedkdError
+from fedkd.methods.distillation.classifier import TrainedClassifier
+from fedkd.models.tabular.inspection import column_importance
+
+MAX_COLUMNS = 200  # Wider tables are usually pixels or embeddings, and would take too long.
+MAX_ROWS = 500
+MAX_BARS = 15
+MAX_COEFFICIENT_COLUMNS = 10
+TREE_DEPTH = 4
+
+
+def features_section(result: SeedResult, method: str) -> str:
+    """Render the section for one seed's student, or return "" unless it reads a table.
+
+    Only the saved student and the transfer set are used, never a client's rows.
+    """
+    folder = result.folder.student(method)
+    spec = InputSpec.load(folder)
+    if spec.input_type != "table" or not 1 < len(spec.schema.get("columns", ())) <= MAX_COLUMNS:
+        return ""
+    try:
+        student = replace(TrainedClassifier.load(folder), reference=None)
+    except FedkdError:  # such as a plugin's model, if `fedkd report` runs without the plugin
+        return ""
+    transfer = result.folder.public_inputs("transfer")
+    assert isinstance(transfer, TableRows)
+    num_original = len(transfer) - result.folder.read_manifest().num_augmented
+    rows = transfer.select(np.random.default_rng(0).permutation(num_original)[:MAX_ROWS])
+    importance = column_importance(student.output_probabilities, rows)
+    caption = (
+        f"Mean change in the probabilities of {method} (seed {result.seed}) when a column is "
+        f"shuffled, in percentage points, on {len(rows):,} "
+        f"{'synthetic' if result.is_sampled else 'public'} transfer samples. It shows what the "
+        "student relies on, not causes."
+    )
+    if len(importance) > MAX_BARS:
+        caption += f" Showing {MAX_BARS} of {len(importance)} columns."
+    bars = [(name, (Segment(value),), f"{100 * value:.1f}") for name, value in importance.items()]
+    return render_template(
+        "sections/features.html",
+        importance=BarChart(tuple(bars[:MAX_BARS]), caption),
+        **_describe_estimator(student),
+    )
+
+
+def _describe_estimator(student: TrainedClassifier) -> dict[str, Any]:
+    """Return the template's values for a logistic regression or a decision tree."""
+    estimator = getattr(student, "estimator_", None)
+    if hasattr(estimator, "tree_"):
+        return {"tree": student.format_tree(TREE_DEPTH)}
+    if not hasattr(estimator, "coef_") or len(student.class_names) > MAX_COEFFICIENT_COLUMNS:
+        return {}
+    table = student.coefficients()
+    return {
+        "reference_class": student.class_names[0],
+        "header": ["", *(f"Log-odds of {name}" for name in student.class_names[1:])],
+        "coefficients": [
+            (name, *(f"{value:.4g}".replace("-", MINUS) for value in values))
+            for name, values in zip(table.index, table.to_numpy(), strict=True)
+            if values.any()
+        ],
+    }
