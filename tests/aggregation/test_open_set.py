@@ -208,7 +208,7 @@ def test_class_of_an_excluded_or_coarse_client_is_reported(tmp_path, fields, exp
 
 
 def test_teacher_with_one_sample_per_class_is_not_left_untrained(tmp_path):
-    folder = prepare_run(small(tmp_path), 0).client(0)
+    folder = prepare_run(small(tmp_path, privacy={"min_document_frequency": 1}), 0).client(0)
     data = {"text": ["apple", "brick", "cloud", "drum", "eagle"], "label": list(range(5))}
     write_rows(folder / "private.jsonl", data)
     probs = ClassifierClient(load_client(folder)).predict(data["text"])
