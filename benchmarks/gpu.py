@@ -94,6 +94,7 @@ def topic_perplexity(device: str) -> float:
     """Return the first student's perplexity in the topic quickstart."""
     with tempfile.TemporaryDirectory() as out:
         changes = [f"run.output_dir={out}", f"run.device={device}", "run.baselines=false"]
+        changes += ["topics.student.model=neural"]  # LDA never uses the device.
         finished = run_scenario(load_scenario(Path("topics-quickstart"), changes))
         return next(iter(read_json(finished.seeds[0].result)["methods"].values()))["perplexity"]
 

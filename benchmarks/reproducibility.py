@@ -111,6 +111,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
         "rounds": {"count": 2},
         "topics": {
+            "queries": "documents",
             "encoder": "lsa:16",
             "baselines": ["lda", "prodlda", "centralized"],
             "teacher": {"num_topics": 6, "hidden_sizes": [20], "epochs": 6, "batch_size": 32},

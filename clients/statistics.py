@@ -14,10 +14,17 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.policy import check_statistics
+from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.release import PrivacyCost, Release, check_field
 from fedkd.federation.releases import EVALUATION
-from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query, Statistic
+from fedkd.federation.releases.statistic import (
+    STATISTIC_ROWS,
+    PrivateData,
+    Query,
+    Statistic,
+    TopicTeacher,
+)
 from fedkd.generators import Suppression
 
 from .client import Client
@@ -132,6 +139,7 @@ class StatisticRequest:
             public_cache_dir=client.public_cache_dir,
             groups=columns.get("group", ()),
             suppression=suppression,
+            topic_teacher=_topic_teacher(client),
         )
 
     def _pin_query(self, folder: Path) -> None:
@@ -144,6 +152,15 @@ class StatisticRequest:
         if read_json(file) != key:
             message = "This job already requested the statistic $value with other parameters."
             raise PolicyError(message, value=name, code="second_query", hint="Submit a new job.")
+
+
+def _topic_teacher(client: Client) -> TopicTeacher | None:
+    if not (client.folder / TOPIC_CONFIG_FILE).is_file():
+        return None
+    from .topics.client import load_topic_client  # noqa: PLC0415  # imports the text encoders
+
+    topic_client = load_topic_client(client)
+    return topic_client if topic_client.config.queries_words else None
 
 
 def release_statistic(client: Client, fields: Fields) -> Release:

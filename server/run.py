@@ -39,6 +39,10 @@ def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) ->
 
 def _create_task(context: RunContext) -> ServerTask[Any]:
     """Create the scenario's task without importing the other task's models."""
+    if not context.scenario.queries_transfer_set:
+        from .topics.words import WordQueryServer  # noqa: PLC0415
+
+        return WordQueryServer(context)
     if get_task(context.scenario).name == "topics":
         from .topics.run import TopicServer  # noqa: PLC0415
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 from pydantic import ValidationError
 
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.errors import PolicyError, ReleaseError
@@ -30,14 +31,16 @@ from fedkd.federation.topics.predictions import NamedArrays, predict_for_query
 from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.rare_features import common_terms
+from fedkd.topics.config import MAX_QUERIED_WORDS
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.method import TopicQuery
-from fedkd.topics.model.factory import load_embeddings, train_model
-from fedkd.topics.model.files import load_topic_model, save_topic_model
+from fedkd.topics.model.factory import fit_topic_model, load_embeddings, train_model
+from fedkd.topics.model.files import load_topic_model, load_topic_network, save_topic_model
 from fedkd.topics.model.inference import evaluate_likelihood
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, embeddings_filename, teacher_settings
+from fedkd.topics.word_queries import affordable_topics, answer_word_queries, assign_words
 
 from ..client import Client
 
@@ -122,6 +125,30 @@ class TopicClient:
         self.client.check_codistillation(int(fields["round"]))
         return self._train(fields)
 
+    def frequent_words(self) -> dict[str, int]:
+        """Return the exact document frequency of every word that is not too rare to release."""
+        if self._word_noise(self.client.num_teacher_samples or 0):
+            raise PolicyError("Masked word counts have no noise.", key="topics.vocabulary.epsilon")
+        return self._frequent_words()
+
+    def answer(self, vocabulary: Vocabulary) -> Float64Array:
+        """Query the teacher with every word, shape (vocab_size, vocab_size).
+
+        The answers sum to the number of documents times the fraction of their words that are in the
+        vocabulary and not rare. A client with few documents or shared words thus has a low weight.
+        """
+        folder = self._round_folder({"vocabulary_id": vocabulary.id, "round": 0})
+        _check_trained(folder)
+        model = load_topic_model(folder / "model")[0] if (folder / "model").is_dir() else None
+        texts = self.client.inputs("private")
+        counts = np.asarray(vocabulary.to_bow(texts).sum(axis=0), np.float64)
+        frequent = self._frequent_words()
+        is_frequent = np.array([word in frequent for word in vocabulary.words])
+        num_tokens = max(1, sum(len(text.split()) for text in texts))
+        weights = counts * is_frequent * (self.client.num_teacher_samples or 0) / num_tokens
+        with single_thread():
+            return answer_word_queries(assign_words(model, counts), weights)
+
     def release_summary(self, fields: Fields) -> Release:
         """Release the mean word distribution and each topic's top words and proportion."""
         public = self.client.check_public_set("transfer", str(fields["transfer_id"]))
@@ -146,7 +173,7 @@ class TopicClient:
     def evaluate(self, fields: Fields) -> Metrics:
         """Report the topic model's test set log-likelihoods."""
         folder = self._round_folder(fields)
-        network, words = _load_model(folder)
+        network, words = self._load_network(folder)
         metrics: Metrics = {}
         for name, prefix in (("test", ""), ("own-test", "local_")):
             texts = self.client.inputs(name)
@@ -162,12 +189,27 @@ class TopicClient:
     def _settings(self) -> TopicModelSettings:
         return teacher_settings(self.config.model, self.config.encoder)
 
+    def _frequent_words(self) -> dict[str, int]:
+        min_df = self.config.vocabulary.min_client_df
+        return release_word_counts(self.client.inputs("private"), min_df=min_df)
+
+    def _load_network(self, folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
+        """Load the teacher to run it on documents."""
+        self._check_document_queries()
+        _check_trained(folder)
+        return load_topic_network(folder / "model")
+
+    def _check_document_queries(self) -> None:
+        if self.config.queries_words:
+            raise PolicyError("This client only answers word queries.", key="topics.queries")
+
     def _train(self, fields: Fields) -> Metrics:
         vocabulary = Vocabulary(tuple(str(fields["vocabulary"]).split("\n")))
         if vocabulary.id != fields["vocabulary_id"]:
             raise ReleaseError("$key does not match the vocabulary's hash.", key="vocabulary_id")
-        if len(vocabulary.words) > MAX_VOCAB_SIZE:  # Each word adds hundreds of parameters.
-            raise ReleaseError(f"$key has more than {MAX_VOCAB_SIZE} words.", key="vocabulary")
+        limit = MAX_QUERIED_WORDS if self.config.queries_words else MAX_VOCAB_SIZE
+        if len(vocabulary.words) > limit:  # Each word adds hundreds of parameters.
+            raise ReleaseError(f"$key has more than {limit} words.", key="vocabulary")
         if len(set(vocabulary.words)) < len(vocabulary.words):
             raise ReleaseError("$key repeats a word.", key="vocabulary")
         folder = self._round_folder(fields)
@@ -177,7 +219,10 @@ class TopicClient:
                 documents = self._training_documents(vocabulary)
                 key = [self._settings, documents, vocabulary.id, fields.get("beta")]
                 key += [self.client.config.seed, self.client.config.name, fields["round"]]
+                key += [self.config.queries_words]
                 fit = partial(self._fit, documents, vocabulary, folder, fields)
+                if self.config.queries_words:
+                    fit = partial(self._fit_for_words, documents, vocabulary, folder)
                 metrics = self.client.cache.run("teachers", key, folder, ["model"], fit)
             write_json(folder / "metrics.json", metrics)
         return dict(read_json(folder / "metrics.json"))
@@ -228,6 +273,23 @@ class TopicClient:
             )
         return WordNoise(settings.epsilon, settings.delta, settings.max_words_per_doc)
 
+    def _fit_for_words(
+        self, documents: DocumentInputs, vocabulary: Vocabulary, folder: Path
+    ) -> Metrics:
+        """Train and save a model with as many topics as the documents support, if that is two.
+
+        No data makes this fail, and the reply is public, so only the answers tell anything.
+        """
+        config = self.client.config
+        num_topics = affordable_topics(documents.bags, self._settings.num_topics)
+        if num_topics >= 2:
+            settings = replace(self._settings, num_topics=num_topics)
+            seed = derive_seed(config.seed, config.name, 0, "topics")
+            title = f"teacher {config.name}"
+            model = fit_topic_model(settings, documents, seed=seed, progress=title)
+            save_topic_model(model, folder / "model", vocabulary.words, settings.encoder)
+        return {"num_samples": config.declared_samples or len(documents)}
+
     def _fit(
         self, documents: DocumentInputs, vocabulary: Vocabulary, folder: Path, fields: Fields
     ) -> Metrics:
@@ -255,6 +317,7 @@ class TopicClient:
 
     def _predict(self, fields: Fields, public: Sequence[str]) -> tuple[NamedArrays, NamedArrays]:
         """Return the topic model's corpus-level statistics and per-document outputs (cached)."""
+        self._check_document_queries()
         folder = self._round_folder(fields)
         query = _read_query(fields)
         if self.client.config.deployed:
@@ -266,7 +329,7 @@ class TopicClient:
         config = self.client.config
 
         def predict() -> None:
-            network, words = _load_model(folder)
+            network, words = self._load_network(folder)
             with single_thread():
                 summary, predictions = predict_for_query(
                     network,
@@ -311,10 +374,9 @@ def load_topic_client(client: Client) -> TopicClient:
     return TopicClient(client, read_topic_client_config(client.folder))
 
 
-def _load_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
+def _check_trained(folder: Path) -> None:
     if not (folder / "metrics.json").is_file():
         raise ReleaseError("No topic model was trained for this vocabulary and round.", key="round")
-    return load_topic_model(folder / "model")
 
 
 def _read_query(fields: Fields) -> TopicQuery:

@@ -15,6 +15,7 @@ from fedkd.topics.config import HiddenSizes
 
 TransportPlanKind = Literal["index", "permutation", "soft", "unbalanced"]
 SoftLabel = Literal["bn", "repo"]
+WORD_COUNT_CONTROL = "word-counts"  # The student of word queries, trained without any topics.
 
 
 class TopicQuery(BaseConfig):
@@ -30,7 +31,7 @@ class TopicQuery(BaseConfig):
 
 
 class TopicMethod(BaseConfig):
-    """Distillation settings for one student topic model."""
+    """One student topic model. The keys from ``alpha`` on need ``topics.queries = "documents"``."""
 
     name: Literal["topics"] = "topics"
     display_name: str | None = Field(
@@ -113,6 +114,27 @@ def parse_topic_methods(specs: Sequence[MethodSpec]) -> tuple[TopicMethod, ...]:
         methods.append(parse_config(TopicMethod, spec.model_dump(), path))
     check_student_names([method.key for method in methods])
     return tuple(methods)
+
+
+def word_query_students(specs: Sequence[MethodSpec]) -> tuple[str, ...]:
+    """Validate the ``[[method]]`` tables of a scenario with word queries; return their names."""
+    methods = parse_topic_methods(specs)
+    for index, method in enumerate(methods):
+        for key in sorted(method.model_fields_set - {"name", "display_name"}):
+            raise ScenarioError(
+                "$key belongs to the loss on public documents, but the queries are words.",
+                key=f"method.{index}.{key}",
+                value=getattr(method, key),
+                hint="Remove it, or set `topics.queries = 'documents'`.",
+            )
+    names = tuple(method.display_name or method.name for method in methods)
+    if WORD_COUNT_CONTROL in names:
+        key = f"method.{names.index(WORD_COUNT_CONTROL)}.display_name"
+        raise ScenarioError(
+            "$key is $value, the control's name.", key=key, value=WORD_COUNT_CONTROL
+        )
+    check_student_names(names)
+    return names
 
 
 def distinct_queries(methods: Sequence[TopicMethod]) -> tuple[TopicQuery, ...]:

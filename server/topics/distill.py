@@ -34,7 +34,7 @@ from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod
 from fedkd.topics.model.factory import load_embeddings, train_model
-from fedkd.topics.model.files import load_topic_model, save_topic_model
+from fedkd.topics.model.files import load_topic_network, save_topic_model
 from fedkd.topics.model.inference import topic_word_scores
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
@@ -115,7 +115,7 @@ class TopicStudentTrainer:
         for method, seconds in zip(methods, results, strict=True):
             self.folder.end_stage(f"distill {method.key}", seconds)
             folder = self.folder.student(method.key)
-            students[method.key] = TopicStudent(folder, load_topic_model(folder)[0])
+            students[method.key] = TopicStudent(folder, load_topic_network(folder)[0])
         return students
 
     def _distill(self, method: TopicMethod) -> float:

@@ -77,6 +77,15 @@ class TopicProtocol:
         parse = partial(_training_metrics, vocabulary, 0)
         return collect_replies(self.dispatcher, requests, parse, "training topic models")
 
+    def train_for_word_queries(self, clients: Sequence[str], vocabulary: Vocabulary) -> list[str]:
+        """Ask clients to train teachers, which report no metrics; return those that did."""
+        fields = _training_fields(vocabulary, 0)
+        name = f"{vocabulary.id[:12]}/0"
+        requests = [Request(c, "train.topics", f"train/{c}/{name}", fields) for c in clients]
+        trained = collect_replies(self.dispatcher, requests, parse_metrics, "training topic models")
+        require_quorum("train", len(trained), self.quorum)
+        return sorted(trained)
+
     def send_consensus(
         self, clients: Sequence[str], vocabulary: Vocabulary, round_index: int, beta: str
     ) -> tuple[dict[str, dict[str, float]], list[str]]:

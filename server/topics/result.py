@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd._utils.files import read_arrays, read_json, read_rows, write_json
+from fedkd._utils.arrays import Int64Array
+from fedkd._utils.files import read_json
 from fedkd.app.report.results import SeedResult
-from fedkd.errors import DataError
+from fedkd.app.tasks.topics.scoring import TopicScorer, write_topics
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.metrics import TRAINING_COUNTS
 from fedkd.topics.alignment import hellinger, topic_features
@@ -20,12 +20,9 @@ from fedkd.topics.metrics.coherence import npmi
 from fedkd.topics.metrics.diversity import diversity, top_words
 from fedkd.topics.metrics.evaluation import TopicEvaluator
 from fedkd.topics.metrics.perplexity import perplexity
-from fedkd.topics.metrics.quality import downstream_accuracy
-from fedkd.topics.model.factory import count_parameters
 from fedkd.topics.model.inference import (
     evaluate_likelihood,
     infer_posterior,
-    infer_proportions,
     word_distributions,
 )
 
@@ -58,24 +55,16 @@ def evaluate_topic_models(context: RunContext, history: Sequence[TopicRound]) ->
     outcome = history[-1]
     folder = outcome.folder
     store = outcome.trainer.predictions
-    reference = read_rows(folder.root / "reference.jsonl")["text"]
-    evaluator = TopicEvaluator.from_texts(reference, store.vocabulary.words)
-    students = {
-        m.key: _evaluate_student(outcome, m, evaluator, context.clients) for m in outcome.methods
-    }
+    scorer = TopicScorer(folder, store.vocabulary, cross_validates=False)
+    evaluator = scorer.evaluator
+    students = {m.key: _evaluate_student(outcome, m, scorer) for m in outcome.methods}
     teachers = {f"teacher/{c}": _evaluate_teacher(outcome, c, evaluator) for c in store.clients}
     clients = {
         client: {key: trained[key] for key in TRAINING_COUNTS} | {"teacher": "topics"}
         for client, trained in store.clients.items()
     }
-    metrics = {**students, **teachers}
-    topics = {
-        "vocabulary_id": store.vocabulary.id,
-        "topics": {name: model["topics"] for name, model in metrics.items()},
-        "npmi": {name: model["npmi_by_topic"] for name, model in metrics.items()},
-        "matches": {m.key: _match_clients(outcome, m) for m in outcome.methods},
-    }
-    write_json(folder.root / "topics.json", topics)
+    matches = {m.key: _match_clients(outcome, m) for m in outcome.methods}
+    write_topics(folder, students | teachers, vocabulary_id=store.vocabulary.id, matches=matches)
     return SeedResult(
         folder=folder,
         seed=context.seed,
@@ -138,45 +127,12 @@ def _test_perplexity(metrics: Mapping[str, float]) -> float | None:
 
 
 def _evaluate_student(
-    outcome: TopicRound, method: TopicMethod, evaluator: TopicEvaluator, clients: Sequence[str]
+    outcome: TopicRound, method: TopicMethod, scorer: TopicScorer
 ) -> dict[str, Any]:
-    trainer = outcome.trainer
     student = outcome.students[method.key]
     history = read_json(student.folder / "history.json")
-    metrics = evaluator.evaluate(top_words(student.topics)) | {
-        "parameters": count_parameters(
-            trainer.settings(method), student.network, trainer.predictions.public.inputs
-        ),
-        "loss": history[-1] if history else {},
-    }
-    if trainer.documents.test_texts:
-        likelihood = evaluate_likelihood(student.network, trainer.documents.test)
-        labels = read_arrays(outcome.folder.test_labels)
-        client_masks = {name: labels["client"] == index for index, name in enumerate(clients)}
-        metrics |= {
-            "perplexity": likelihood.perplexity(),
-            "clients": {
-                client: {"perplexity": likelihood.perplexity(documents)}
-                for client, documents in client_masks.items()
-                if likelihood.num_tokens[documents].sum()
-            },
-            "accuracy": _accuracy(student, trainer, labels),
-        }
-    return metrics
-
-
-def _accuracy(
-    student: TopicStudent, trainer: TopicStudentTrainer, labels: Mapping[str, AnyArray]
-) -> float | None:
-    """Return the test accuracy of a linear classifier on the student's topic proportions."""
-    documents = trainer.documents.transfer, trainer.documents.test
-    theta = np.concatenate([infer_proportions(student.network, d) for d in documents])
-    splits = np.repeat(["train", "test"], [len(d) for d in documents])
-    y_true = np.concatenate([labels["transfer"], labels["test"]]).astype(np.int64)
-    try:
-        return downstream_accuracy(theta, y_true, splits)
-    except DataError:
-        return None
+    metrics = scorer.score(student.network, outcome.trainer.settings(method))
+    return metrics | {"loss": history[-1] if history else {}}
 
 
 def _evaluate_teacher(

@@ -1,4 +1,4 @@
-"""The server side of a topic modeling run."""
+"""The server side of a topic modeling run with document queries."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from .store import TopicTeacherPredictions
 
 
 class TopicServer:
-    """Implementation of :class:`server.task.ServerTask` for topic models."""
+    """Implementation of :class:`server.task.ServerTask` for document queries."""
 
     def __init__(self, context: RunContext) -> None:
         self.context = context

@@ -23,6 +23,7 @@ MODEL = {"model": "bow", "epochs": 2, "num_features": 256}
 TOPIC_MODEL = {"num_topics": 3, "hidden_sizes": [4], "epochs": 1}
 TOPICS = {
     "topics": {"encoder": "lsa:4", "teacher": TOPIC_MODEL, "student": dict(TOPIC_MODEL)},
+    "topics.queries": "documents",
     "topics.upload.top_k": 8,
     "method": [{"name": "topics"}],
     "teacher": None,

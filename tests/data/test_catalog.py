@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import io
 import json
 import re
+import tarfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -149,7 +151,9 @@ def test_recipes_are_pinned_consistent_and_documented(name) -> None:
     for file in recipe.files:
         assert re.fullmatch("[0-9a-f]{64}", file.sha256)
         url = file.base_url or recipe.base_url
-        assert re.match(r"https://(archive\.ics\.uci\.edu|.*/[0-9a-f]{40})/", url)
+        assert re.match(
+            r"https://(archive\.ics\.uci\.edu|ndownloader\.figshare\.com|.*/[0-9a-f]{40})/", url
+        )
     assert f"`{name}`" in (Path(__file__).parents[2] / "docs" / "datasets.md").read_text("utf-8")
 
 
@@ -160,6 +164,19 @@ def convert(folder: Path, name: str, *contents: str | bytes, **changes) -> None:
         files[file] = folder / file.sha256
         files[file].write_bytes(content.encode() if isinstance(content, str) else content)
     converters.convert(recipe, files, folder)
+
+
+def test_newsgroup_posts_lose_headers_quotes_and_signatures(tmp_path) -> None:
+    post = "Subject: sci.space\n\nAnn writes:\n> quoted\nOrbits {}\n-- \nsignature"
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w:gz") as archive:
+        for split in ("train", "test"):
+            member = tarfile.TarInfo(f"20news-bydate-{split}/sci.space/1")
+            member.size = len(post.format(split))
+            archive.addfile(member, io.BytesIO(post.format(split).encode()))
+    convert(tmp_path, "20newsgroups", data.getvalue(), hold_out={})
+    for split in ("train", "test"):
+        assert (tmp_path / f"{split}.csv").read_text() == f"text,label\nOrbits {split},14\n"
 
 
 REVIEW = "<rating>\n4.0\n</rating><title>T</title><review_text>\n{}\n</review_text>"

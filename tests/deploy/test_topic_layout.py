@@ -168,6 +168,7 @@ def test_private_texts_are_tokenized_like_the_public_corpus(tmp_path: Path) -> N
             "data": {"source": str(tmp_path / "public.csv"), "test_size": 0.2},
             "clients": {"count": 3},
             "topics": {
+                "queries": "documents",
                 "encoder": "lsa:3",
                 "teacher": {"num_topics": 2},
                 "student": {"num_topics": 2},

@@ -132,7 +132,7 @@ def test_plan_sweep_rejects_trials_with_identical_configuration() -> None:
 def test_topic_model_sweep_rejects_epsilon_as_metric(key: str) -> None:
     with raises(ScenarioError, key=f"sweep.{key}", value="epsilon"):
         plan_sweep(
-            "topics-quickstart", [f"sweep.{key}=epsilon"], grid=["topics.public_fraction=[0.3,0.4]"]
+            "topics-quickstart", [f"sweep.{key}=epsilon"], grid=["topics.student.num_topics=[8,10]"]
         )
 
 

@@ -35,7 +35,7 @@ from tests.system.small import MIXED_TEACHERS, run, same_result, small, write_sc
 from tests.system.test_pretrained_federation import generate_reviews
 from tests.tiny_bert import write_tiny_bert
 from tests.tiny_llama import write_tiny_llama
-from tests.topics.small_run import small_topics
+from tests.topics.small_run import small_topics, small_word_queries
 
 pytestmark = pytest.mark.slow
 METHOD = [{"name": "cross-entropy"}]
@@ -167,6 +167,10 @@ def rounds(out: Path, run):
 
 def topics(out: Path, run):
     return small_topics(out, topics={"baselines": ["centralized"]}, rounds={"count": 2}, run=run)
+
+
+def word_queries(out: Path, run):
+    return small_word_queries(out, topics={"baselines": ["lda"]}, run=run)
 
 
 def secure_aggregation(out: Path, run):

@@ -10,8 +10,9 @@ from fedkd.app.scenario.load import parse_scenario
 
 
 def small_topics(out: Path, **changes: Any) -> Scenario:
-    """Return a three-client scenario. ``changes`` replace tables; ``topics`` is merged by key."""
+    """Return a scenario with document queries. ``changes`` replace tables, but merge ``topics``."""
     topics = {
+        "queries": "documents",
         "encoder": "lsa:16",
         "teacher": {"num_topics": 5, "hidden_sizes": [12], "epochs": 2},
         "student": {"num_topics": 6, "hidden_sizes": [12], "epochs": 2},
@@ -25,5 +26,22 @@ def small_topics(out: Path, **changes: Any) -> Scenario:
         "topics": topics | changes.pop("topics", {}),
         "method": [{"name": "topics"}],
         "run": {"output_dir": str(out), "chunk_size": 150, "backoff": 0.0},
+    }
+    return parse_scenario(values | changes)
+
+
+def small_word_queries(out: Path, **changes: Any) -> Scenario:
+    """Return a scenario with word queries and LDA, which ``changes`` modify like the one above."""
+    topics = {"teacher": {"epochs": 40}, "student": {"num_topics": 10, "epochs": 30}}
+    values: dict[str, Any] = {
+        "name": "word-queries",
+        "data": {
+            "source": "generated:topics",
+            "transfer": {"from": "synthetic", "max_samples": 300},
+        },
+        "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.3}},
+        "topics": topics | {"baselines": []} | changes.pop("topics", {}),
+        "method": [{"name": "topics"}],
+        "run": {"output_dir": str(out), "backoff": 0.0},
     }
     return parse_scenario(values | changes)

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-
 import numpy as np
-import pytest
 from scipy import sparse
 from scipy.optimize import linear_sum_assignment
 
@@ -19,7 +16,6 @@ from tests.errors import raises
 
 
 def test_lda_is_deterministic_and_recovers_true_topics() -> None:
-    pytest.importorskip("tomotopy", reason="the extra `topics` is not installed")
     corpus = load_corpus("generated:topics")
     assert corpus.labels is not None and corpus.topics is not None
     bags, train = Vocabulary(corpus.vocabulary).to_bow(corpus.texts), corpus.splits == "train"
@@ -38,7 +34,6 @@ def test_lda_is_deterministic_and_recovers_true_topics() -> None:
 
 
 def test_lda_gives_unseen_words_small_positive_probability() -> None:
-    pytest.importorskip("tomotopy", reason="the extra `topics` is not installed")
     counts = np.zeros((6, 5), np.float32)
     counts[[0, 1, 2], 0], counts[[3, 4], 1], counts[:5, 2] = 4, 4, 1
     fitted = fit_lda(sparse.csr_array(counts), 2, seed=0, iterations=50)
@@ -56,11 +51,8 @@ def test_lda_infers_topic_proportions_independently_per_document() -> None:
     np.testing.assert_allclose(fold_in(counts[[1]], topics, np.full(2, 0.1))[0], theta[1])
 
 
-def test_lda_rejects_invalid_inputs_and_missing_dependency(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lda_rejects_invalid_inputs() -> None:
     bags = sparse.csr_array(np.eye(3, 6, dtype=np.float32))
     for counts, num_topics in ((bags, 1), (bags, 4), (sparse.csr_array(np.ones((8, 6))), 7)):
         with raises(ModelError, key="num_topics", value=num_topics):
             fit_lda(counts, num_topics, seed=0)
-    monkeypatch.setitem(sys.modules, "tomotopy", None)
-    with raises(ModelError, code="missing_package"):
-        fit_lda(bags, 2, seed=0)

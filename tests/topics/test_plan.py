@@ -120,8 +120,8 @@ def test_plan_rejects_test_set_without_in_vocabulary_words(tmp_path):
 )
 def test_plan_warns_about_restrictive_vocabulary_settings(tmp_path, vocabulary, code, details):
     warnings = make_plan(small_topics(tmp_path, topics={"vocabulary": vocabulary})).warnings
-    assert [(w.code, w.details) for w in warnings] == [(code, details)]
-    assert not make_plan(small_topics(tmp_path)).warnings
+    assert [(w.code, w.details) for w in warnings] == [("document_queries", {}), (code, details)]
+    assert [w.code for w in make_plan(small_topics(tmp_path)).warnings] == ["document_queries"]
 
 
 @pytest.mark.parametrize(

@@ -98,7 +98,7 @@ def test_load_student_matches_predictor(student):
 
 def test_topics_are_named_by_their_highest_scoring_words(student):
     predictor = load_predictor(student)
-    scores = topic_word_scores(predictor.network)
+    scores = topic_word_scores(predictor.model)
     for name, row in zip(predictor.classes_, scores, strict=True):
         ranked = sorted(zip(-row, predictor.vocabulary, strict=True))
         words = name.split()

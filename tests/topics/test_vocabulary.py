@@ -75,11 +75,15 @@ def test_fabricated_words_cannot_overflow_vocabulary():
         {"a": common, "b": common | {"own": 7}, "c": fabricated},
         {"a": 9, "b": 9, "c": 9},
     )
-    vocabulary, warnings = build_shared_vocabulary(counts, sizes, ["public"] * 5, TopicsConfig())
+    vocabulary, warnings = build_shared_vocabulary(
+        counts, sizes, ["public"] * 5, TopicsConfig(queries="documents")
+    )
     assert set(vocabulary.words) == {*common, "public"}
     assert [w.details for w in warnings] == [{"count": MAX_VOCAB_SIZE + 1}, {"clients": ["c"]}]
     del counts["c"]
-    vocabulary, warnings = build_shared_vocabulary(counts, sizes, ["public"] * 5, TopicsConfig())
+    vocabulary, warnings = build_shared_vocabulary(
+        counts, sizes, ["public"] * 5, TopicsConfig(queries="documents")
+    )
     assert set(vocabulary.words) == {*common, "public", "own"}
     assert not warnings
 

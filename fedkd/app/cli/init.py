@@ -68,13 +68,21 @@ def init(
         list[str] | None,
         typer.Option(help="Classifier or predictions file to distill without labels. Repeatable."),
     ] = None,
+    topics: Annotated[
+        int | None, typer.Option(min=2, help="Number of topics to find, instead of classifying.")
+    ] = None,
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or asked for."""
     from fedkd._utils.files import slugify, truncate_name
     from fedkd.app.cli import interview
     from fedkd.app.experiment.profile import ColumnRoles, profile_sources, read_columns
     from fedkd.app.experiment.questions import NO_COLUMN, target_schema
-    from fedkd.app.experiment.scaffold import TransferChoice, default_num_clients, scaffold_scenario
+    from fedkd.app.experiment.scaffold import (
+        TransferChoice,
+        default_num_clients,
+        scaffold_scenario,
+        scaffold_topics,
+    )
 
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
     interactive = can_ask and text is None and label is None
@@ -90,11 +98,15 @@ def init(
     )
     name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     transfer = TransferChoice(public, public_samples, backbone)
+    if topics:
+        unused = (order, bins, given.domain, given.group, teacher, public, public_samples, backbone)
+        _refuse_options("--topics", "--text, --label and --clients", unused)
+        text = interview.choose_text(tables, given, can_ask=can_ask)
+        _init_topics(scaffold_topics(name, sources, (text, label), topics, clients), target)
+        return
     if teacher:
         others = (label, order, clients, bins, given.domain, given.group)
-        if any(others) or transfer != TransferChoice():
-            message = "$key cannot be combined with options other than --text."
-            raise ScenarioError(message, key="--teacher")
+        _refuse_options("--teacher", "--text", (*others, public, public_samples, backbone))
         text = interview.choose_text(tables, given, can_ask=can_ask)
         _init_unlabeled(name, sources, text, teacher, target=target)
         return
@@ -134,6 +146,22 @@ def init(
         plan = _plan_draft(draft, target)
     _print_summary(data, profile, plan, left_out, positions=positions)
     _write_scenario(target, draft, plan, schema_file)
+
+
+def _refuse_options(option: str, allowed: str, others: Sequence[object]) -> None:
+    if any(others):
+        raise ScenarioError(
+            f"$key cannot be combined with options other than {allowed}.", key=option
+        )
+
+
+def _init_topics(draft: str, target: Path) -> None:
+    from fedkd.app.report.terminal.table import print_text
+
+    with rescope_error_key("data.text_column", "--text"):
+        plan = _plan_draft(draft, target)
+    print_text(f"documents {dict(plan.data)['documents']}")
+    _write_scenario(target, draft, plan)
 
 
 def _init_unlabeled(

@@ -74,6 +74,8 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
     policy = (scenario.privacy or PrivacyConfig()).for_client(index, settings.name)
     keys = ("allow_codistillation", "allow_pretraining", "allow_student_evaluation")
     consents = {key: getattr(policy, key) is not False for key in keys}
+    if not scenario.queries_transfer_set:
+        consents["allow_exact_statistics"] = policy.allow_exact_statistics is not False
     write_text(folder / POLICY_FILE, tomli_w.dumps(consents))
 
 

@@ -64,8 +64,9 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
     with contextlib.chdir(folder):
         setups = {seed: get_task(scenario).server_setup(scenario, seed) for seed in scenario.seeds}
         public = {seed: setup.public_data() for seed, setup in setups.items()}
-    for setup in setups.values():
-        check_transfer_size(len(setup.public.transfer) - setup.public.num_augmented)
+    if scenario.queries_transfer_set:
+        for setup in setups.values():
+            check_transfer_size(len(setup.public.transfer) - setup.public.num_augmented)
     values = tomllib.loads(dump_scenario(scenario))
     values["run"].pop("input_dir", None)
     submitted = datetime.now(UTC).isoformat()

@@ -117,7 +117,8 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
     if new.needs_instance_weights and not old.needs_instance_weights:
         message = "$key must be 'none', because the clients released no instance weights."
         raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
-    if excluded and (sends_only_statistics(old.privacy) or new.data.transfer.use_as_teacher):
+    is_summed = sends_only_statistics(old.privacy) or (old.topics and old.topics.queries_words)
+    if excluded and (is_summed or new.data.transfer.use_as_teacher):
         message = "$key cannot remove $value, because only the sum of the statistics is stored."
         raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
     if old.privacy is not None and old.privacy.secure_aggregation:

@@ -117,6 +117,35 @@ def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers
     )
 
 
+def scaffold_topics(
+    name: str,
+    sources: list[str],
+    columns: tuple[str, str | None],
+    num_topics: int,
+    num_clients: int | None,
+) -> str:
+    """Return a TOML scenario that distills topic models without any public document.
+
+    Args:
+        name: Name of the scenario.
+        sources: Raw texts, as names or as paths relative to the scenario file.
+        columns: Names of their text column and, optionally, of their label column.
+        num_topics: Number of topics.
+        num_clients: Number of clients. Defaults to one per source, or four for a single one.
+    """
+    return render_template(
+        "topics.toml.jinja",
+        schema_file=SCHEMA_FILE,
+        name=name,
+        sources=map(_quote, sources),
+        text_column=columns[0],
+        label_column=columns[1],
+        num_topics=num_topics,
+        num_clients=num_clients or (len(sources) if len(sources) > 1 else 4),
+        quote=_quote,
+    )
+
+
 def describe_labels(profile: DataProfile) -> str:
     """List the first classes with their sample counts."""
     names = sort_class_names(profile.class_counts)

@@ -39,7 +39,7 @@ from fedkd.federation.privacy.secure_aggregation.plan import (
 )
 from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.releases import EMBEDDING_STATISTICS
+from fedkd.federation.releases import EMBEDDING_STATISTICS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.spec import MethodSpec
@@ -205,6 +205,26 @@ class Scenario(BaseConfig):
         return self
 
     @model_validator(mode="after")
+    def _plan_word_queries(self) -> Self:
+        """Have topic models release their answers, and treat no document as public by default."""
+        topics = self.topics
+        if topics is None or not topics.queries_words:
+            return self
+        privacy = self.privacy or PrivacyConfig()
+        masks_words = privacy.secure_aggregation and topics.vocabulary.strategy != "public"
+        names = TOPIC_STATISTICS if masks_words else (WORD_ANSWERS,)
+        object.__setattr__(self, "privacy", privacy.with_statistics(names))
+        data = self.data
+        transfer = data.transfer
+        # Only a deployment can lack a test set. Its source is then a public corpus.
+        takes_documents = transfer.max_samples or topics.public_fraction or not data.has_test_set
+        if "from_" not in transfer.model_fields_set and not (takes_documents and data.has_source):
+            transfer = transfer.model_copy(update={"from_": "synthetic"})
+            transfer.model_fields_set.remove("from_")  # A saved, then edited copy chooses anew.
+            object.__setattr__(self, "data", data.model_copy(update={"transfer": transfer}))
+        return self
+
+    @model_validator(mode="after")
     def _select_mechanism(self) -> Self:
         if self.privacy and self.privacy.needs_selection and not self.topics:
             conflicts = keys_ruling_out(features.PROTOTYPES, self)
@@ -271,10 +291,17 @@ class Scenario(BaseConfig):
     @property
     def sampling(self) -> Sampling | None:
         """How the transfer set is drawn from a generator, or None if it has real samples."""
+        if self.topics:  # Only the server draws pseudo-documents.
+            return None
         transfer = self.data.transfer
         statistic = self.privacy.generator_statistic if self.privacy else ""
         encoder = frozen_encoder(self.student) if statistic == EMBEDDING_STATISTICS else None
         return Sampling(transfer.num_sampled, statistic, encoder) if transfer.is_sampled else None
+
+    @property
+    def queries_transfer_set(self) -> bool:
+        """Whether teachers see the transfer set. Topic models are queried with words by default."""
+        return self.topics is None or not self.topics.queries_words
 
     @property
     def needs_instance_weights(self) -> bool:

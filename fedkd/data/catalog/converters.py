@@ -7,6 +7,7 @@ import html
 import random
 import re
 import shutil
+import tarfile
 from collections import defaultdict
 from pathlib import Path
 
@@ -20,6 +21,8 @@ from fedkd.data.catalog.recipes import Recipe, RemoteFile
 
 Files = dict[RemoteFile, Path]
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0e-\x1f\x7f-\x9f]")
+_SIGNATURE = re.compile(r"^-- ?$", re.MULTILINE)
+_QUOTE = re.compile(r"^\s*[>|]|^In article|(writes|wrote|says|said):")
 
 
 def convert(recipe: Recipe, files: Files, folder: Path) -> None:
@@ -87,11 +90,26 @@ def _read_dailydialog(recipe: Recipe, files: Files) -> pd.DataFrame:
     return frame.assign(utterance_id=frame.groupby(["split", "dialogue_id"]).cumcount())
 
 
+def _read_newsgroups(recipe: Recipe, files: Files) -> pd.DataFrame:
+    """Read the posts without headers, quotes and signatures, which give away the newsgroup."""
+    rows = []
+    with tarfile.open(next(iter(files.values()))) as archive:
+        for member in archive:
+            if member.isfile() and (file := archive.extractfile(member)):
+                folder, label, _ = member.name.split("/")[-3:]
+                body = file.read().decode("latin-1").partition("\n\n")[2]
+                lines = _SIGNATURE.split(body)[0].splitlines()
+                text = "\n".join(line for line in lines if not _QUOTE.search(line))
+                rows.append((text, label, folder.rpartition("-")[2]))
+    return pd.DataFrame(sorted(rows), columns=["text", "label", "split"])
+
+
 _READERS = {
     "regex": _read_regex,
     "reviews": _read_reviews,
     "csv": _read_csv,
     "clinc": _read_clinc,
+    "newsgroups": _read_newsgroups,
     "dailydialog": _read_dailydialog,
 }
 

@@ -361,8 +361,12 @@ class PrivacyConfig(PrivacyPolicy):
 
     def with_generator(self, statistic: str) -> Self:
         """Return a copy that also releases a generator's statistic, and any that precede it."""
+        return self.with_statistics(GENERATOR_STATISTICS[statistic])
+
+    def with_statistics(self, names: Sequence[str]) -> Self:
+        """Return a copy that also releases these statistics, with their default settings."""
         listed = {spec.name for spec in self.statistics}
-        added = (StatisticSpec(name=n) for n in GENERATOR_STATISTICS[statistic] if n not in listed)
+        added = (StatisticSpec(name=name) for name in names if name not in listed)
         extended = self.model_copy(update={"statistics": (*added, *self.statistics)})
         if "statistics" not in self.model_fields_set:
             extended.model_fields_set.remove("statistics")  # A saved, then edited copy adds anew.

@@ -27,7 +27,7 @@ from fedkd.federation.privacy.config import (
     sends_only_statistics,
 )
 from fedkd.federation.privacy.mechanisms.base import require_epsilon
-from fedkd.federation.releases import GENERATOR_STATISTICS
+from fedkd.federation.releases import GENERATOR_STATISTICS, TOPIC_STATISTICS
 from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.models import is_trainable
 from fedkd.models.spec import ModelSpec
@@ -337,6 +337,6 @@ def check_topic_policy(policy: PrivacyPolicy) -> None:
             value=policy.mechanism.name,
             hint="Remove it. `topics.vocabulary.epsilon` protects the word counts only.",
         )
-    if policy.statistics:
+    if any(spec.name not in TOPIC_STATISTICS for spec in policy.statistics):
         message = "Topic models do not support $key."
         raise PolicyError(message, key="statistics", hint="Remove it.")

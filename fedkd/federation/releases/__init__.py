@@ -9,6 +9,7 @@ derive from these classes. Whatever they do not declare is refused.
 :mod:`~fedkd.federation.releases.statistic`     additive statistics, which plugins can add
 :mod:`~fedkd.federation.releases.generators`    the statistics behind a synthetic transfer set
 :mod:`~fedkd.federation.releases.evaluation`    the statistic behind a student's test metrics
+:mod:`~fedkd.federation.releases.word_queries`  a topic model's answers to word queries
 :mod:`~fedkd.federation.releases.replies`       scalar replies, such as metrics
 ==============================================  ================================================
 """
@@ -48,6 +49,9 @@ GENERATOR_STATISTICS: Mapping[str, tuple[str, ...]] = {
     EMBEDDING_STATISTICS: (EMBEDDING_STATISTICS,),
     TEXT_STATISTICS: (WORDS, TEXT_STATISTICS),
 }
+WORD_ANSWERS = "word_answers"
+# All that word queries can need. Only secure aggregation builds the vocabulary from statistics.
+TOPIC_STATISTICS = ("topic_words", "word_frequencies", WORD_ANSWERS)
 STATISTICS = Registry(
     "fedkd.statistics",
     Statistic,
@@ -58,5 +62,8 @@ STATISTICS = Registry(
         "text_statistics": "fedkd.federation.releases.generators:TextStatistics",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
         "words": "fedkd.federation.releases.generators:Words",
+        "topic_words": "fedkd.federation.releases.word_queries:TopicWords",
+        "word_frequencies": "fedkd.federation.releases.word_queries:WordFrequencies",
+        "word_answers": "fedkd.federation.releases.word_queries:WordAnswers",
     },
 )

@@ -13,7 +13,7 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -26,6 +26,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
 from fedkd.generators.suppression import DEFAULT_SUPPRESSION, Suppression
 from fedkd.models.spec import ModelSpec
+from fedkd.topics.data.vocabulary import Vocabulary
 
 STATISTIC_ROWS = (0, 1)  # A statistic is accounted as one query.
 Shapes = Mapping[str, tuple[int, ...]]
@@ -48,6 +49,16 @@ class Query:
     schema: DataSchema | None = None
 
 
+class TopicTeacher(Protocol):
+    """A client's topic model and documents. Both methods leave out its rare words."""
+
+    def frequent_words(self) -> Mapping[str, int]:
+        """Return the number of private documents that contain each word."""
+
+    def answer(self, vocabulary: Vocabulary) -> Float64Array:
+        """Answer word queries, shape (vocab_size, vocab_size). A document weighs at most 1."""
+
+
 @dataclass(frozen=True)
 class PrivateData:
     """A client's training set, and what it needs to compute features.
@@ -62,6 +73,7 @@ class PrivateData:
         suppression: What to withhold from exact values, or None if noise will protect them.
         predictions: Only for the student's evaluation, which is on the test set: its
             probabilities, shape (num_samples, num_classes).
+        topic_teacher: The topic model of a client that has one.
     """
 
     inputs: Sequence[Any]
@@ -72,6 +84,7 @@ class PrivateData:
     groups: Sequence[str] = ()
     suppression: Suppression | None = DEFAULT_SUPPRESSION
     predictions: Float64Array | None = None
+    topic_teacher: TopicTeacher | None = None
 
 
 class Statistic(BaseConfig, Declaration):

@@ -25,6 +25,7 @@ class TopicClientConfig(BaseConfig):
     encoder: str
     vocabulary: VocabularyConfig
     upload: TopicUploadConfig
+    queries_words: bool = False
 
     def write(self, folder: Path) -> None:
         """Write the configuration to the client directory."""
@@ -36,10 +37,11 @@ class TopicClientConfig(BaseConfig):
 def topic_client_config(topics: TopicsConfig, model: TopicModelConfig) -> TopicClientConfig:
     """Combine a client's model settings with the shared settings of the scenario."""
     return TopicClientConfig(
-        model=model,
+        model=topics.with_defaults(model),
         encoder=topics.encoder,
         vocabulary=topics.vocabulary,
         upload=topics.upload,
+        queries_words=topics.queries_words,
     )
 
 

@@ -12,7 +12,7 @@ from fedkd.errors import Notice, QuorumError
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.laplace_threshold import WordNoise
 from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE, TOP_WORDS
-from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.config import DEFAULT_NUM_TOPICS, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 
 
@@ -139,7 +139,7 @@ def build_shared_vocabulary(
         {word: min(count, sizes[client]) for word, count in words.items()}
         for client, words in counts.items()
     ]
-    config = topics.vocabulary
+    config = topics.effective_vocabulary
     num_documents = len(public) + sum(sizes[client] for client in counts)
     vocabulary = build_vocabulary(capped, public, config, num_documents)
     full_size = len(vocabulary.words)
@@ -158,7 +158,7 @@ def build_shared_vocabulary(
             )
         )
     size = len(vocabulary.words)
-    minimum = max(TOP_WORDS, topics.student.num_topics or 20)
+    minimum = max(TOP_WORDS, topics.student.num_topics or DEFAULT_NUM_TOPICS)
     if size < minimum:
         raise QuorumError(
             f"The shared vocabulary has only {size} words, but the student needs {minimum}.",

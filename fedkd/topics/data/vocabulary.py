@@ -30,4 +30,12 @@ class Vocabulary:
         from sklearn.feature_extraction.text import CountVectorizer  # noqa: PLC0415  # slow import
 
         vectorizer = CountVectorizer(analyzer=str.split, vocabulary=self.words, dtype=np.float32)
+        if not texts:
+            return csr_array((0, len(self.words)), dtype=np.float32)
         return csr_array(vectorizer.transform(texts))
+
+    def to_texts(self, bags: csr_array) -> list[str]:
+        """Spell out word counts of shape (num_docs, vocab_size) as space-separated words."""
+        words = np.array(self.words, object)
+        spans = (slice(*bags.indptr[row : row + 2]) for row in range(bags.shape[0]))
+        return [" ".join(words[bags.indices[s]].repeat(bags.data[s].astype(int))) for s in spans]

@@ -36,6 +36,21 @@ def diversity(topics: IntegerArray) -> float:
     return len(np.unique(topics)) / topics.size
 
 
+def near_duplicates(topics: IntegerArray) -> float:
+    """Return the fraction of topics that share at least half of their top words with another.
+
+    Args:
+        topics: Ranked word indices from :func:`top_words`, shape (num_topics, top_k).
+
+    Example:
+        >>> near_duplicates(np.array([[0, 1], [1, 2], [3, 4], [5, 6]]))
+        0.5
+    """
+    shared = (topics[:, None, :, None] == topics[None, :, None, :]).sum(axis=(2, 3))
+    np.fill_diagonal(shared, 0)
+    return float((2 * shared.max(axis=1) >= topics.shape[1]).mean())
+
+
 def irbo(topics: IntegerArray, p: float = 0.9) -> float:
     """Return inverted rank-biased overlap (RBO): 1 minus the mean RBO over all topic pairs.
 

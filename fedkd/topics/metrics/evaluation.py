@@ -10,7 +10,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, npmi
-from fedkd.topics.metrics.diversity import diversity, irbo
+from fedkd.topics.metrics.diversity import diversity, irbo, near_duplicates
 from fedkd.topics.metrics.windows import Cooccurrence, count_cooccurrences
 
 
@@ -29,14 +29,18 @@ class TopicEvaluator:
         return cls(tuple(vocabulary), *counts)
 
     def evaluate(self, topics: Int64Array) -> dict[str, Any]:
-        """Compute coherence and diversity from top word indices of shape (num_topics, 10)."""
+        """Compute coherence and diversity from top word indices of shape (num_topics, 10).
+
+        Coherence is None where the reference corpus lacks the words.
+        """
         coherence = npmi(self.npmi_counts, topics)
         return {
-            "npmi": coherence.mean,
-            "c_v": c_v(self.c_v_counts, topics).mean,
+            "npmi": _defined(coherence.mean),
+            "c_v": _defined(c_v(self.c_v_counts, topics).mean),
             "diversity": diversity(topics),
             "irbo": irbo(topics),
-            "npmi_by_topic": [None if np.isnan(v) else float(v) for v in coherence.per_topic],
+            "near_duplicates": near_duplicates(topics),
+            "npmi_by_topic": [_defined(value) for value in coherence.per_topic],
             "topics": [[self.vocabulary[word] for word in topic] for topic in topics],
         }
 
@@ -50,3 +54,7 @@ def evaluate_topics(
     indices = np.array([[word_ids[word] for word in topic] for topic in topics], np.int64)
     counts = count_cooccurrences(documents, vocabulary, NPMI_WINDOW)
     return npmi(counts, indices).mean, diversity(indices)
+
+
+def _defined(value: float) -> float | None:
+    return None if np.isnan(value) else float(value)

@@ -10,7 +10,9 @@ import torch
 
 from fedkd._utils.arrays import BoolArray, FloatArray
 from fedkd.errors import DataError, ModelError
+from fedkd.topics.model.inference import TopicModel
 from fedkd.topics.model.inputs import DocumentInputs
+from fedkd.topics.model.lda import LDA, fit_lda
 from fedkd.topics.model.network import TopicNetwork, build_network
 from fedkd.topics.model.settings import (
     TopicModelSettings,
@@ -61,10 +63,12 @@ def load_embeddings(
 
 
 def count_parameters(
-    settings: TopicModelSettings, network: TopicNetwork, public: Sequence[str]
+    settings: TopicModelSettings, model: TopicModel, public: Sequence[str]
 ) -> dict[str, int]:
-    """Count a topic network's parameters without and, if available, with its text encoder."""
-    counts = {"built": sum(weights.numel() for weights in network.parameters())}
+    """Count a topic model's parameters without and, if available, with its text encoder."""
+    if isinstance(model, LDA):
+        return dict.fromkeys(("built", "with_encoder"), model.num_parameters)
+    counts = {"built": sum(weights.numel() for weights in model.parameters())}
     try:
         encoder = (
             0 if settings.inputs == "bow" else count_encoder_parameters(settings.encoder, public)
@@ -72,6 +76,28 @@ def count_parameters(
     except ModelError:
         return counts
     return counts | {"with_encoder": counts["built"] + encoder}
+
+
+def fit_topic_model(
+    settings: TopicModelSettings,
+    documents: DocumentInputs,
+    *,
+    seed: int,
+    progress: str | None = None,
+) -> TopicModel:
+    """Fit LDA or a network to documents alone, without any soft labels.
+
+    Args:
+        settings: Type, architecture and training settings.
+        documents: Training documents.
+        seed: Random seed for initialization and training.
+        progress: Title of a network's progress bar.
+    """
+    if settings.is_lda:
+        sweeps = settings.training.epochs
+        return fit_lda(documents.bags, settings.num_topics, seed=seed, iterations=sweeps)
+    support = np.asarray(documents.bags.sum(axis=0)) > 0
+    return train_model(settings, documents, seed=seed, support=support, progress=progress)[0]
 
 
 def train_model(

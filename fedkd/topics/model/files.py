@@ -6,6 +6,9 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
+
+import torch
 
 from fedkd._utils.files import read_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
@@ -18,14 +21,15 @@ from fedkd.models.serialization import (
     write_readme,
     write_weights,
 )
+from fedkd.topics.model.inference import TopicModel
+from fedkd.topics.model.lda import LDA
 from fedkd.topics.model.network import TopicNetwork, build_network
 from fedkd.topics.model.settings import TopicArchitecture
 from fedkd.topics.model.text_encoder import TextEncoder
 
 KIND = "topics"
 VOCABULARY_FILE = "vocabulary.txt"
-_CARD_TEXT = """Texts are embedded with the encoder `{encoder}`.{fitted}
-Run `fedkd predict` on this directory to infer the topics of new texts."""
+_CARD_TEXT = "Run `fedkd predict` on this directory to infer the topics of new texts."
 _CARD_EXAMPLE = """import fedkd
 
 student = fedkd.load_student("path/to/student")
@@ -35,7 +39,7 @@ _LSA_NOTE = " It was fitted on the public documents and is included in this dire
 
 
 def save_topic_model(
-    network: TopicNetwork,
+    model: TopicModel,
     folder: Path,
     vocabulary: Sequence[str],
     encoder: TextEncoder | str,
@@ -43,57 +47,85 @@ def save_topic_model(
     """Save a topic model. ``fedkd.json`` is written last and marks the directory as complete.
 
     Args:
-        network: Trained topic model.
+        model: Trained topic model.
         folder: Output directory, created if needed.
         vocabulary: Words in column order.
         encoder: Text encoder to save for inference on raw texts, or only its name if embeddings
-            will always be precomputed.
+            will always be precomputed. LDA has none, and ignores it.
     """
-    config = network.config
     folder.mkdir(parents=True, exist_ok=True)
-    name = encoder if isinstance(encoder, str) else encoder.name
-    metadata = {
-        VERSION_KEY: FORMAT_VERSION,
-        "kind": KIND,
-        "encoder": name,
-        "architecture": asdict(config),
-    }
-    fitted = ""
-    if isinstance(encoder, TextEncoder):
-        metadata |= encoder.save(folder)
-        fitted = _LSA_NOTE * (encoder.lsa is not None)
-    write_weights(folder, network.state_dict())
+    metadata: dict[str, Any] = {VERSION_KEY: FORMAT_VERSION, "kind": KIND}
+    if isinstance(model, LDA):
+        metadata["model"] = "lda"
+        weights = {name: torch.from_numpy(values) for name, values in asdict(model).items()}
+        num_topics = len(model.topics)
+        about = "Latent Dirichlet allocation on word counts."
+    else:
+        name = encoder if isinstance(encoder, str) else encoder.name
+        metadata |= {"encoder": name, "architecture": asdict(model.config)}
+        weights = model.state_dict()
+        num_topics = model.config.num_topics
+        public_name = Path(name).name if Path(name).is_absolute() else name  # Never publish paths.
+        about = f"Texts are embedded with the encoder `{public_name}`."
+        if model.config.inputs == "bow":
+            about = "ProdLDA on word counts."
+        if isinstance(encoder, TextEncoder):
+            metadata |= encoder.save(folder)
+            about += _LSA_NOTE * (encoder.lsa is not None)
+    write_weights(folder, weights)
     write_text(folder / VOCABULARY_FILE, "".join(f"{word}\n" for word in vocabulary))
-    title = f"Topic model ({config.num_topics} topics, {config.vocab_size} words)"
-    public_name = Path(name).name if Path(name).is_absolute() else name  # Do not publish paths.
-    about = _CARD_TEXT.format(encoder=public_name, fitted=fitted)
-    write_readme(
-        folder, title, f"{about}\n\n{ONNX_USAGE}", _CARD_EXAMPLE, task="feature-extraction"
-    )
+    title = f"Topic model ({num_topics} topics, {len(vocabulary)} words)"
+    text = f"{about}\n{_CARD_TEXT}\n\n{ONNX_USAGE}"
+    write_readme(folder, title, text, _CARD_EXAMPLE, task="feature-extraction")
     write_text(folder / METADATA_FILE, json.dumps(metadata, indent=2) + "\n")
 
 
-def load_topic_model(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
-    """Load a saved topic model and return the network in eval mode and its vocabulary."""
+def load_topic_model(folder: Path) -> tuple[TopicModel, tuple[str, ...]]:
+    """Load a saved LDA model, or a network in eval mode, and its vocabulary.
+
+    Raises:
+        ModelError: If the directory does not contain a valid topic model.
+    """
     check_model_format(folder)
     try:
         metadata = read_json(folder / METADATA_FILE)
         words = tuple((folder / VOCABULARY_FILE).read_text(encoding="utf-8").splitlines())
         if metadata["kind"] != KIND:
             raise ValueError(f"unexpected model type {metadata['kind']!r}")
-        config = metadata["architecture"]
-        config["hidden_sizes"] = tuple(config["hidden_sizes"])
-        network = build_network(TopicArchitecture(**config), 0)
+        model = _read_lda(folder) if metadata.get("model") == "lda" else _build_network(metadata)
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ModelError(
             f"Cannot load a topic model from $value ({error}).", key="folder", value=str(folder)
         ) from error
-    if len(words) != network.config.vocab_size:
+    vocab_size = model.topics.shape[1] if isinstance(model, LDA) else model.config.vocab_size
+    if len(words) != vocab_size:
         raise ModelError(
-            f"{VOCABULARY_FILE} has {len(words)} words instead of {network.config.vocab_size}.",
+            f"{VOCABULARY_FILE} has {len(words)} words instead of {vocab_size}.",
             code="vocabulary_mismatch",
             hint="Save the model again.",
         )
-    network.load_state_dict(read_weights(folder))
-    network.restrict_vocabulary(network.support.clone())
-    return network.eval(), words
+    if isinstance(model, LDA):
+        return model, words
+    model.load_state_dict(read_weights(folder))
+    model.restrict_vocabulary(model.support.clone())
+    return model.eval(), words
+
+
+def load_topic_network(folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
+    """Load a saved model that is known to be a network, and its vocabulary."""
+    model, words = load_topic_model(folder)
+    assert isinstance(model, TopicNetwork), "document queries rule out LDA"
+    return model, words
+
+
+def _build_network(metadata: dict[str, Any]) -> TopicNetwork:
+    config = metadata["architecture"]
+    config["hidden_sizes"] = tuple(config["hidden_sizes"])
+    return build_network(TopicArchitecture(**config), 0)
+
+
+def _read_lda(folder: Path) -> LDA:
+    lda = LDA(**{name: values.double().numpy() for name, values in read_weights(folder).items()})
+    if lda.topics.ndim != 2 or lda.alpha.shape != lda.topics.shape[:1]:
+        raise ValueError("the shapes of its topics and prior do not match")
+    return lda

@@ -1,4 +1,4 @@
-"""Infer posteriors, topic proportions and word distributions with a trained topic network."""
+"""Infer posteriors, topic proportions and word distributions with a trained topic model."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from torch import Tensor
 from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, softmax
 from fedkd.topics.metrics.perplexity import perplexity
 from fedkd.topics.model.inputs import DocumentInputs
+from fedkd.topics.model.lda import LDA, fold_in
 from fedkd.topics.model.network import TopicNetwork, check_documents, on_device
 
+TopicModel = TopicNetwork | LDA
 BATCH_SIZE = 1024
 NUM_DRAWS = 10
 SMOOTHING = 0.01
@@ -57,9 +59,11 @@ def expected_proportions(
     return total / samples
 
 
-def infer_proportions(network: TopicNetwork, documents: DocumentInputs) -> Float64Array:
-    """Estimate the expected topic proportions by sampling, shape (num_docs, num_topics)."""
-    mean, log_variance = infer_posterior(network, documents)
+def infer_proportions(model: TopicModel, documents: DocumentInputs) -> Float64Array:
+    """Estimate the expected topic proportions, shape (num_docs, num_topics)."""
+    if isinstance(model, LDA):
+        return fold_in(documents.bags, model.topics, model.alpha)
+    mean, log_variance = infer_posterior(model, documents)
     generator = np.random.default_rng(0)
     noise = (generator.standard_normal(mean.shape) for _ in range(NUM_DRAWS))
     return expected_proportions(mean, log_variance, noise)
@@ -123,9 +127,16 @@ def raw_logits(network: TopicNetwork, theta: Tensor) -> Tensor:
 
 
 @torch.no_grad()
-def topic_word_scores(network: TopicNetwork) -> FloatArray:
-    """Return word ranking scores, shape (num_topics, vocab_size). Masked words get −inf."""
-    scores = network.eval().topic_scores().masked_fill(~network.support, -torch.inf)
+def topic_word_scores(model: TopicModel, *, raw: bool = False) -> FloatArray:
+    """Return each topic's word logits, shape (num_topics, vocab_size). Masked words get −inf.
+
+    With ``raw``, a network's words are scored by β without batch norm, as in the code of Adhya &
+    Sanyal. It makes no difference for LDA.
+    """
+    if isinstance(model, LDA):
+        return np.log(model.topics)
+    logits = model.beta.detach() if raw else model.eval().topic_scores()
+    scores = logits.masked_fill(~model.support, -torch.inf)
     return np.asarray(scores.double().numpy())
 
 
@@ -148,10 +159,13 @@ class HeldOutLikelihood:
         )
 
 
-def evaluate_likelihood(network: TopicNetwork, documents: DocumentInputs) -> HeldOutLikelihood:
-    """Estimate each document's log-likelihood using ``NUM_DRAWS`` posterior samples."""
-    mean, log_variance = infer_posterior(network, documents)
-    words = word_distributions(network, mean, log_variance, samples=NUM_DRAWS, seed=0)
+def evaluate_likelihood(model: TopicModel, documents: DocumentInputs) -> HeldOutLikelihood:
+    """Estimate each document's log-likelihood, for a network from ``NUM_DRAWS`` samples."""
+    if isinstance(model, LDA):
+        mixtures = infer_proportions(model, documents) @ model.topics
+        return held_out_likelihood(mixtures, documents.bags)
+    mean, log_variance = infer_posterior(model, documents)
+    words = word_distributions(model, mean, log_variance, samples=NUM_DRAWS, seed=0)
     return held_out_likelihood(words, documents.bags)
 
 

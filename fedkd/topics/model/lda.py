@@ -1,4 +1,4 @@
-"""Latent Dirichlet allocation (Blei et al., JMLR 2003), a baseline for neural topic models."""
+"""Latent Dirichlet allocation (Blei et al., JMLR 2003) by collapsed Gibbs sampling."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from scipy import sparse
 from scipy.special import digamma
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.imports import import_optional
 from fedkd.errors import ModelError
 from fedkd.topics.model.settings import check_num_topics
 
@@ -31,6 +30,11 @@ class LDA:
     topics: Float64Array
     alpha: Float64Array
 
+    @property
+    def num_parameters(self) -> int:
+        """Number of values in the topics and the prior."""
+        return self.topics.size + self.alpha.size
+
 
 def fit_lda(
     bags: sparse.csr_array, num_topics: int, *, seed: int, iterations: int = ITERATIONS
@@ -46,12 +50,13 @@ def fit_lda(
         iterations: Number of Gibbs sweeps over the corpus.
 
     Raises:
-        ModelError: If tomotopy is not installed or there are fewer words or documents than topics.
+        ModelError: If there are fewer words or documents than topics.
     """
     non_empty = np.flatnonzero(np.diff(bags.indptr))
     sizes = {"words": bags.shape[1], "non-empty documents": len(non_empty)}
     check_num_topics(num_topics, sizes, error_class=ModelError)
-    tomotopy = import_optional("tomotopy", "topics")
+    import tomotopy  # noqa: PLC0415  # only training needs it
+
     model = tomotopy.LDAModel(k=num_topics, alpha=0.1, eta=0.01, seed=seed % 2**31)
     words = np.repeat(bags.indices, bags.data.astype(np.int64)).astype(str)
     ends = np.cumsum(bags.sum(axis=1).astype(np.int64))

@@ -20,9 +20,15 @@ from fedkd.models.student import find_text_column
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.metrics.diversity import top_words
 from fedkd.topics.model.files import load_topic_model
-from fedkd.topics.model.inference import expected_proportions, infer_posterior, topic_word_scores
+from fedkd.topics.model.inference import (
+    TopicModel,
+    expected_proportions,
+    infer_posterior,
+    infer_proportions,
+    topic_word_scores,
+)
 from fedkd.topics.model.inputs import DocumentInputs
-from fedkd.topics.model.network import TopicNetwork
+from fedkd.topics.model.lda import LDA
 from fedkd.topics.model.text_encoder import TextEncoder, load_text_encoder
 
 TOP_WORDS = 5
@@ -35,7 +41,7 @@ NUM_DRAWS = 100
 class TopicPredictor:
     """A topic model loaded for inference. ``encoder`` is None for bag-of-words models."""
 
-    network: TopicNetwork
+    model: TopicModel
     vocabulary: tuple[str, ...]
     encoder: TextEncoder | None
     text_column: str = "text"
@@ -43,7 +49,7 @@ class TopicPredictor:
     @property
     def classes_(self) -> AnyArray:
         """The top words of each topic, separated by spaces, shape (num_topics,)."""
-        top = top_words(topic_word_scores(self.network), TOP_WORDS)
+        top = top_words(topic_word_scores(self.model), TOP_WORDS)
         return np.array([" ".join(self.vocabulary[word] for word in row) for row in top], object)
 
     def predict(self, texts: Iterable[Any]) -> AnyArray:
@@ -61,7 +67,7 @@ class TopicPredictor:
             InputSpec(columns=[self.text_column]).read(texts, "inputs"), self.input_vocabulary()
         )
         has_words = np.array([bool(row) for row in tokens], np.bool_)
-        proportions = np.full((len(tokens), self.network.config.num_topics), np.nan)
+        proportions = np.full((len(tokens), self.num_topics), np.nan)
         if has_words.any():
             with single_thread():
                 proportions[has_words] = self._proportions([" ".join(row) for row in tokens if row])
@@ -70,27 +76,36 @@ class TopicPredictor:
     def _proportions(self, documents: Sequence[str]) -> Float64Array:
         vectors = None if self.encoder is None else self.encoder.embed(documents)
         inputs = DocumentInputs(Vocabulary(self.vocabulary).to_bow(documents), vectors)
-        return expected_proportions(*infer_posterior(self.network, inputs), self.noise)
+        if isinstance(self.model, LDA):
+            return infer_proportions(self.model, inputs)
+        return expected_proportions(*infer_posterior(self.model, inputs), self.noise)
+
+    @property
+    def num_topics(self) -> int:
+        """Number of topics."""
+        model = self.model
+        return len(model.topics) if isinstance(model, LDA) else model.config.num_topics
 
     @property
     def noise(self) -> Float64Array:
         """Fixed VAE reparameterization noise, so predictions do not depend on batch position."""
-        return np.random.default_rng(0).standard_normal((NUM_DRAWS, self.network.config.num_topics))
+        return np.random.default_rng(0).standard_normal((NUM_DRAWS, self.num_topics))
 
     def input_vocabulary(self) -> frozenset[str]:
-        """Return the words that can affect the network's output."""
-        if self.encoder is None or self.encoder.lsa is None:
+        """Return the words that can affect the model's output."""
+        if isinstance(self.model, LDA) or self.encoder is None or self.encoder.lsa is None:
             return frozenset(self.vocabulary)
-        vocabulary = () if self.network.config.inputs == "zero-shot" else self.vocabulary
+        vocabulary = () if self.model.config.inputs == "zero-shot" else self.vocabulary
         return frozenset((*vocabulary, *self.encoder.lsa.words))
 
 
 def load_predictor(folder: Path) -> TopicPredictor:
     """Load a saved topic model and its text encoder."""
-    network, vocabulary = load_topic_model(folder)
+    model, vocabulary = load_topic_model(folder)
     metadata = read_json(folder / METADATA_FILE)
-    encoder = None if network.config.inputs == "bow" else load_text_encoder(folder, metadata)
-    return TopicPredictor(network, vocabulary, encoder, find_text_column(folder))
+    is_bow = isinstance(model, LDA) or model.config.inputs == "bow"
+    encoder = None if is_bow else load_text_encoder(folder, metadata)
+    return TopicPredictor(model, vocabulary, encoder, find_text_column(folder))
 
 
 def filter_to_vocabulary(texts: Sequence[str], vocabulary: frozenset[str]) -> list[list[str]]:

@@ -6,12 +6,13 @@ from dataclasses import dataclass
 
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, ModelError
-from fedkd.topics.config import TopicInputs, TopicModelConfig
+from fedkd.topics.config import DEFAULT_NUM_TOPICS, TopicInputs, TopicModelConfig, TopicsConfig
 
 # Default minimum numbers of steps. With fewer, topics stay incoherent even on a small corpus.
 # Teachers with few documents do not improve on test data when trained longer.
 STUDENT_STEPS = 6000
 TEACHER_STEPS = 500
+LDA_SWEEPS = 300
 
 
 @dataclass(frozen=True)
@@ -73,7 +74,8 @@ class TopicModelSettings:
     """Settings of a topic model with all defaults filled in.
 
     ``hidden_sizes=None`` means one layer of size ``vocab_size``. ``published`` enables the original
-    CombinedTM's embedding projection, and ``encoder`` is the name of the text encoder.
+    CombinedTM's embedding projection, and ``encoder`` is the name of the text encoder. LDA only
+    uses ``num_topics`` and ``training.epochs``, the number of Gibbs sweeps.
     """
 
     inputs: TopicInputs
@@ -83,6 +85,12 @@ class TopicModelSettings:
     dropout: float
     encoder: str
     training: TrainingSettings
+    is_lda: bool = False
+
+    @property
+    def description(self) -> str:
+        """The type and size of the model, such as "lda, 20 topics"."""
+        return f"{'lda' if self.is_lda else self.inputs}, {self.num_topics} topics"
 
     def architecture(self, vocab_size: int, embedding_dim: int) -> TopicArchitecture:
         """Return the network architecture for the given input dimensions."""
@@ -107,21 +115,33 @@ def student_settings(model: TopicModelConfig, encoder: str) -> TopicModelSetting
     return _resolve(model, "zero-shot", encoder, STUDENT_STEPS)
 
 
+def resolve_student(topics: TopicsConfig) -> TopicModelSettings:
+    """Resolve the settings of a scenario's student."""
+    return student_settings(topics.with_defaults(topics.student), topics.encoder)
+
+
+def resolve_teacher(topics: TopicsConfig, model: TopicModelConfig) -> TopicModelSettings:
+    """Resolve the settings of one of a scenario's teachers."""
+    return teacher_settings(topics.with_defaults(model), topics.encoder)
+
+
 def _resolve(
     model: TopicModelConfig, inputs: TopicInputs, encoder: str, min_steps: int
 ) -> TopicModelSettings:
     hidden: tuple[int, ...] | None = (100, 100)
     if model.hidden_sizes is not None:
         hidden = None if model.hidden_sizes == "vocabulary" else tuple(model.hidden_sizes)
+    is_lda = model.model == "lda"
     return TopicModelSettings(
-        inputs=model.inputs or inputs,
-        num_topics=20 if model.num_topics is None else model.num_topics,
+        is_lda=is_lda,
+        inputs="bow" if is_lda else model.inputs or inputs,
+        num_topics=model.num_topics or DEFAULT_NUM_TOPICS,
         hidden_sizes=hidden,
         published=model.arch == "published",
         dropout=0.2 if model.dropout is None else model.dropout,
         encoder=model.encoder or encoder,
         training=TrainingSettings(
-            epochs=model.epochs or 100,
+            epochs=model.epochs or (LDA_SWEEPS if is_lda else 100),
             min_steps=0 if model.epochs else min_steps,
             batch_size=model.batch_size or 64,
             learning_rate=model.learning_rate or 2e-3,

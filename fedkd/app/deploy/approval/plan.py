@@ -221,7 +221,8 @@ class JobPlan:
                 hint = "Use a trainable teacher, or ask the coordinator for a single round."
                 model = settings.teacher.model
                 raise PolicyError(message, key="teacher.model", value=model, hint=hint)
-        words = topics.vocabulary if topics and topics.vocabulary.strategy != "public" else None
+        sends_words = topics and (topics.queries_words or topics.vocabulary.strategy != "public")
+        words = topics.vocabulary if topics and sends_words else None
         if words and words.min_client_df < rules.min_client_df:
             message = f"$key is $value, but the client's policy requires {rules.min_client_df}."
             key = "topics.vocabulary.min_client_df"
@@ -371,7 +372,8 @@ def parse_job(job: Job, folder: Path) -> Scenario:
         or scenario.run.input_dir
     ):
         raise DeployError("The job's data does not match its settings.", code="malformed_job")
-    for public in job.public.values():
-        num_original = len(public.transfer) - public.num_augmented
-        check_transfer_size(sampling.num_samples if sampling else num_original)
+    if scenario.queries_transfer_set:
+        for public in job.public.values():
+            num_original = len(public.transfer) - public.num_augmented
+            check_transfer_size(sampling.num_samples if sampling else num_original)
     return parse_scenario(resolve_paths(deepcopy(job.scenario), folder, strict=False), "job")

@@ -117,7 +117,8 @@ def card_metadata(
         for title, name in HUB_METRIC_TYPES.items()
         if title in stats and stats[title].values[seed] is not None
     ]
-    dataset = {"name": data[0], "type": data[0].removeprefix(HUB_PREFIX)}
+    source = data[0] if data else "private"
+    dataset = {"name": source, "type": source.removeprefix(HUB_PREFIX)}
     index = {"name": result.scenario, "results": [{"dataset": dataset, "metrics": metrics}]}
     hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]
     metadata: dict[str, Any] = {}

@@ -16,6 +16,7 @@ from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import parse_methods
 from fedkd.methods.spec import MethodSpec
 from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.topics.config import TopicsConfig
 
 
 class Tables(Protocol):
@@ -52,6 +53,10 @@ class Tables(Protocol):
     @property
     def privacy(self) -> PrivacyConfig | None:
         """The ``[privacy]`` table."""
+
+    @property
+    def topics(self) -> TopicsConfig | None:
+        """The ``[topics]`` table."""
 
     def model_dump(self, *, by_alias: bool) -> dict[str, Any]:
         """Return all settings as nested dictionaries."""

@@ -10,13 +10,14 @@ from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
 from fedkd.federation.privacy.config import CLASS_SUMS, sends_only_statistics
-from fedkd.federation.releases import ARRAY_RELEASES, EMBEDDING_STATISTICS
+from fedkd.federation.releases import ARRAY_RELEASES, EMBEDDING_STATISTICS, TOPIC_STATISTICS
 from fedkd.federation.releases.base import Protection
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
-from fedkd.federation.releases.topics import TopicOutputs
+from fedkd.federation.releases.word_queries import WordAnswers
 from fedkd.methods.subclass.query import FollowUpKind
 from fedkd.models import MODELS, TrainableModel, is_pretrained, is_trainable
+from fedkd.topics.config import TopicUploadConfig
 
 _TEACHER_MODELS = ("teacher.model", "teacher.override.*.model")
 _OTHER_METHOD = "Use a method that only needs the mean probabilities, such as 'knot' or 'kd'."
@@ -28,6 +29,20 @@ def _is_simulated(settings: Settings) -> bool:
 
 def _has_rounds(settings: Settings) -> bool:
     return settings.rounds is not None
+
+
+def _has_topics(settings: Settings) -> bool:
+    return settings.scenario.topics is not None
+
+
+def _queries_words(settings: Settings) -> bool:
+    topics = settings.scenario.topics
+    return topics is not None and topics.queries_words
+
+
+def _has_own_statistics(settings: Settings) -> bool:
+    """Return whether there are statistics besides those that word queries add."""
+    return any(spec.name not in TOPIC_STATISTICS for spec in settings.privacy.statistics)
 
 
 def _num_sampled(settings: Settings) -> int:
@@ -82,7 +97,10 @@ SECURE_ROUNDS = Feature(
     "secure aggregation over several rounds", keys("privacy.secure_aggregation", given=_has_rounds)
 )
 PROTOTYPES = Feature("statistics in place of teachers", finders.prototypes)
-STATISTICS = Feature("additive statistics", tables("privacy.statistics"))
+STATISTICS = Feature(
+    "additive statistics",
+    lambda s: tables("privacy.statistics")(s) if _has_own_statistics(s) else (),
+)
 UNLISTED_MECHANISM = Feature(
     "a mechanism that a statistic does not list", finders.unprotected_statistics
 )
@@ -371,10 +389,55 @@ CLASSIFICATION = Feature("classification", lambda s: [Use("", None)] if s.method
 TOPICS = Feature(
     "topic models",
     tables("topics"),
-    release=TopicOutputs,
+    release=WordAnswers,
     remedy="Only `topics.vocabulary.epsilon` applies to topic models.",
     is_purpose=True,
 )
+WORD_QUERIES = Feature(
+    "word queries", lambda s: [Use("topics.queries", "words")] if _queries_words(s) else ()
+)
+NO_WORD_QUERIES = Feature(
+    "a scenario without word queries", lambda s: () if _queries_words(s) else [Use("", None)]
+)
+DOCUMENT_QUERIES = Feature(
+    "document queries",
+    lambda s: (
+        [Use("topics.queries", "documents")] if _has_topics(s) and not _queries_words(s) else ()
+    ),
+)
+WORD_STATISTICS = Feature(
+    "the statistics of word queries",
+    keys("privacy.statistics.*.name", where=lambda name: name in TOPIC_STATISTICS),
+)
+LDA_MODEL = Feature(
+    "LDA",
+    keys(
+        *(f"topics.{table}.model" for table in ("student", "teacher", "teacher.override.*")),
+        where=lambda model: model == "lda",
+    ),
+)
+DOCUMENT_OPTIONS = Feature(
+    "options for document queries",
+    lambda settings: (
+        *keys("topics.upload", where=lambda v: v != TopicUploadConfig().model_dump())(settings),
+        *keys("topics.centralized")(settings),
+        *keys("aggregation.max_client_weight", where=lambda weight: weight < 1)(settings),
+        *keys("rounds.count", given=_has_rounds)(settings),
+        *keys(
+            "topics.baselines.*", where=lambda name: name in ("centralized", "centralized-teacher")
+        )(settings),
+    ),
+    remedy="Remove it, or set `topics.queries = 'documents'`.",
+)
+PUBLIC_DOCUMENTS = Feature(
+    "public documents",
+    lambda settings: (
+        *keys("topics.public_fraction")(settings),
+        *keys("topics.vocabulary.strategy", where=lambda name: name == "public")(settings),
+    ),
+    remedy="Remove it, or set `data.transfer.from = 'train'`.",
+)
+NOISY_VOCABULARY = Feature("a vocabulary with DP", keys("topics.vocabulary.epsilon"))
 CENTRALIZED_TOPICS = Feature("centralized topic distillation", keys("topics.centralized"))
 DOMAIN_PARTITION = Feature(
     "a partition by domain", keys("clients.partition.by", where=lambda by: by == "domain")
@@ -384,7 +447,8 @@ CLASSIFIER_OPTIONS = Feature(
     lambda settings: (
         *keys("data.input_type", where=lambda kind: kind != "text")(settings),
         *keys("data.input_columns", "data.max_samples", "data.transfer.source")(settings),
-        *_OTHER_TRANSFER_SPLIT(settings),
+        *keys(_FROM, where=lambda origin: origin not in ("train", "synthetic"))(settings),
+        *keys("data.transfer.use_as_teacher")(settings),
         *keys("data.group_column", "labels.keep", "labels.rename", "labels.bins")(settings),
         *tables("server")(settings),
         *finders.classifier_round_options(settings),

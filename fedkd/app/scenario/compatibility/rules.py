@@ -168,6 +168,7 @@ _SAMPLED = (
 )
 
 _NO_CLASSES = "it only applies to classification"
+_QUERY_WORDS = "Remove it, or set `topics.queries = 'words'`."
 _TOPICS = (
     *(
         Rule(feature, f.TOPICS, _NO_CLASSES)
@@ -188,6 +189,18 @@ _TOPICS = (
     Rule(f.STOP_BY_AGREEMENT, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
     Rule(f.STOP_BY_SERVER, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
     Rule(f.STOP_BY_COHERENCE, f.CENTRALIZED_TOPICS, "it would see the test documents"),
+    Rule(f.DOCUMENT_OPTIONS, f.WORD_QUERIES, "clients answer once, and only the sum is kept"),
+    Rule(f.WORD_STATISTICS, f.NO_WORD_QUERIES, "no topic model would answer"),
+    Rule(f.LDA_MODEL, f.DOCUMENT_QUERIES, "their loss needs neural models", _QUERY_WORDS),
+    Rule(f.SYNTHETIC, f.DOCUMENT_QUERIES, "they need public documents", _QUERY_WORDS),
+    Rule(
+        f.SECURE_AGGREGATION,
+        f.DOCUMENT_QUERIES,
+        "each teacher's outputs are compressed and aligned separately",
+        _QUERY_WORDS,
+    ),
+    Rule(f.NOISY_VOCABULARY, f.SECURE_AGGREGATION, "a noisy sum of words cannot be decoded"),
+    Rule(f.PUBLIC_DOCUMENTS, f.SYNTHETIC, "no document is public then"),
     Rule(f.BUDGET, f.TOPICS, "no mechanism protects their predictions", f.TOPICS.remedy),
     Rule(f.NO_TEST_SET, f.TOPICS, "they are evaluated on test documents"),
     Rule(

@@ -1,6 +1,6 @@
-"""Topic model baselines: LDA, ProdLDA, NeuralLDA, ETM and centralized training.
+"""Topic model baselines: the teachers, LDA, ProdLDA, NeuralLDA, ETM and centralized training.
 
-They train on the pooled private documents, so they are only available in simulation.
+They need the clients' models or the pooled private documents, so only simulations have them.
 """
 
 from __future__ import annotations
@@ -13,34 +13,42 @@ from typing import Any
 import numpy as np
 import torch
 
+from fedkd._utils.arrays import softmax
 from fedkd._utils.cache.keys import fields_except
-from fedkd._utils.files import read_json, read_rows, write_json
+from fedkd._utils.files import read_json, read_rows
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.engines.tasks import TOPIC_MODEL, Task, run_tasks
 from fedkd.app.report.results import read_result
+from fedkd.app.report.summary import TEACHER_PREFIX
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.topics.scoring import TOPICS_FILE, TopicScorer, write_topics
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
+from fedkd.topics.alignment import hellinger
 from fedkd.topics.config import TopicBaseline, TopicsConfig
 from fedkd.topics.data.vocabulary import Vocabulary
 from fedkd.topics.loss import TopicDistillationLoss, TopicTargets
 from fedkd.topics.method import TopicMethod, parse_topic_methods
-from fedkd.topics.metrics.diversity import top_words
-from fedkd.topics.metrics.evaluation import TopicEvaluator
-from fedkd.topics.model.factory import count_parameters, load_embeddings, train_model
+from fedkd.topics.model.factory import load_embeddings, train_model
+from fedkd.topics.model.files import load_topic_model
 from fedkd.topics.model.inference import (
-    evaluate_likelihood,
-    held_out_likelihood,
+    TopicModel,
     infer_posterior,
     topic_word_scores,
     word_distributions,
 )
 from fedkd.topics.model.inputs import DocumentInputs
-from fedkd.topics.model.lda import fit_lda, fold_in
+from fedkd.topics.model.lda import fit_lda
 from fedkd.topics.model.mixtures import ETM, NeuralLDA
 from fedkd.topics.model.network import TopicNetwork
-from fedkd.topics.model.settings import TopicModelSettings, student_settings, teacher_settings
+from fedkd.topics.model.settings import (
+    TopicModelSettings,
+    resolve_student,
+    resolve_teacher,
+    student_settings,
+    teacher_settings,
+)
 from fedkd.topics.model.training import Objective, negative_elbo
 
 BOW_MODELS: Mapping[str, type[TopicNetwork]] = {
@@ -48,6 +56,7 @@ BOW_MODELS: Mapping[str, type[TopicNetwork]] = {
     "neural-lda": NeuralLDA,
     "etm": ETM,
 }
+_HAS_TEACHERS = "teachers_evaluated"
 
 
 def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
@@ -58,22 +67,55 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     methods = parse_topic_methods(scenario.method)
     method = next((method for method in methods if method.alpha), TopicMethod())
     trainer = _build_trainer(topics, seed, folder)
+    names = topics.effective_baselines
     task = partial(Task, trainer.evaluate_cached, model=TOPIC_MODEL, reads=[folder.clients])
-    results = run_tasks(task((name, method), f"seed {seed}, {name}") for name in topics.baselines)
-    baselines: dict[str, Any] = dict(zip(topics.baselines, results, strict=True))
-    topic_details = read_json(folder.root / "topics.json")
-    for key, model in baselines.items():
-        topic_details["topics"][key] = model["topics"]
-        topic_details["npmi"][key] = model["npmi_by_topic"]
-    write_json(folder.root / "topics.json", topic_details)
+    results = run_tasks(task((name, method), f"seed {seed}, {name}") for name in names)
     result = read_result(folder)
-    replace(result, baselines={**result.baselines, **baselines}).write()
+    baselines: dict[str, Any] = dict(result.baselines)
+    teachers = _load_teachers(topics, folder, trainer.vocabulary)
+    for client, (model, settings) in teachers.items():
+        name = TEACHER_PREFIX + client
+        if topics.queries_words or name in baselines:  # Keep what a client itself reported.
+            with single_thread():
+                baselines[name] = trainer.scorer.score(model, settings) | baselines.get(name, {})
+    baselines |= zip(names, results, strict=True)
+    replace(result, baselines=baselines).write()
+    entries: dict[str, object] = {_HAS_TEACHERS: True}
+    if topics.queries_words:
+        students = {key: load_topic_model(folder.student(key))[0] for key in result.methods}
+        entries["matches"] = {
+            key: {client: _match(student, model) for client, (model, _) in teachers.items()}
+            for key, student in students.items()
+        }
+    write_topics(folder, baselines, **entries)
 
 
 def has_baselines(scenario: Scenario, folder: RunDirectory) -> bool:
-    """Return whether a seed's result includes every baseline listed in the scenario."""
-    names = set((scenario.topics or TopicsConfig()).baselines)
-    return folder.result.is_file() and names <= set(read_result(folder).baselines)
+    """Return whether a seed's result includes the teachers and every baseline of the scenario."""
+    names = set((scenario.topics or TopicsConfig()).effective_baselines)
+    if not folder.result.is_file() or not names <= set(read_result(folder).baselines):
+        return False
+    return _HAS_TEACHERS in read_json(folder.root / TOPICS_FILE)
+
+
+def _load_teachers(
+    topics: TopicsConfig, folder: RunDirectory, vocabulary: Vocabulary
+) -> dict[str, tuple[TopicModel, TopicModelSettings]]:
+    """Load the latest model of each simulated client that has one, with its settings."""
+    teachers = {}
+    for index, client in enumerate(folder.read_manifest().clients):
+        saved = folder.client(index).glob(f"topics/{vocabulary.id[:12]}-*/model")
+        by_round = {int(path.parent.name.rpartition("-")[2]): path for path in saved}
+        if by_round:
+            settings = resolve_teacher(topics, topics.teacher.for_client(index, client))
+            teachers[client] = load_topic_model(by_round[max(by_round)])[0], settings
+    return teachers
+
+
+def _match(student: TopicModel, teacher: TopicModel) -> dict[str, Any]:
+    """Return 1 − Hellinger distance of all topics, shape (student's topics, teacher's topics)."""
+    first, second = (softmax(topic_word_scores(model)) for model in (student, teacher))
+    return {"similarity": np.round(1 - hellinger(first, second), 4).tolist()}
 
 
 @dataclass(frozen=True)
@@ -87,7 +129,7 @@ class BaselineTrainer:
     seed: int
     folder: RunDirectory
     vocabulary: Vocabulary
-    evaluator: TopicEvaluator
+    scorer: TopicScorer
     texts: Mapping[str, Sequence[str]]
 
     @single_thread()
@@ -96,6 +138,7 @@ class BaselineTrainer:
         root = self.folder.root
         files = [
             self.folder.public,
+            self.folder.test_labels,
             root / "reference.jsonl",
             *sorted(root.glob("clients/*/*.npy")),
         ]
@@ -108,16 +151,24 @@ class BaselineTrainer:
     def train_and_evaluate(self, name: TopicBaseline, method: TopicMethod) -> dict[str, Any]:
         """Train a baseline and return its metrics. ``method`` sets the ``centralized`` loss."""
         if name == "lda":
-            return self._evaluate_lda()
+            settings = replace(resolve_student(self.topics), inputs="bow")
+            private = self.vocabulary.to_bow(self.texts["private"])
+            lda = fit_lda(
+                private, settings.num_topics, seed=derive_seed(self.seed, "server", 0, name)
+            )
+            return self.scorer.score(lda, settings)
         if name in BOW_MODELS:
-            model = self.topics.student.model_copy(update={"inputs": "bow", "hidden_sizes": None})
+            changes = {"model": "neural", "inputs": "bow", "hidden_sizes": None}
+            if resolve_student(self.topics).is_lda:  # Its epochs are Gibbs sweeps.
+                changes["epochs"] = None
+            model = self.topics.student.model_copy(update=changes)
             settings = student_settings(model, self.topics.encoder)
             network = self._train(settings, "private", name, network_class=BOW_MODELS[name])
-            return self._evaluate(settings, network)
+            return self.scorer.score(network, settings)
         settings = teacher_settings(self.topics.teacher, self.topics.encoder)
         teacher = self._train(settings, "private", "pooled")
         if name == "centralized-teacher":
-            return self._evaluate(settings, teacher)
+            return self.scorer.score(teacher, settings)
         mean, log_variance = infer_posterior(teacher, self._documents(settings, "transfer"))
         words = word_distributions(
             teacher,
@@ -133,7 +184,7 @@ class BaselineTrainer:
             targets, TopicMethod(alpha=method.alpha, temperature=method.temperature)
         )
         settings = student_settings(self.topics.student, self.topics.encoder)
-        return self._evaluate(settings, self._train(settings, "transfer", "topic student", loss))
+        return self.scorer.score(self._train(settings, "transfer", "topic student", loss), settings)
 
     def _train(
         self,
@@ -156,12 +207,10 @@ class BaselineTrainer:
         return network
 
     def _documents(self, settings: TopicModelSettings, split: str) -> DocumentInputs:
+        if split != "private":
+            return self.scorer.documents(settings, split)
         bags = self.vocabulary.to_bow(self.texts[split])
         public = self.texts["transfer"]
-        if split != "private":
-            folder = self.folder.public
-            vectors = load_embeddings(settings, folder, split, self.texts[split], public)
-            return DocumentInputs(bags, vectors)
         parts = [
             load_embeddings(
                 settings, client, split, read_rows(client / "private.jsonl")["text"], public
@@ -170,24 +219,6 @@ class BaselineTrainer:
         ]
         embedded = [part for part in parts if part is not None]
         return DocumentInputs(bags, np.concatenate(embedded) if embedded else None)
-
-    def _evaluate(self, settings: TopicModelSettings, network: TopicNetwork) -> dict[str, Any]:
-        likelihood = evaluate_likelihood(network, self._documents(settings, "test"))
-        return {
-            **self.evaluator.evaluate(top_words(topic_word_scores(network))),
-            "perplexity": likelihood.perplexity(),
-            "parameters": count_parameters(settings, network, self.texts["transfer"]),
-        }
-
-    def _evaluate_lda(self) -> dict[str, Any]:
-        private, test = (self.vocabulary.to_bow(self.texts[name]) for name in ("private", "test"))
-        seed = derive_seed(self.seed, "server", 0, "lda")
-        lda = fit_lda(private, self.topics.student.num_topics or 20, seed=seed)
-        words = fold_in(test, lda.topics, lda.alpha) @ lda.topics
-        return {
-            **self.evaluator.evaluate(top_words(lda.topics)),
-            "perplexity": held_out_likelihood(words, test).perplexity(),
-        }
 
 
 def _build_trainer(topics: TopicsConfig, seed: int, folder: RunDirectory) -> BaselineTrainer:
@@ -198,6 +229,5 @@ def _build_trainer(topics: TopicsConfig, seed: int, folder: RunDirectory) -> Bas
         "test": folder.public_inputs("test"),
     }
     vocabulary = Vocabulary(tuple(read_json(folder.topics_checkpoint(0))["vocabulary"]))
-    reference = read_rows(folder.root / "reference.jsonl")["text"]
-    evaluator = TopicEvaluator.from_texts(reference, vocabulary.words)
-    return BaselineTrainer(topics, seed, folder, vocabulary, evaluator, texts)
+    scorer = TopicScorer(folder, vocabulary, cross_validates=topics.queries_words)
+    return BaselineTrainer(topics, seed, folder, vocabulary, scorer, texts)

@@ -13,13 +13,18 @@ import numpy as np
 from fedkd._utils.files import write_rows
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
+from fedkd.app.tasks.topics.advice import MIN_DOCUMENTS, advise
 from fedkd.app.tasks.topics.prepare import (
+    DEFAULT_CLASS_NAME,
     baseline_warnings,
+    check_lsa_corpus,
     corpus_class_names,
     corpus_to_dataset,
+    needed_requests,
     read_corpus,
     split_corpus,
 )
+from fedkd.app.tasks.topics.scoring import REFERENCE_FILE
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import SUFFIXES, ColumnNames
@@ -44,7 +49,7 @@ from fedkd.topics.model.factory import load_embeddings
 from fedkd.topics.model.settings import (
     TopicModelSettings,
     check_num_topics,
-    student_settings,
+    resolve_student,
     teacher_settings,
 )
 from fedkd.topics.model.text_encoder import check_encoder
@@ -76,6 +81,8 @@ class TopicClientSetup(ClientSetup):
     @property
     def allowed_queries(self) -> list[dict[str, object]]:
         """The distinct settings with which the methods request soft labels."""
+        if self.config.queries_words:
+            return []
         queries = distinct_queries(parse_topic_methods(self.scenario.method))
         return [query.model_dump() for query in queries]
 
@@ -122,6 +129,8 @@ class TopicClientSetup(ClientSetup):
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
         """Validate a client's privacy policy and restrict it to the requests this run needs."""
         check_topic_policy(policy)
+        if self.config.queries_words:
+            return restrict_requests(policy, needed_requests(self.scenario))
         has_rounds = self.scenario.effective_rounds.count > 1
         return restrict_requests(policy, (*_REQUESTS, "codistill") if has_rounds else _REQUESTS)
 
@@ -130,9 +139,13 @@ class TopicClientSetup(ClientSetup):
         words = self.config.vocabulary
         count = len(self.public.transfer)
         text = f"{TopicOutputs.reveals} ({count}); {TopicSummary.reveals}"
+        counts = ""
         if words.strategy != "public":
             noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
-            text += f"; {WordCounts.reveals}: {noise} of at least {words.min_client_df}"
+            counts = f"{WordCounts.reveals}: {noise} of at least {words.min_client_df}"
+        if self.config.queries_words:  # The review describes the answers with all statistics.
+            return {"predict_transfer": counts, "train": "number of private documents"}
+        text += f"; {counts}" if counts else ""
         train = "training metrics and which of the server's words occur in any private document"
         return {"predict_transfer": text, "train": train}
 
@@ -142,38 +155,56 @@ class TopicClientSetup(ClientSetup):
         """Validate the topic model, precompute its embeddings and write its settings."""
         model = teacher_settings(self.config.model, self.config.encoder)
         public = self.public
-        _check_topics(model, private.text, "private documents", "topics.num_topics")
-        sets = {"private": private.text, "own-test": test.text}
-        sets |= {"transfer": tuple(public.transfer), "test": tuple(public.test)}
+        sets = {"private": private.text, "transfer": tuple(public.transfer)}
+        if model.inputs != "bow":
+            check_lsa_corpus(model.encoder, sets["transfer"])
+        if not self.config.queries_words:
+            _check_topics(model, private.text, "private documents", "topics.num_topics")
+            sets |= {"own-test": test.text, "test": tuple(public.test)}
         _embed(model, (folder / config.teacher_dir).resolve(), sets)
         self.config.write(folder)
+        if self.config.queries_words and len(private) < MIN_DOCUMENTS:
+            text = f"With fewer than {MIN_DOCUMENTS} documents, this client only adds word counts."
+            return (Notice(text, code="small_topic_clients"),)
         return ()
 
 
 @dataclass(frozen=True)
 class TopicServerSetup(ServerSetup):
-    """Setup of a deployed topic modeling server."""
+    """Setup of a deployed topic modeling server.
+
+    Attributes:
+        pretokenized: Whether documents are only split on whitespace.
+        reference: The documents on which coherence is computed. The server has no private ones.
+    """
 
     pretokenized: bool
+    reference: Sequence[str]
+
+    def public_data(self) -> PublicData:
+        """Return what the job delivers to the clients. Word queries need no test documents."""
+        data = super().public_data()
+        if self.scenario.queries_transfer_set:
+            return data
+        return data.model_copy(update={"test": Texts()})
 
     def _task_data(self) -> Mapping[str, Any]:
         return {"pretokenized": self.pretokenized}
 
     def prepare(self, folder: RunDirectory) -> Sequence[str]:
-        """Validate the student, precompute embeddings and write the evaluation data.
-
-        Coherence is computed on the transfer and test documents, since the server has no others.
-        """
+        """Validate the student, precompute embeddings and write the evaluation data."""
         transfer = self.public.transfer
         test = self.public.test
         topics = self.scenario.topics or TopicsConfig()
-        student = student_settings(topics.student, topics.encoder)
-        _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
+        student = resolve_student(topics)
+        if not topics.queries_words:
+            _check_topics(student, transfer.text, "public documents", "topics.student.num_topics")
         _embed(student, folder.public, {"transfer": transfer.text, "test": test.text})
-        documents = [*transfer.text, *test.text]
-        write_rows(folder.root / "reference.jsonl", {"text": documents})
-        losses = check_encoder(student.encoder, transfer.text)
-        return [*baseline_warnings(topics), *(note for note in losses if note.code)]
+        write_rows(folder.root / REFERENCE_FILE, {"text": self.reference})
+        notes = [*baseline_warnings(topics), *advise(topics, {})]
+        if student.inputs != "bow" and transfer.text:
+            notes += (note for note in check_encoder(student.encoder, transfer.text) if note.code)
+        return notes
 
 
 def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[str]]) -> None:
@@ -184,6 +215,12 @@ def _embed(model: TopicModelSettings, folder: Path, sets: Mapping[str, Sequence[
 
 def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
     """Load the public corpus and sample the transfer and test documents."""
+    if not scenario.data.has_source:
+        empty = Samples.of(Texts(), np.zeros(0, np.int64))
+        sets = PublicSets(
+            (DEFAULT_CLASS_NAME,), None, None, transfer=empty, test=empty, warnings=()
+        )
+        return TopicServerSetup(scenario, sets, pretokenized=False, reference=())
     corpus = read_corpus(scenario, seed)
     split = split_corpus(scenario, corpus, seed)
     dataset = corpus_to_dataset(corpus)
@@ -195,7 +232,10 @@ def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
         test=dataset.select(split.test),
         warnings=(*corpus.warnings, *split.warnings),
     )
-    return TopicServerSetup(scenario, public, is_pretokenized(scenario.data.source))
+    reference: Sequence[str] = corpus.texts
+    if scenario.queries_transfer_set:
+        reference = [*public.transfer.text, *public.test.text]
+    return TopicServerSetup(scenario, public, is_pretokenized(scenario.data.source), reference)
 
 
 def _check_topics(model: TopicModelSettings, texts: Sequence[str], noun: str, key: str) -> None:

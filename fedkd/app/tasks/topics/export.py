@@ -18,9 +18,12 @@ from fedkd.models.hf.sentence_encoder import load_sentence_encoder
 from fedkd.models.onnx_export import ExportResult, build_graph, check_export_target, check_outputs
 from fedkd.models.output_layout import DEFAULT_LAYOUT
 from fedkd.topics.data.vocabulary import Vocabulary
+from fedkd.topics.model.lda import FOLD_IN_STEPS, LDA
+from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.predict import TopicPredictor, load_predictor
 
 TOLERANCE = 1e-3  # fedkd rounds the text embeddings to float16, and runtimes may skip that
+_DIGAMMA_SHIFT = 20  # for a relative error below 1e-7
 
 
 class TopicGraph(nn.Module):
@@ -28,7 +31,8 @@ class TopicGraph(nn.Module):
 
     def __init__(self, model: TopicPredictor, words: tuple[str, ...]) -> None:
         super().__init__()
-        self.network = model.network
+        assert isinstance(model.model, TopicNetwork)
+        self.network = model.model
         self.noise = torch.tensor(model.noise).float()
         self.projection = None
         lsa = None if model.encoder is None else model.encoder.lsa
@@ -56,6 +60,37 @@ class TopicGraph(nn.Module):
         return torch.where(counts.sum(dim=1, keepdim=True) > 0, draws.mean(dim=1).log(), torch.nan)
 
 
+class LdaGraph(nn.Module):
+    """:func:`~fedkd.topics.model.lda.fold_in` for dense word counts, with its loop unrolled."""
+
+    def __init__(self, model: LDA) -> None:
+        super().__init__()
+        self.topics = torch.from_numpy(model.topics)
+        self.alpha = torch.from_numpy(model.alpha)
+        self.steps = torch.arange(_DIGAMMA_SHIFT, dtype=torch.float64)
+
+    def forward(self, counts: Tensor) -> Tensor:
+        """Return log topic proportions, shape (batch_size, num_topics), or NaN for zero counts.
+
+        Args:
+            counts: Word counts, shape (batch_size, vocab_size).
+        """
+        counts = counts.double()
+        length = counts.sum(dim=1, keepdim=True)
+        gamma = self.alpha + length / len(self.alpha)
+        for _ in range(FOLD_IN_STEPS):
+            weight = self._exp_digamma(gamma)  # Its scale cancels.
+            gamma = self.alpha + weight * (counts / (weight @ self.topics) @ self.topics.T)
+        proportions = gamma / gamma.sum(dim=1, keepdim=True)
+        return torch.where(length > 0, proportions.log().float(), torch.nan)
+
+    def _exp_digamma(self, x: Tensor) -> Tensor:
+        """ONNX lacks ψ. Use ψ(x) = ψ(x + n) − Σ 1/(x + i) and exp ψ(y + ½) ≈ y + 1/(24 y)."""
+        shifted = x + (_DIGAMMA_SHIFT - 0.5)
+        correction = (x[..., None] + self.steps).reciprocal().sum(dim=2)
+        return (shifted + (24 * shifted).reciprocal()) / correction.exp()
+
+
 def export_topic_model(student: Path, file: Path) -> ExportResult:
     """Export a saved topic model as an ONNX graph from word counts to topic proportions.
 
@@ -80,7 +115,8 @@ def export_topic_model(student: Path, file: Path) -> ExportResult:
     description = f"word {' and text '.join(inputs)}"
     names = tuple(model.classes_)
     examples = {name: torch.from_numpy(value) for name, value in inputs.items()}
-    spec = ExportSpec(TopicGraph(model, words), examples, description, snippet)
+    module = LdaGraph(model.model) if isinstance(model.model, LDA) else TopicGraph(model, words)
+    spec = ExportSpec(module, examples, description, snippet)
     metadata = {CLASS_NAMES_KEY: json.dumps(names), "vocabulary": json.dumps(words)}
     graph = build_graph(spec, DEFAULT_LAYOUT, metadata)
     (actual,) = import_optional("onnxruntime", "export").InferenceSession(graph).run(None, inputs)

@@ -11,6 +11,8 @@ from fedkd.app.engines.placement import plan_placement
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.topics import word_plan
+from fedkd.app.tasks.topics.advice import advise
 from fedkd.app.tasks.topics.prepare import (
     CorpusSplit,
     baseline_warnings,
@@ -42,14 +44,14 @@ from fedkd.federation.topics.vocabulary import (
     document_frequencies,
     release_word_counts,
 )
-from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.config import DEFAULT_PUBLIC_FRACTION, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.corpus import TopicCorpus
 from fedkd.topics.method import TopicMethod, distinct_queries, parse_topic_methods
 from fedkd.topics.model.settings import (
     TopicModelSettings,
     check_num_topics,
-    student_settings,
-    teacher_settings,
+    resolve_student,
+    resolve_teacher,
 )
 
 SMALL_CORPUS = 1000  # Below this many documents, the partition of every seed is validated.
@@ -58,6 +60,8 @@ _MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word 
 
 def plan(scenario: Scenario) -> Plan:
     """Validate a topic scenario without training and describe the run for its first random seed."""
+    if not scenario.data.has_source:
+        return word_plan.plan_without_source(scenario)
     topics = scenario.topics or TopicsConfig()
     count = scenario.clients.count
     seed, *other_seeds = scenario.seeds
@@ -69,12 +73,13 @@ def plan(scenario: Scenario) -> Plan:
     corpus, documents = _load_corpus(scenario, seed)
     clients: tuple[PlannedClient, ...] = ()
     if run.backend == "remote":
-        teacher = _describe_model(teacher_settings(topics.teacher, topics.encoder))
+        teacher = resolve_teacher(topics, topics.teacher.for_client(-1, "")).description
         details: tuple[PlanItem, ...] = (
             ("clients", f"{count} with local documents; the rest of the public corpus is unused"),
             ("teachers", f"set in each client.toml; the scenario's default is {teacher}"),
         )
         warnings = (*corpus.warnings, *documents.warnings, *baseline_warnings(topics))
+        warnings += tuple(advise(topics, {}))
     else:
         federation, teachers, warnings = _check_seed(scenario, corpus, seed)
         if len(corpus) < SMALL_CORPUS:
@@ -84,8 +89,18 @@ def plan(scenario: Scenario) -> Plan:
         names = [client.name for client in federation.clients]
         sampled = [rounds.sample_clients(names, seed, index) for index in range(rounds.count)]
         query_counts = [queries * sum(name in selected for selected in sampled) for name in names]
-        clients = tuple(_plan_clients(topics, corpus, federation, teachers, query_counts))
+        clients = tuple(_plan_clients(scenario, corpus, federation, teachers, query_counts))
         details = tuple(("text", note) for note in federation.text_loss)
+    if topics.queries_words:
+        releases = word_plan.describe_releases(scenario)
+        students = word_plan.describe_students(scenario)
+    else:
+        releases = (
+            ("sends", f"{queries} set(s) of soft labels for the public documents"),
+            *_describe_rounds(rounds, count, clients, topics, len(corpus.vocabulary)),
+            ("privacy", _describe_privacy(topics.vocabulary)),
+        )
+        students = tuple((method.key, _describe_targets(method)) for method in methods)
     return Plan(
         scenario=scenario,
         class_names=corpus_class_names(corpus),
@@ -102,12 +117,8 @@ def plan(scenario: Scenario) -> Plan:
             ("text", f"{corpus.dropped:.0%} of words dropped as stop, short, rare or common words"),
             *details,
         ),
-        releases=(
-            ("sends", f"{queries} set(s) of soft labels for the public documents"),
-            *_describe_rounds(rounds, count, clients, topics, len(corpus.vocabulary)),
-            ("privacy", _describe_privacy(topics.vocabulary)),
-        ),
-        students=tuple((method.key, _describe_targets(method)) for method in methods),
+        releases=releases,
+        students=students,
         warnings=warnings,
     )
 
@@ -122,7 +133,10 @@ def _check_seed(
     build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
     words, warnings = _estimate_vocabulary(topics, federation, corpus)
-    student = student_settings(topics.student, topics.encoder)
+    if topics.queries_words:
+        word_plan.check_answers(scenario, federation, len(words))
+        return federation, teachers, (*federation.warnings, *warnings)
+    student = resolve_student(topics)
     _check_dataset(federation.transfer, student, words, "topics.student.num_topics", ScenarioError)
     test_texts = (text for client in federation.clients for text in client.test.text)
     if all(words.isdisjoint(text.split()) for text in test_texts):
@@ -160,7 +174,7 @@ def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSpli
     split = split_corpus(scenario, corpus, seed)
     topics = scenario.topics or TopicsConfig()
     public = len(split.public)
-    student = student_settings(topics.student, topics.encoder)
+    student = resolve_student(topics)
     sizes = {"words": len(corpus.vocabulary), "documents": len(corpus)}
     check_num_topics(student.num_topics, sizes, "topics.student.num_topics")
     size = topics.vocabulary.max_size
@@ -170,32 +184,35 @@ def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSpli
             key="topics.vocabulary.max_size",
             value=size,
         )
-    if public < student.num_topics:
+    if public < student.num_topics and not topics.queries_words:
         raise ScenarioError(
             f"There are only {public} public documents for {student.num_topics} student topics.",
             key="topics.public_fraction",
-            value=topics.public_fraction,
+            value=topics.public_fraction or DEFAULT_PUBLIC_FRACTION,
             hint="Increase `topics.public_fraction` or use fewer topics.",
         )
     return corpus, split
 
 
 def _plan_clients(
-    topics: TopicsConfig,
+    scenario: Scenario,
     corpus: TopicCorpus,
     federation: Federation,
     teachers: list[TopicModelSettings],
     query_counts: Sequence[int],
 ) -> Iterator[PlannedClient]:
     """Yield each client's teacher, dataset sizes and estimated upload size for the run plan."""
-    top_k = topics.upload.effective_top_k
+    top_k = (scenario.topics or TopicsConfig()).upload.effective_top_k
     for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
         release = TopicOutputs.of(len(corpus.vocabulary), teacher.num_topics, top_k)
+        sent_bytes = queries * len(federation.transfer) * release.payload_bytes(1)
+        if not scenario.queries_transfer_set:
+            sent_bytes = word_plan.answer_bytes(scenario, len(corpus.vocabulary))
         yield PlannedClient.of(
             client,
             len(federation.class_names),
-            teacher=_describe_model(teacher),
-            sent_bytes=queries * len(federation.transfer) * release.payload_bytes(1),
+            teacher=teacher.description,
+            sent_bytes=sent_bytes,
         )
 
 
@@ -208,7 +225,7 @@ def _describe_rounds(
 ) -> Iterator[PlanItem]:
     if rounds.count == 1:
         return
-    student = student_settings(topics.student, topics.encoder)
+    student = resolve_student(topics)
     beta_bytes = len(encode_beta(np.zeros((student.num_topics, vocab_size))))
     total = sum(client.sent_bytes for client in clients)
     upload = f"; total upload of at most {format_bytes(total)}" if clients else ""
@@ -269,7 +286,8 @@ def _estimate_vocabulary(
         )
     except FedkdError as error:
         if not any(
-            max(document_frequencies(docs).values()) >= min_true_df for docs in texts.values()
+            max(document_frequencies(docs).values(), default=0) >= min_true_df
+            for docs in texts.values()
         ):
             raise
         message = f"Depending on the DP noise, the run may fail with this error: {error}"
@@ -290,10 +308,6 @@ def _check_dataset(
         "distinct in-vocabulary words": len(frozenset().union(*documents)),
     }
     check_num_topics(model.num_topics, sizes, key, error_class)
-
-
-def _describe_model(settings: TopicModelSettings) -> str:
-    return f"{settings.inputs}, {settings.num_topics} topics"
 
 
 def _describe_targets(method: TopicMethod) -> str:

@@ -17,6 +17,8 @@ from fedkd._utils.files import (
 from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import normalize_text
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.topics.advice import advise
+from fedkd.app.tasks.topics.scoring import REFERENCE_FILE
 from fedkd.data.federation import ClientDataset, Federation, source_names
 from fedkd.data.partition import partition
 from fedkd.data.samples import Samples
@@ -26,6 +28,7 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import (
     check_policy,
     check_requests,
+    check_statistics,
     scenario_error_paths,
     write_policy,
 )
@@ -34,19 +37,18 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.hub import local_model_files
-from fedkd.topics.config import TopicsConfig, VocabularyConfig
+from fedkd.topics.config import DEFAULT_PUBLIC_FRACTION, TopicsConfig, VocabularyConfig
 from fedkd.topics.data.corpus import TopicCorpus, corpus_files, load_corpus
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 from fedkd.topics.model.settings import (
     TopicModelSettings,
     embeddings_filename,
-    student_settings,
-    teacher_settings,
+    resolve_student,
+    resolve_teacher,
 )
-from fedkd.topics.model.text_encoder import check_encoder, embed_documents
+from fedkd.topics.model.text_encoder import check_encoder, embed_documents, parse_lsa_dim
 
 DEFAULT_CLASS_NAME = "document"
-_BASE_REQUESTS: tuple[RequestKind, ...] = ("describe", "predict_transfer", "train")
 
 
 def read_corpus(scenario: Scenario, seed: int) -> TopicCorpus:
@@ -87,14 +89,17 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     """Split a corpus into public, test and private documents.
 
     If a source has no test split, ``data.test_size`` of it is sampled. ``topics.public_fraction``
-    is relative to the whole corpus. Duplicates of test documents are dropped to prevent leakage.
+    is relative to the whole corpus, and a synthetic transfer set needs no public documents.
+    Duplicates of test documents are dropped to prevent leakage.
     With ``topics.centralized``, all documents are public and private, so metrics are in-sample.
     """
     topics = scenario.topics or TopicsConfig()
     count = len(corpus.texts)
     generator = make_rng(seed, "", 0, "public documents")
+    transfer = scenario.data.transfer
     if not scenario.data.has_test_set:  # Only in a deployment, whose whole corpus is public.
-        public = np.sort(generator.permutation(count)[: scenario.data.transfer.max_samples])
+        limit = 0 if transfer.is_sampled else transfer.max_samples
+        public = np.sort(generator.permutation(count)[:limit])
         return CorpusSplit(public, public[:0], public[:0])
     test = _test_indices(corpus, scenario.data.test_size, generator)
     if topics.centralized:
@@ -115,13 +120,14 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
             code="too_few_documents",
             hint="Add more distinct documents or lower `topics.preprocessing.min_df`.",
         )
-    public_size = scenario.data.transfer.max_samples or round(topics.public_fraction * count)
+    fraction = topics.public_fraction or DEFAULT_PUBLIC_FRACTION
+    public_size = 0 if transfer.is_sampled else transfer.max_samples or round(fraction * count)
     if public_size >= len(train):
-        max_samples = scenario.data.transfer.max_samples
+        max_samples = transfer.max_samples
         raise ScenarioError(
             f"$key is $value, so all {len(train)} training documents would be public.",
             key="data.transfer.max_samples" if max_samples else "topics.public_fraction",
-            value=max_samples or topics.public_fraction,
+            value=max_samples or fraction,
             hint="Lower it so that the clients have private documents.",
         )
     public = np.sort(generator.permutation(train)[:public_size])
@@ -162,19 +168,21 @@ def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -
         dataset = replace(dataset, domain=corpus.sources)
         names = source_names(scenario.data, dataset.select(split.private))
         clients = clients.model_copy(update={"names": names})
-        message = f"{len(split.public)} documents from the clients' files are treated as public."
-        warnings.append(Notice(message, code="public_from_client_files", count=len(split.public)))
+        if count := len(split.public):
+            message = f"{count} documents from the clients' files are treated as public."
+            warnings.append(Notice(message, code="public_from_client_files", count=count))
     private = dataset.select(split.private)
     test = dataset.select(split.test)
     shards = partition(private, test, clients, seed)
     scenario.check_clients([shard.name for shard in shards])
+    datasets = [ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shards]
+    texts = {client.name: client.train.text for client in datasets}
+    warnings += advise(scenario.topics or TopicsConfig(), texts)
     return Federation(
         class_names=corpus_class_names(corpus),
         values=None,
         coordinates=None,
-        clients=tuple(
-            ClientDataset(s.name, private.select(s.train), test.select(s.test)) for s in shards
-        ),
+        clients=tuple(datasets),
         transfer=dataset.select(split.public),
         warnings=tuple(warnings),
     )
@@ -200,8 +208,8 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     public = federation.transfer.text
     policies = build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
-    encoders = {student_settings(topics.student, topics.encoder).encoder}
-    encoders |= {teacher.encoder for teacher in teachers if teacher.inputs != "bow"}
+    federation = check_encoders(topics, federation)
+    encoders = used_encoders(topics, federation)
     vectors = {
         encoder: _embed(corpus.texts, encoder, folder.cache.root, public)
         for encoder in sorted(encoders)
@@ -220,8 +228,17 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     for encoder, embeddings in vectors.items():
         _write_vectors(folder.public / embeddings_filename("transfer", encoder), embeddings, public)
         _write_vectors(folder.public / embeddings_filename("test", encoder), embeddings, test)
-    write_rows(folder.root / "reference.jsonl", {"text": corpus.texts})
-    return check_encoders(topics, federation)
+    write_rows(folder.root / REFERENCE_FILE, {"text": corpus.texts})
+    return federation
+
+
+def needed_requests(scenario: Scenario) -> tuple[RequestKind, ...]:
+    """Return the kinds of request without which one round cannot finish."""
+    if scenario.queries_transfer_set:
+        return "describe", "predict_transfer", "train"
+    if scenario.privacy and scenario.privacy.secure_aggregation:
+        return "describe", "train", "secagg_keys", "secagg_shares", "secagg_masked", "secagg_unmask"
+    return "describe", "predict_transfer", "train", "statistic"
 
 
 def build_policies(scenario: Scenario, federation: Federation) -> dict[str, PrivacyPolicy]:
@@ -229,7 +246,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
     if scenario.privacy is None:
         return {}
     policies = {}
-    requests = dict.fromkeys(_BASE_REQUESTS, "every scenario")
+    requests = dict.fromkeys(needed_requests(scenario), "topic models")
     rounds = scenario.effective_rounds.count
     if rounds > 1:
         requests["codistill"] = "[rounds]"
@@ -239,19 +256,23 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
         with scenario_error_paths(scenario.privacy, index, client.name):
             check_policy(policies[client.name], len(client.train))
             check_requests(policies[client.name], requests)
+            check_statistics(policies[client.name], deployed=False)
             _check_vocabulary_budget(
                 policies[client.name], (scenario.topics or TopicsConfig()).vocabulary
             )
-            _check_query_limit(policies[client.name], queries * len(federation.transfer), rounds)
+            # A document is charged twice per query: for the topic summary and for its prediction.
+            per_round = 2 * queries * len(federation.transfer)
+            if not scenario.queries_transfer_set:
+                per_round = len(scenario.privacy.statistics)
+            _check_query_limit(policies[client.name], per_round, rounds)
     return policies
 
 
 def _check_query_limit(policy: PrivacyPolicy, per_round: int, num_rounds: int) -> None:
-    # Each document is charged twice per query: for the topic summary and for its prediction.
-    required = 2 * per_round * (1 if policy.allow_codistillation is False else num_rounds)
+    required = per_round * (1 if policy.allow_codistillation is False else num_rounds)
     if policy.max_queries is not None and policy.max_queries < required:
         raise PolicyError(
-            f"$key is $value, but predicting on the public documents needs {required} queries.",
+            f"$key is $value, but the run needs {required} queries.",
             key="privacy.max_queries",
             value=policy.max_queries,
             hint="Increase it or lower `data.transfer.max_samples`.",
@@ -279,11 +300,33 @@ def _check_vocabulary_budget(policy: PrivacyPolicy, vocabulary: VocabularyConfig
 
 def check_encoders(topics: TopicsConfig, federation: Federation) -> Federation:
     """Check the text encoders of the student and all teachers, and record their text loss."""
-    student = student_settings(topics.student, topics.encoder)
-    teachers = (t for t in resolve_teachers(topics, federation) if t.inputs != "bow")
-    names = dict.fromkeys(m.encoder for m in (student, *teachers))
+    names = used_encoders(topics, federation)
     texts = federation.transfer.text
-    return federation.with_coverage([n for name in names for n in check_encoder(name, texts)])
+    for name in names:
+        check_lsa_corpus(name, texts)
+    texts = texts or federation.clients[0].train.text
+    notices = [notice for name in names for notice in check_encoder(name, texts)]
+    if not names and topics.encoder != TopicsConfig().encoder:
+        text = "No model uses `topics.encoder`. Set `inputs` to 'combined' or 'zero-shot' for that."
+        notices.append(Notice(text, code="unused_encoder"))
+    return federation.with_coverage(notices)
+
+
+def used_encoders(topics: TopicsConfig, federation: Federation) -> list[str]:
+    """Return the distinct text encoders that the student and the teachers need."""
+    models = (resolve_student(topics), *resolve_teachers(topics, federation))
+    return list(dict.fromkeys(model.encoder for model in models if model.inputs != "bow"))
+
+
+def check_lsa_corpus(encoder: str, public: Sequence[str]) -> None:
+    """Raise :class:`ScenarioError` if an encoder is LSA and there is nothing to fit it on."""
+    if parse_lsa_dim(encoder) is not None and not public:
+        raise ScenarioError(
+            "$key is $value, which is fitted on public documents, but there are none.",
+            key="topics.encoder",
+            value=encoder,
+            hint="Use a sentence encoder or `inputs = 'bow'`, or set `topics.public_fraction`.",
+        )
 
 
 def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:
@@ -298,7 +341,7 @@ def baseline_warnings(topics: TopicsConfig) -> tuple[str, ...]:
 def resolve_teachers(topics: TopicsConfig, federation: Federation) -> list[TopicModelSettings]:
     """Return each client's topic model settings with overrides applied."""
     return [
-        teacher_settings(topics.teacher.for_client(index, client.name), topics.encoder)
+        resolve_teacher(topics, topics.teacher.for_client(index, client.name))
         for index, client in enumerate(federation.clients)
     ]
 

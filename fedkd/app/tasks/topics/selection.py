@@ -17,6 +17,7 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     """Return the metrics available for model selection, with the recommended one first.
 
     ``transfer/…`` metrics use only public documents. ``test/…`` metrics also use test documents.
+    Without public documents, ``transfer/npmi`` is computed from the clients' summed answers.
     """
     transfer = {f"transfer/{name}": TOPIC_METRIC_SPECS[name] for name in ("npmi", "diversity")}
     return transfer | {f"test/{name}": metric for name, metric in TOPIC_METRIC_SPECS.items()}
@@ -35,7 +36,10 @@ def evaluate_students(
         documents = folder.public_inputs("transfer")
         topics = read_json(folder.root / "topics.json")["topics"]
         for key, values in metrics.items():
-            scores = evaluate_topics(documents, topics[key])
+            if documents:
+                scores = evaluate_topics(documents, topics[key])
+            else:
+                scores = result.methods[key]["answer_npmi"], result.methods[key]["diversity"]
             values.update(zip(("transfer/npmi", "transfer/diversity"), scores, strict=True))
     return {
         key: {name: value for name, value in values.items() if name in names and value is not None}

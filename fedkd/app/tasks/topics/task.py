@@ -10,7 +10,7 @@ from fedkd.app.report.results import load_results
 from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.topics import baselines, deployment, selection
+from fedkd.app.tasks.topics import baselines, deployment, selection, word_plan
 from fedkd.app.tasks.topics.plan import plan
 from fedkd.app.tasks.topics.prepare import input_hashes, prepare
 from fedkd.app.tasks.topics.report.summary import headline, print_topic_table, summarize_topics
@@ -43,6 +43,8 @@ class TopicTask:
         parse_topic_methods(scenario.method)
         check_model_specs(scenario.teacher, scenario.student)  # Unused here, but catch typos.
         check_conflicts(scenario, deployed=deployed)
+        if not scenario.queries_transfer_set:
+            word_plan.check_student(scenario)
 
     def write_report(self, folder: Path) -> Path:
         """Write ``summary.json`` and ``report.html``."""

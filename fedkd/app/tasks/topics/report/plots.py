@@ -17,7 +17,7 @@ from fedkd.app.report.layout import SvgFigure
 
 MAX_NUMBERED = 16
 MAX_PANELS = 12
-SIMILARITY_CAPTION = "1 − Hellinger distance between the topics’ mean word distributions"
+SIMILARITY_CAPTION = "1 − Hellinger distance between the topics’ word distributions"
 _COLORS = LinearSegmentedColormap.from_list("similarity", ["#eef2f6", "#8fb6dc", "#1f5c99"])
 
 

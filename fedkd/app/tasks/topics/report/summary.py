@@ -16,15 +16,21 @@ from fedkd.app.report.summary_text import print_metrics
 from fedkd.app.report.terminal.table import print_notes
 from fedkd.errors import Notice
 from fedkd.metrics.intervals import CONFIDENCE_LEVEL, holm_correction
+from fedkd.topics.method import WORD_COUNT_CONTROL
 
 TOPIC_METRIC_SPECS = {
     "npmi": Metric("NPMI"),
+    "npmi_raw": Metric("NPMI by raw β"),
     "c_v": Metric("C_V"),
     "diversity": Metric("Diversity"),
     "irbo": Metric("IRBO"),
+    "near_duplicates": Metric("Near-duplicate topics", False, "duplicates"),
     "perplexity": Metric("Perplexity", higher_is_better=False, decimals=0),
     "accuracy": Metric("Accuracy of θ", short_name="acc"),
+    "num_parameters": Metric("Parameters", higher_is_better=False, decimals=0),
 }
+_TESTED = ("npmi", "c_v", "diversity", "irbo", "perplexity", "accuracy")
+_PRINTED = ("npmi", "near_duplicates", "perplexity", "accuracy")
 BEST_TEACHERS = "teachers: best"
 MEAN_TEACHERS = "teachers: mean"
 
@@ -40,6 +46,8 @@ def summarize_topics(results: Sequence[SeedResult]) -> Summary:
 def _add_teacher_rows(result: SeedResult) -> SeedResult:
     """Add baseline rows with the best and the mean value of each metric across teachers."""
     teachers = [row for name, row in result.baselines.items() if name.startswith(TEACHER_PREFIX)]
+    if not teachers:  # Word queries show the server no single teacher.
+        return result
     best = {}
     mean = {}
     for name, metric in TOPIC_METRIC_SPECS.items():
@@ -54,15 +62,21 @@ def headline(summary: Summary) -> tuple[str, ...]:
     """Compare the first student with the no-teacher control and with the teachers."""
     student = summary.students[0]
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
+    if student.mean("npmi") is None:
+        return (f"The server has no documents to evaluate the {student.name} student on.",)
     sentences = [f"The {student.name} student has {_describe(student)} {seeds}."]
-    control = summary.row("student-alone")
+    control = summary.row("student-alone") or summary.row(WORD_COUNT_CONTROL)
     if control and control is not student:
-        p_values = holm_correction([d.p_value for d in control.paired.values()])
-        tests = zip(control.paired.items(), p_values, strict=True)
+        paired = {name: d for name, d in control.paired.items() if name in _TESTED}
+        p_values = holm_correction([d.p_value for d in paired.values()])
+        tests = zip(paired.items(), p_values, strict=True)
         effects = [(summary.titles[name], d) for (name, d), p in tests if p <= 1 - CONFIDENCE_LEVEL]
         gains = [metric.title for metric, d in effects if metric.improves(d) is False]
         losses = [metric.title for metric, d in effects if metric.improves(d)]
-        text = f"Without teachers, it has {_describe(control)}. "
+        source = (
+            "From word counts alone" if control.name == WORD_COUNT_CONTROL else "Without teachers"
+        )
+        text = f"{source}, it has {_describe(control)}. "
         if len(summary.seeds) == 1:
             text += "One seed cannot establish a gain."
         else:
@@ -85,6 +99,6 @@ def print_topic_table(folder: Path) -> None:
     """Print the main metrics of each topic model and the comparison with the no-teacher control."""
     results = load_results(folder)
     summary = summarize_topics(results)
-    titles = {name: summary.titles[name] for name in ("npmi", "diversity", "perplexity")}
+    titles = {name: summary.titles[name] for name in _PRINTED}
     print_metrics(replace(summary, titles=titles))
     print_notes("", *headline(summary), *describe_disclosed(results))

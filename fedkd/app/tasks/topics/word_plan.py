@@ -1,0 +1,104 @@
+"""The parts of a dry run that are specific to word queries."""
+
+from __future__ import annotations
+
+from fedkd.app.report.terminal.plan import Plan, PlanItem
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.topics.prepare import DEFAULT_CLASS_NAME, baseline_warnings, check_lsa_corpus
+from fedkd.data.federation import Federation
+from fedkd.errors import DataError, PolicyError
+from fedkd.federation.privacy.config import PrivacyConfig
+from fedkd.federation.privacy.description import describe_statistics
+from fedkd.federation.privacy.discrete_gaussian import NoiseShare
+from fedkd.federation.releases.word_queries import WEIGHT_PER_DOCUMENT
+from fedkd.federation.topics.vocabulary import release_word_counts
+from fedkd.topics.config import TopicsConfig
+from fedkd.topics.method import WORD_COUNT_CONTROL, word_query_students
+from fedkd.topics.model.settings import resolve_student
+from fedkd.topics.word_queries import NUM_PSEUDO_DOCUMENTS, empty_answers_error
+
+
+def num_pseudo_documents(scenario: Scenario) -> int:
+    """Return how many pseudo-documents a student trains on, besides any public ones."""
+    transfer = scenario.data.transfer
+    return (transfer.max_samples if transfer.is_sampled else None) or NUM_PSEUDO_DOCUMENTS
+
+
+def answer_bytes(scenario: Scenario, num_words: int) -> int:
+    """Return the size of one client's answers, if up to ``num_words`` words can be queried."""
+    limit = (scenario.topics or TopicsConfig()).effective_vocabulary.max_size or num_words
+    is_masked = (scenario.privacy or PrivacyConfig()).secure_aggregation
+    return min(num_words, limit) ** 2 * (4 if is_masked else 8)
+
+
+def check_answers(scenario: Scenario, federation: Federation, vocab_size: int) -> None:
+    """Raise :class:`FedkdError` if the answers would be empty or too large, or are too few."""
+    topics = scenario.topics or TopicsConfig()
+    privacy = scenario.privacy or PrivacyConfig()
+    min_df = topics.vocabulary.min_client_df
+    if not any(release_word_counts(c.train.text, min_df=min_df) for c in federation.clients):
+        raise empty_answers_error()
+    required = answer_bytes(scenario, vocab_size)
+    is_size_known = topics.vocabulary.epsilon is None
+    if is_size_known and privacy.max_bytes is not None and privacy.max_bytes < required:
+        raise PolicyError(
+            f"$key is $value, but the answers to word queries need {required} bytes.",
+            key="privacy.max_bytes",
+            value=privacy.max_bytes,
+            hint="Increase it or lower `topics.vocabulary.max_size`.",
+        )
+    if privacy.secure_aggregation:
+        num_documents = sum(len(client.train) for client in federation.clients)
+        NoiseShare(0.0, WEIGHT_PER_DOCUMENT).check_range(num_documents * WEIGHT_PER_DOCUMENT)
+
+
+def check_student(scenario: Scenario) -> None:
+    """Raise :class:`FedkdError` unless the methods and the student suit word queries."""
+    word_query_students(scenario.method)
+    student = resolve_student(scenario.topics or TopicsConfig())
+    if student.inputs != "bow" and scenario.data.transfer.is_sampled:
+        check_lsa_corpus(student.encoder, ())
+    count = num_pseudo_documents(scenario)
+    if count < student.num_topics:
+        message = f"$key is $value, too few pseudo-documents for {student.num_topics} topics."
+        raise DataError(message, key="data.transfer.max_samples", value=count, hint="Remove it.")
+
+
+def describe_releases(scenario: Scenario) -> tuple[PlanItem, ...]:
+    """Say what the clients send, and that it has no DP guarantee."""
+    privacy = scenario.privacy or PrivacyConfig()
+    words = (scenario.topics or TopicsConfig()).vocabulary
+    texts = list(describe_statistics(privacy, secure=privacy.secure_aggregation).values())
+    if words.strategy != "public" and not privacy.secure_aggregation:
+        noise = f"with epsilon {words.epsilon:g}" if words.epsilon else "without noise"
+        texts.insert(0, f"frequent words with their document frequencies, {noise}")
+    guarantee = (
+        f"words in fewer than {words.min_client_df} of a client's documents are withheld; the "
+        "answers have no DP guarantee"
+    )
+    return (*(("sends", text) for text in texts), ("privacy", guarantee))
+
+
+def describe_students(scenario: Scenario) -> tuple[PlanItem, ...]:
+    """Name each student and the control, with their training data."""
+    model = resolve_student(scenario.topics or TopicsConfig()).description
+    public = "" if scenario.data.transfer.is_sampled else " and the public documents"
+    source = f"{model}, on {num_pseudo_documents(scenario):,} pseudo-documents{public}"
+    students = [(name, source) for name in word_query_students(scenario.method)]
+    return (*students, (WORD_COUNT_CONTROL, "the same from word counts alone, as a control"))
+
+
+def plan_without_source(scenario: Scenario) -> Plan:
+    """Describe a deployment whose server has no documents at all."""
+    documents = "none on the server, so it cannot compute coherence, perplexity or accuracy"
+    return Plan(
+        scenario=scenario,
+        class_names=(DEFAULT_CLASS_NAME,),
+        num_transfer=0,
+        num_test=0,
+        clients=(),
+        data=(("documents", documents), ("clients", f"{scenario.clients.count}, with their own")),
+        releases=describe_releases(scenario),
+        students=describe_students(scenario),
+        warnings=baseline_warnings(scenario.topics or TopicsConfig()),
+    )
