@@ -41,7 +41,7 @@ class TransferConfig(BaseConfig):
     max_samples: PositiveInt | None = Field(
         None,
         description="Maximum number of samples to distill on. By default, all public samples or "
-        "8,000 synthetic ones.",
+        "8,000 synthetic ones, or for topic models 150 per topic and at least 3,000.",
     )
     num_augmented: Annotated[int, Field(ge=0, strict=True)] | None = Field(
         None,

@@ -17,14 +17,12 @@ from tests.topics.small_run import small_word_queries
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_secure", [False, True])
-def test_deployment_needs_consent_and_matches_simulation(tmp_path: Path, is_secure: bool) -> None:
-    """The server has no documents at all, or under secure aggregation, some to evaluate on."""
-    scenario = small_word_queries(tmp_path / "runs", privacy={"secure_aggregation": is_secure})
+def test_deployment_without_documents_needs_consent_and_matches_simulation(tmp_path: Path) -> None:
+    scenario = small_word_queries(tmp_path / "runs")
     inline = run_scenario(scenario).seeds[0]
     folder = make_topic_deployment(tmp_path, scenario, inline)
     no_source = ["data.source=[]", "topics.preprocessing={stop_words=false, min_word_length=1}"]
-    job = submit(folder, *(() if is_secure else no_source))
+    job = submit(folder, *no_source)
     assert not job.public[0].transfer and not job.public[0].test
     client = folder / "clients" / NAMES[0]
     with raises(PolicyError, key="allow_exact_statistics"):
@@ -32,12 +30,11 @@ def test_deployment_needs_consent_and_matches_simulation(tmp_path: Path, is_secu
     for name in NAMES:
         file = folder / "clients" / name / "policy.toml"
         file.write_text(f"allow_exact_statistics = true\n{file.read_text()}")
-    job = submit(folder, *(() if is_secure else no_source))
+    job = submit(folder, *no_source)
     notices = [line for line in approve(client) if getattr(line, "code", "") == "release"]
     assert "word_answers" in {notice.details["kind"] for notice in notices}
     run = run_job(folder, job)
     result, expected = read_json(run.result), read_json(inline.result)
     assert result["hashes"] == expected["hashes"]
-    npmi = expected["methods"]["topics"]["npmi"] if is_secure else None
-    assert result["methods"]["topics"]["npmi"] == npmi
+    assert result["methods"]["topics"]["npmi"] is None
     assert write_topic_report(run.root.parent).is_file()

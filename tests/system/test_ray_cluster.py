@@ -198,7 +198,9 @@ def images(out: Path, run):
     return parse_scenario(values | {"method": METHOD, "run": run | {"device": "auto"}})
 
 
-@pytest.mark.parametrize("make", [rounds, topics, secure_aggregation, local_model, tables, images])
+@pytest.mark.parametrize(
+    "make", [rounds, topics, word_queries, secure_aggregation, local_model, tables, images]
+)
 def test_cluster_matches_inline_backend(make, out):
     inline, remote = (make(out, options(out, backend)) for backend in ("inline", "ray"))
     expected = run_scenario(inline).seeds[0]

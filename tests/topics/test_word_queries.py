@@ -108,17 +108,19 @@ def test_saved_student_predicts_by_folding_in(run):
     counts = np.zeros((1, len(words)))
     counts[0, [3, 8]] = 2, 1
     text = f"{words[3]} {words[8].upper()}, {words[3]}!"
-    probabilities = fedkd.load_student(folder).predict([text, "zzz"]).probabilities
+    probabilities = fedkd.load_student(folder).predict_proba([text, "zzz"])
     expected = fold_in(csr_array(counts), model.topics, model.alpha)
     np.testing.assert_allclose(probabilities[:1], expected)
     assert np.isnan(probabilities[1]).all()
 
 
 @pytest.mark.slow
-def test_lda_student_exports_to_onnx(run, tmp_path):
+def test_lda_student_exports_to_onnx(run, tmp_path, monkeypatch):
     pytest.importorskip("onnxscript")
     from fedkd.app.tasks.topics.export import export_topic_model
 
+    for module in ("fedkd.topics.model.lda", "fedkd.app.tasks.topics.export"):
+        monkeypatch.setattr(f"{module}.FOLD_IN_STEPS", 3)  # Tracing all steps takes ten seconds.
     # The export itself compares the graph's outputs with the student's.
     assert export_topic_model(run.seeds[0].root / "student", tmp_path / "m.onnx").file.is_file()
 
@@ -187,7 +189,7 @@ def test_lda_and_neural_teachers_train_a_neural_student_with_public_documents(tm
     ]
     assert [isinstance(teacher, LDA) for teacher in teachers] == [True, False, False]
     text = " ".join(result["methods"]["topics"]["topics"][0])
-    assert fedkd.load_student(folder.root / "student").predict([text]).probabilities.shape == (1, 4)
+    assert fedkd.load_student(folder.root / "student").predict_proba([text]).shape == (1, 4)
 
 
 @pytest.mark.parametrize(

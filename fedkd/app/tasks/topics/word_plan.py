@@ -15,13 +15,20 @@ from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.method import WORD_COUNT_CONTROL, word_query_students
 from fedkd.topics.model.settings import resolve_student
-from fedkd.topics.word_queries import NUM_PSEUDO_DOCUMENTS, empty_answers_error
+from fedkd.topics.word_queries import (
+    MIN_PSEUDO_DOCUMENTS,
+    PSEUDO_DOCUMENTS_PER_TOPIC,
+    empty_answers_error,
+)
 
 
 def num_pseudo_documents(scenario: Scenario) -> int:
     """Return how many pseudo-documents a student trains on, besides any public ones."""
     transfer = scenario.data.transfer
-    return (transfer.max_samples if transfer.is_sampled else None) or NUM_PSEUDO_DOCUMENTS
+    if transfer.is_sampled and transfer.max_samples:
+        return transfer.max_samples
+    num_topics = resolve_student(scenario.topics or TopicsConfig()).num_topics
+    return max(MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC * num_topics)
 
 
 def answer_bytes(scenario: Scenario, num_words: int) -> int:
@@ -32,7 +39,7 @@ def answer_bytes(scenario: Scenario, num_words: int) -> int:
 
 
 def check_answers(scenario: Scenario, federation: Federation, vocab_size: int) -> None:
-    """Raise :class:`FedkdError` if the answers would be empty or too large, or are too few."""
+    """Raise :class:`FedkdError` if the answers would be empty or too large."""
     topics = scenario.topics or TopicsConfig()
     privacy = scenario.privacy or PrivacyConfig()
     min_df = topics.vocabulary.min_client_df
