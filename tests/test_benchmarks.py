@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from benchmarks import __main__ as command
-from benchmarks import methods, problems, synthetic
+from benchmarks import federated_topics, methods, problems, synthetic
 from benchmarks.suite import comparison, plots, tables
 from benchmarks.suite.papers import paper_runs
 from benchmarks.suite.runs import RESULTS, load_records
@@ -61,6 +61,10 @@ def test_page_without_public_data_matches_the_committed_results():
 def test_method_pages_and_plots_match_the_committed_results(page):
     assert methods.page_file(page).read_text("utf-8") == methods.render(page)
     assert methods.plotted_hash(page) in (methods.DOCS / f"assets/{page}.svg").read_text("utf-8")
+
+
+def test_topic_page_matches_the_committed_results():
+    assert federated_topics.PAGE.read_text("utf-8") == federated_topics.render()
 
 
 def test_committed_results_are_exactly_those_of_the_benchmark():

@@ -226,7 +226,7 @@ def test_public_vocabulary_strategy_releases_no_words(tmp_path):
     scenario = small_topics(
         tmp_path, topics={"vocabulary": vocabulary}, privacy={"vocabulary_epsilon": 1}
     )
-    assert not make_plan(scenario).warnings
+    assert [w.code for w in make_plan(scenario).warnings] == ["document_queries"]
     folder = run_scenario(scenario).folder / "0"
     released = [read_arrays(file) for file in folder.glob("**/words.npz")]
     assert len(released) == 3 and not any(arrays["frequencies"].size for arrays in released)

@@ -31,7 +31,7 @@ class Vocabulary:
 
         vectorizer = CountVectorizer(analyzer=str.split, vocabulary=self.words, dtype=np.float32)
         if not texts:
-            return csr_array((0, len(self.words)), dtype=np.float32)
+            return csr_array(np.zeros((0, len(self.words)), np.float32))
         return csr_array(vectorizer.transform(texts))
 
     def to_texts(self, bags: csr_array) -> list[str]:

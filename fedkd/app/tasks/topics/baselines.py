@@ -57,6 +57,7 @@ BOW_MODELS: Mapping[str, type[TopicNetwork]] = {
     "etm": ETM,
 }
 _HAS_TEACHERS = "teachers_evaluated"
+_FROM_TEACHER_FILES = ("npmi_raw", "accuracy", "parameters", "num_parameters")
 
 
 def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
@@ -75,9 +76,12 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     teachers = _load_teachers(topics, folder, trainer.vocabulary)
     for client, (model, settings) in teachers.items():
         name = TEACHER_PREFIX + client
-        if topics.queries_words or name in baselines:  # Keep what a client itself reported.
+        if topics.queries_words or name in baselines:
             with single_thread():
-                baselines[name] = trainer.scorer.score(model, settings) | baselines.get(name, {})
+                metrics = trainer.scorer.score(model, settings)
+            if name in baselines:  # The client reports its own topics and perplexity.
+                metrics = baselines[name] | {key: metrics.get(key) for key in _FROM_TEACHER_FILES}
+            baselines[name] = metrics
     baselines |= zip(names, results, strict=True)
     replace(result, baselines=baselines).write()
     entries: dict[str, object] = {_HAS_TEACHERS: True}
@@ -114,7 +118,9 @@ def _load_teachers(
 
 def _match(student: TopicModel, teacher: TopicModel) -> dict[str, Any]:
     """Return 1 − Hellinger distance of all topics, shape (student's topics, teacher's topics)."""
-    first, second = (softmax(topic_word_scores(model)) for model in (student, teacher))
+    first, second = (
+        np.asarray(softmax(topic_word_scores(model)), np.float64) for model in (student, teacher)
+    )
     return {"similarity": np.round(1 - hellinger(first, second), 4).tolist()}
 
 
