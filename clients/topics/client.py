@@ -147,7 +147,7 @@ class TopicClient:
         num_tokens = max(1, sum(len(text.split()) for text in texts))
         weights = counts * is_frequent * (self.client.num_teacher_samples or 0) / num_tokens
         with single_thread():
-            return answer_word_queries(assign_words(model, counts), weights)
+            return answer_word_queries(assign_words(model, weights), weights)
 
     def release_summary(self, fields: Fields) -> Release:
         """Release the mean word distribution and each topic's top words and proportion."""
@@ -190,7 +190,7 @@ class TopicClient:
         return teacher_settings(self.config.model, self.config.encoder)
 
     def _frequent_words(self) -> dict[str, int]:
-        min_df = self.config.vocabulary.min_client_df
+        min_df = max(self.config.vocabulary.min_client_df, self.client.min_document_frequency)
         return release_word_counts(self.client.inputs("private"), min_df=min_df)
 
     def _load_network(self, folder: Path) -> tuple[TopicNetwork, tuple[str, ...]]:
