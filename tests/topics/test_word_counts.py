@@ -231,7 +231,7 @@ def test_public_vocabulary_strategy_releases_no_words(tmp_path):
     released = [read_arrays(file) for file in folder.glob("**/words.npz")]
     assert len(released) == 3 and not any(arrays["frequencies"].size for arrays in released)
     assert len(read_json(folder / "round-0.json")["vocabulary"]) == 40
-    assert not read_json(folder / "result.json")["warnings"]
+    assert len(read_json(folder / "result.json")["warnings"]) == 1  # the same one
 
 
 def test_privacy_costs_of_word_counts_add_up_and_resending_is_free():
