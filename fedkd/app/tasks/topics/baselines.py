@@ -21,7 +21,7 @@ from fedkd.app.engines.tasks import TOPIC_MODEL, Task, run_tasks
 from fedkd.app.report.results import read_result
 from fedkd.app.report.summary import TEACHER_PREFIX
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.topics.scoring import TOPICS_FILE, TopicScorer, write_topics
+from fedkd.app.tasks.topics.scoring import REFERENCE_FILE, TOPICS_FILE, TopicScorer, write_topics
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing
@@ -69,7 +69,9 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     method = next((method for method in methods if method.alpha), TopicMethod())
     trainer = _build_trainer(topics, seed, folder)
     names = topics.effective_baselines
-    task = partial(Task, trainer.evaluate_cached, model=TOPIC_MODEL, reads=[folder.clients])
+    reads = [folder.clients, folder.public, folder.manifest, folder.test_labels]
+    reads.append(folder.root / REFERENCE_FILE)
+    task = partial(Task, trainer.evaluate_cached, model=TOPIC_MODEL, reads=reads)
     results = run_tasks(task((name, method), f"seed {seed}, {name}") for name in names)
     result = read_result(folder)
     baselines: dict[str, Any] = dict(result.baselines)
@@ -145,7 +147,7 @@ class BaselineTrainer:
         files = [
             self.folder.public,
             self.folder.test_labels,
-            root / "reference.jsonl",
+            root / REFERENCE_FILE,
             *sorted(root.glob("clients/*/*.npy")),
         ]
         key = [fields_except(self.topics, "baselines"), self.seed, self.vocabulary.id, self.texts]
