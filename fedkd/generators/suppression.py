@@ -89,9 +89,6 @@ class Suppression:
         if not len(labels):
             return np.zeros((features.shape[1],) * 2)
         classes, index, counts = np.unique(labels, return_inverse=True, return_counts=True)
-        sums = np.zeros((len(classes), features.shape[1]))
-        np.add.at(sums, index, features)
-        between = sums.T @ (sums / counts[:, None])
         # Each class mean uses up one person's degree of freedom.
         num_people = round(effective_people(people)) - len(classes)
         max_block = max(1, num_people // self.people_per_dim)
@@ -101,9 +98,42 @@ class Suppression:
         blocks = (np.cumsum(varies) - 1) * num_blocks // num_varying
         weights = person_weights(people)
         is_binary = varies & ((features == features.min(0)) | (features == features.max(0))).all(0)
+        features = self._merge_near_copies(features, weights, np.where(is_binary, blocks, -1))
+        sums = np.zeros((len(classes), features.shape[1]))
+        np.add.at(sums, index, features)
+        between = sums.T @ (sums / counts[:, None])
         is_safe = np.outer(is_binary, is_binary) | ~self._has_small_support(features, weights)
         exact = features.T @ features + self._small_pair_shifts(features, weights, is_binary)
         return np.where(np.equal.outer(blocks, blocks) & is_safe, exact, between)
+
+    def _merge_near_copies(
+        self, features: Float64Array, weights: Float64Array, blocks: Int64Array
+    ) -> Float64Array:
+        """Make two-valued features equal, or opposite, if only a few people tell them apart.
+
+        The difference of their rows of the Gram matrix would be those people's other features.
+        ``blocks`` has the block of each two-valued feature, and -1 for the others.
+        """
+        binary = np.flatnonzero(blocks >= 0)
+        low = features[:, binary].min(axis=0)
+        high = features[:, binary].max(axis=0)
+        is_high = features[:, binary] == high
+        both = (is_high.T * weights) @ is_high
+        unequal = np.add.outer(np.diag(both), np.diag(both)) - 2 * both
+        equal = weights.sum() - unequal
+        is_near = np.minimum(equal, unequal) < self.min_count - _TOLERANCE
+        is_near &= np.equal.outer(blocks[binary], blocks[binary])
+        merged = features.copy()
+        is_original = np.zeros(len(binary), bool)
+        for index, column in enumerate(binary):
+            originals = np.flatnonzero(is_near[index] & is_original)
+            is_original[index] = not len(originals)
+            if len(originals):
+                source = originals[0]
+                is_opposite = equal[index, source] < unequal[index, source]
+                is_raised = is_high[:, source] ^ is_opposite
+                merged[:, column] = np.where(is_raised, high[index], low[index])
+        return merged
 
     def _has_small_support(self, features: Float64Array, weights: Float64Array) -> BoolArray:
         """Mark the pairs of features in which only a few people have two unusual values.

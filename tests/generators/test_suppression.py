@@ -102,3 +102,20 @@ def test_subspace_and_reconstruction_attacks_need_unsuppressed_moments(name):
     assert attack(data, Setting(15, Suppression()), 45)["reconstruction"] > 0.6
     noisy = attack(data, Setting(15, None, noise_multiplier=3.73), 90)
     assert max(noisy["membership"], noisy["subspace"]) < 0.65
+
+
+@pytest.mark.parametrize("is_opposite", [False, True])
+def test_two_flags_that_differ_in_one_person_do_not_reveal_that_persons_row(is_opposite):
+    rng = np.random.default_rng(0)
+    flag = np.arange(300) % 2
+    near_copy = np.append(1, flag[1:]) ^ is_opposite
+    features = np.column_stack([flag, near_copy, rng.normal(size=(300, 4))])
+    labels = rng.integers(2, size=300)
+
+    def attack(gram):
+        ones = features[:, 2:].sum(axis=0)
+        return (ones - gram[1, 2:] if is_opposite else gram[1, 2:]) - gram[0, 2:]
+
+    np.testing.assert_allclose(attack(features.T @ features), features[0, 2:])
+    released = Suppression().gram(features, labels, np.arange(300))
+    np.testing.assert_allclose(attack(released), 0, atol=1e-9)
