@@ -16,6 +16,7 @@ from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.topics.prepare import baseline_warnings
 from fedkd.app.tasks.topics.report.page import write_topic_report
+from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import read_topic_client_config
 from tests.deploy.conftest import notice_counts
@@ -136,6 +137,14 @@ def test_duplicates_of_public_documents_are_reported_and_kept(
     expected = [*private, public[0], f"{public[1]} unheard-of"]
     assert read_rows(seed_dir(client) / "private.jsonl")["text"] == expected
     assert read_rows(seed_dir(client) / "test.jsonl")["text"] == expected
+
+
+def test_client_with_a_group_column_refuses_to_count_documents(topic_deployment: Path) -> None:
+    client = topic_deployment / "clients" / "client-0"
+    (client / "local.csv").write_text("text,patient\n" + "rare surname,1\n" * 20)
+    set_data(client, "local.csv", 'group_column = "patient"')
+    with pytest.raises(FedkdError, match="group_column"):
+        approve(client)
 
 
 def test_client_reads_private_data_from_octis_directory(topic_deployment: Path) -> None:

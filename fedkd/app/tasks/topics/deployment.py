@@ -91,7 +91,17 @@ class TopicClientSetup(ClientSetup):
 
         The test split of an OCTIS directory is used for evaluation and the rest for training. Empty
         documents are dropped. Labels are not read.
+
+        Raises:
+            DataError: If the client has a group column. Its rare words would not be protected.
         """
+        if column := self.settings.data.group_column:
+            raise DataError(
+                "$key is $value, but topic models count documents, not people.",
+                key="data.group_column",
+                value=column,
+                hint="Join each person's texts into one document, and remove the key.",
+            )
         if is_octis(file.path):
             corpus = build_corpus(*read_octis(file.path, file.raw_path))
             in_split = (corpus.splits == "test") == (file.key == "data.test")
