@@ -11,7 +11,9 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays
+from fedkd.data.types.storage import read_keys
 from fedkd.errors import PolicyError, ReleaseError
+from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.policy import check_accepts
 from fedkd.federation.releases.statistic import PrivateData
@@ -41,6 +43,17 @@ def check_evaluation(client: Client, sha256: object) -> None:
     received = read_json_or_none(client.folder / STUDENT_METRICS_FILE)
     if received is None or received["sha256"] != sha256:
         raise ReleaseError("The student must be sent before it can be evaluated.", key="student")
+
+
+def bind_test_set(client: Client) -> None:
+    """Tie the test samples to the current privacy budget, so that a new one cannot forget them.
+
+    Raises:
+        BudgetError: If an earlier budget covered any of them.
+    """
+    file = client.folder / "test.jsonl"
+    if file.is_file() and read_keys(file):  # Empty datasets count as overlapping with each other.
+        open_budget(client.root, client.run_name).bind_dataset(file)
 
 
 def save_predictions(

@@ -29,7 +29,7 @@ from fedkd.generators import Suppression
 
 from .client import Client
 from .declarations import check_layout
-from .evaluation import check_evaluation, load_test_data
+from .evaluation import bind_test_set, check_evaluation, load_test_data
 from .gate import get_gate
 from .public_sets import read_template
 from .secure_aggregation import SecureAggregationClient
@@ -85,7 +85,7 @@ class StatisticRequest:
         return mechanism.scale if mechanism.unit else 0.0
 
     def admit(self) -> None:
-        """Raise a ``FedkdError`` for a query that the job does not allow, reading no data."""
+        """Raise a ``FedkdError`` for a query that the job does not allow, before computing it."""
         client = self.client
         mechanism = get_mechanism(client.policy)
         self.statistic.declare(self.query)
@@ -95,6 +95,8 @@ class StatisticRequest:
             if not (mechanism.unit or self.statistic.allows_query_per_seed):
                 self._pin_query(client.folder.parent)
             self._pin_query(client.folder)
+            if self.statistic.name == EVALUATION:
+                bind_test_set(client)
 
     def compute(self) -> Int64Array:
         """Return the exact values of an admitted query in fixed point, shape (num_values,).

@@ -158,8 +158,10 @@ def start_new_budget(folder: Path, reason: str) -> str:
         scenario = parse_job(job, folder)
         settings = drop_bad_rows(settings) if job_schema(job) else settings  # as a job with DP does
         setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
-        file = PrivateFile.find(folder, "data.path", settings.data.path)
-        texts = tuple(setup.read_private(file)[0].inputs.content_keys())
+        for key, path in (("data.path", settings.data.path), ("data.test", settings.data.test)):
+            if path is not None:
+                samples, _ = setup.read_private(PrivateFile.find(folder, key, path))
+                texts += tuple(samples.inputs.content_keys())
     is_lost = budget.is_ledger_lost(folder / STATE_DIR)
     if not budget.start_new_budget(folder / STATE_DIR, settings.name, reason, texts):
         return Notice(

@@ -1,0 +1,30 @@
+"""A server cannot get more answers by repeating a query in another budget, seed or split."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedkd.app.deploy.approval.decisions import start_new_budget
+from fedkd.federation.privacy.ledger import read_ledger
+from tests.deploy.jobs import run_job, submit
+from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
+
+EVALUATE = ("teacher.num_features=64", "student.num_features=64", "clients.evaluate_student=true")
+
+
+def count_evaluations(client):
+    return sum(e["kind"] == "evaluation" for e in read_ledger(client / "state/ledger.jsonl"))
+
+
+@pytest.mark.slow
+def test_new_budget_remembers_spending_on_the_test_set(tmp_path):
+    root = tmp_path / "d"
+    client = deploy_reviews(root, "epsilon = 3\nallow_student_evaluation = true")
+    configure(client, teacher={"num_features": 64})
+    noisy = ("privacy.epsilon=3", "privacy.statistics=[{name='evaluation'}]")
+    run_job(root, submit(root, *EVALUATE, *noisy))
+    assert count_evaluations(client) == 1
+    write_csv(client / "private.csv", [(f"{t} new", label) for t, label in reviews(40, "new")])
+    assert start_new_budget(client, "new training data").code == "budget_carried_over"
+    write_csv(client / "test.csv", [(f"{t} newer", label) for t, label in reviews(20, "new")])
+    assert start_new_budget(client, "new test data too").code == "budget_started"
