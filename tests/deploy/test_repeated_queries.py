@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from fedkd._utils.files import read_json
 from fedkd.app.deploy.approval.decisions import start_new_budget
 from fedkd.federation.privacy.ledger import read_ledger
 from tests.deploy.jobs import run_job, submit
@@ -28,3 +29,19 @@ def test_new_budget_remembers_spending_on_the_test_set(tmp_path):
     assert start_new_budget(client, "new training data").code == "budget_carried_over"
     write_csv(client / "test.csv", [(f"{t} newer", label) for t, label in reviews(20, "new")])
     assert start_new_budget(client, "new test data too").code == "budget_started"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", ["a", "abc"], ids=["plain", "masked"])
+def test_exact_evaluation_is_of_one_student_per_job(tmp_path, names):
+    root = tmp_path / "d"
+    client = deploy_reviews(root, "allow_student_evaluation = true", names)
+    for name in names:
+        configure(root / "clients" / name, teacher={"num_features": 64, "epochs": 2})
+    secure = ["privacy.secure_aggregation=true"] if len(names) > 1 else []
+    job = submit(root, *EVALUATE, *secure, "seeds=[0, 1]")
+    runs = [run_job(root, job, seed) for seed in (0, 1)]
+    first, second = (read_json(run.result)["client_evaluation"] for run in runs)
+    assert first["scores"] and not second["scores"]
+    assert second["withheld"] == list(names)
+    assert (client / "state" / job.id / "1/student").is_dir()

@@ -15,7 +15,8 @@ class StudentEvaluation(Statistic):
     """Sums and histograms of the student's predictions on a client's test set.
 
     Its parameter is the hash of the student's weights. A masked sum is therefore over one student,
-    and an earlier student's noisy values are never replayed for a new one.
+    and an earlier student's noisy values are never replayed for a new one. Without noise, a
+    deployed client answers for one student per job, since two answers could be subtracted.
     """
 
     name: Literal["evaluation"] = "evaluation"
@@ -25,7 +26,6 @@ class StudentEvaluation(Statistic):
     )
     protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
     parameter_names = ("sha256",)
-    allows_query_per_seed = True  # Each seed has its own student.
 
     def shapes(self, query: Query) -> Shapes:
         """Declare the arrays of :func:`~fedkd.metrics.additive.sum_scores`."""

@@ -49,7 +49,9 @@ def client_evaluation_section(results: Sequence[SeedResult]) -> str:
     for key, reason in reasons.items():
         clients = sorted({name for r in results for name in r.client_evaluation.get(key, ())})
         if clients:
-            notes.append(f"{len(clients)} of {total} clients {reason}: {join_words(clients)}.")
+            always = all(len(r.client_evaluation.get(key, ())) == len(clients) for r in results)
+            what = reason if always else f"{reason} in some seeds"
+            notes.append(f"{len(clients)} of {total} clients {what}: {join_words(clients)}.")
     errors = results[0].client_evaluation.get("noise_errors")
     if errors is not None:
         notes.append("± is the 95 % range of the privacy noise. Noisier metrics are not estimable.")
