@@ -60,7 +60,7 @@ from .codistillation import (
     store_consensus_chunk,
     train_on_consensus,
 )
-from .follow_up import compute_follow_up, read_consensus
+from .follow_up import admit_query, compute_follow_up, read_consensus
 from .open_set import class_prior, has_open_set, open_set_odds, train_open_set
 from .pretrained import (
     get_pretrained_teacher,
@@ -243,7 +243,10 @@ class ClassifierClient:
                 key="consensus",
                 value=len(membership),
             )
-        values = self._follow_up_values(FollowUpQuery(kind, split, membership), inputs)
+        query = FollowUpQuery(kind, split, membership)
+        if self.client.config.deployed:
+            admit_query(self.client, query)
+        values = self._follow_up_values(query, inputs)
         arrays: dict[str, GenericArray] = {kind: np.ascontiguousarray(values[slice(*row_range)])}
         if kind == "embeddings":
             probs = self._probabilities(f"transfer-{public_id[:16]}", inputs)

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float16Array, Float64Array
+from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.protocol.client_config import ClientConfig, read_allowed_queries
 from fedkd.federation.protocol.fields import Fields
@@ -26,6 +27,7 @@ from ..client import Client
 from ..public_sets import store_array_chunk
 
 MAX_CONSENSUS_VERSIONS = 3  # Per query in a deployment. Client dropouts change the consensus.
+ANSWERED_FILE = "answered.json"
 
 
 def compute_follow_up(
@@ -73,6 +75,26 @@ def store_consensus(client: Client, fields: Fields) -> int:
     row_range = 0, len(client.public_inputs("transfer"))
     store_array_chunk(folder, chunk, int(fields["start"]), row_range)
     return len(chunk)
+
+
+def admit_query(client: Client, query: FollowUpQuery) -> None:
+    """Count a deployed client's consensus against the one approved query that it is used for.
+
+    A stored consensus does not name its split, so :func:`store_consensus` only limits their total.
+
+    Raises:
+        PolicyError: If this split was already answered for too many versions of the consensus.
+    """
+    fields = {"kind": query.kind, **query.split.to_fields()}
+    limit = MAX_CONSENSUS_VERSIONS * read_allowed_queries(client.folder).count(fields)
+    file = client.folder / "consensus" / ANSWERED_FILE
+    answered = read_json_or_none(file) or {}
+    if query.name in answered:
+        return
+    if list(answered.values()).count(fields) >= limit:
+        message = f"This client answers a query for at most {limit} sets of ensemble soft labels."
+        raise PolicyError(message, key="consensus", hint="Submit a new job.")
+    write_json(file, answered | {query.name: fields})
 
 
 def read_consensus(folder: Path, name: str) -> Float16Array:

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
 from fedkd.app.deploy.approval.decisions import start_new_budget
+from fedkd.data.types.storage import fingerprint
 from fedkd.federation.privacy.ledger import read_ledger
-from tests.deploy.jobs import run_job, submit
+from fedkd.federation.protocol.messages import ARRAYS
+from fedkd.methods.lelp import LELP
+from fedkd.methods.subclass.query import encode_membership, query_name
+from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
+from tests.deploy.test_side_channels import ask
 
 EVALUATE = ("teacher.num_features=64", "student.num_features=64", "clients.evaluate_student=true")
 
@@ -45,3 +51,26 @@ def test_exact_evaluation_is_of_one_student_per_job(tmp_path, names):
     assert first["scores"] and not second["scores"]
     assert second["withheld"] == list(names)
     assert (client / "state" / job.id / "1/student").is_dir()
+
+
+def test_each_lelp_split_is_answered_for_three_versions_of_the_consensus(tmp_path):
+    root = tmp_path / "d"
+    client = deploy_reviews(root)
+    configure(client, teacher={"num_features": 64, "hidden_size": 32, "epochs": 2})
+    job = submit(root, "teacher.hidden_size=32", "student.hidden_size=8", "method=[{name='lelp'}]")
+    (line,) = (n for n in approve(client, job) if n.startswith("  follow_up"))
+    assert "pca" in line and "k-means" in line
+    run = job.runs[0]
+    transfer = job.public[0].transfer
+    splits = {split.splitter: split for _, split in LELP().requirements.follow_ups}
+
+    def is_answered(splitter, version):
+        split = splits[splitter]
+        labels = np.random.default_rng(version).dirichlet([1, 1], len(transfer)).astype(np.float16)
+        name = query_name("subclasses", split, labels)
+        ask(client, run, "query.send_consensus", name=name, membership=encode_membership(labels))
+        fields = {"name": name, "kind": "subclasses", "transfer_id": fingerprint(transfer)}
+        return ARRAYS in ask(client, run, "query.follow_up", **fields, **split.to_fields())
+
+    assert [is_answered("pca", version) for version in range(4)] == [True, True, True, False]
+    assert is_answered("pca", 0) and is_answered("k-means", 0)

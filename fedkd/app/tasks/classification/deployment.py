@@ -149,6 +149,9 @@ class ClassifierClientSetup(ClientSetup):
         num_test = len(self.public.test)
         kinds = sorted({str(query["kind"]) for query in self.allowed_queries})
         outputs = " and ".join(ARRAY_RELEASES[kind].reveals for kind in kinds)
+        splitters = [str(q["splitter"]) for q in self.allowed_queries if q["kind"] == "subclasses"]
+        if len(splitters) > 1:
+            outputs += f", for {len(splitters)} splits: {', '.join(splitters)}"
         return {
             "predict_transfer": f"{Probabilities.reveals} {transfer}",
             "secagg_masked": f"{MaskedPredictions.reveals} {transfer}",
