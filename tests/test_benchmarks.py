@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from benchmarks import __main__ as command
-from benchmarks import federated_topics, methods, problems, synthetic
+from benchmarks import federated_topics, methods, problems, synthetic, topic_paper
 from benchmarks.suite import comparison, plots, tables
 from benchmarks.suite.papers import paper_runs
 from benchmarks.suite.runs import RESULTS, load_records
@@ -65,6 +65,7 @@ def test_method_pages_and_plots_match_the_committed_results(page):
 
 def test_topic_page_matches_the_committed_results():
     assert federated_topics.PAGE.read_text("utf-8") == federated_topics.render()
+    assert topic_paper.PAGE.read_text("utf-8") == topic_paper.render()
 
 
 def test_committed_results_are_exactly_those_of_the_benchmark():

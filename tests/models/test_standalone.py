@@ -94,7 +94,10 @@ def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_be
     codes = json.dumps([example(folder) for folder in folders])
     output = subprocess.check_output([sys.executable, "-c", RUNNER], input=codes, text=True)
     for folder, actual in zip(folders, json.loads(output.splitlines()[-1]), strict=True):
-        expected = fedkd.load_student(folder).output_probabilities(PROBES)
+        student = fedkd.load_student(folder)
+        is_topic_model = folder.name in ("combined", "zero-shot")
+        predict = student.predict_proba if is_topic_model else student.output_probabilities
+        expected = predict(PROBES)
         np.testing.assert_allclose(actual, expected, atol=1e-4, err_msg=folder.name)
 
 
