@@ -139,7 +139,8 @@ def test_second_student_spends_no_budget(tmp_path):
 def test_job_may_leave_the_budget_to_the_clients(tmp_path):
     configure(deploy_reviews(root := tmp_path / "d", "epsilon = 2"), teacher={"num_features": 64})
     run = run_job(root, submit(root, JOB[0], "privacy.mechanism.name='gaussian'"))
-    assert 1.99 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 2
+    # A job that names no ε gets half of the lifetime budget.
+    assert 0.995 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 1
 
 
 def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
@@ -178,7 +179,8 @@ def test_deployed_client_sends_exact_sums_only_by_consent(tmp_path):
             approve(client, submit(root, *exact))
     (client / "policy.toml").write_text("epsilon = 2")  # The client adds noise of its own accord.
     run = run_job(root, submit(root, *exact))
-    assert 1.99 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 2
+    # A job that names no ε gets half of the lifetime budget.
+    assert 0.995 < max(entry["epsilon_spent"] or 0 for entry in run.records("ledger")) <= 1
 
 
 def test_exact_sums_cannot_be_aimed_with_a_projection(tmp_path):

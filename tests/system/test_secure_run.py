@@ -40,9 +40,10 @@ pytestmark = pytest.mark.slow  # Each test compares several runs.
 
 SECURE = {"secure_aggregation": True}
 WEIGHTS = "confidence"
+# Calibration estimates the class frequencies from each teacher's predictions, which masking hides.
 METHODS = [
-    {"name": "cross-entropy", "weights": WEIGHTS},
-    {"name": "knot", "objective": "mixture", "weights": WEIGHTS},
+    {"name": "cross-entropy", "weights": WEIGHTS, "calibration": "none"},
+    {"name": "knot", "objective": "mixture", "weights": WEIGHTS, "calibration": "none"},
 ]
 
 
