@@ -25,10 +25,11 @@ JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
 
 
 @pytest.mark.parametrize("secure", ["true", "false"])
-def test_job_without_epsilon_spends_the_clients_own_budget(tmp_path, secure):
+def test_job_without_epsilon_spends_half_of_the_clients_own_budget(tmp_path, secure):
     client = deploy(root := tmp_path / "d", "epsilon = 3")
-    run_job(root, submit(root, *JOB, f"privacy.secure_aggregation={secure}"))
-    assert [entry["epsilon_spent"] for entry in charges(client)] == [pytest.approx(3, abs=0.01)]
+    overrides = f"privacy.secure_aggregation={secure}", "privacy.spare_clients=0"
+    run_job(root, submit(root, *JOB, *overrides))
+    assert [entry["epsilon_spent"] for entry in charges(client)] == [pytest.approx(1.5, abs=0.01)]
 
 
 def test_enormous_noise_is_refused_instead_of_vanishing(tmp_path):

@@ -60,12 +60,14 @@ def test_check_and_run_explain_the_selection_and_warn_of_noise(tmp_path):
     assert warnings[codes(warnings).index("low_signal")] in result.warnings
 
 
-@pytest.mark.parametrize(("job", "name"), [((), "dp-sgd"), (("privacy.epsilon=8",), "gaussian")])
-def test_deployed_policy_needs_only_a_budget(tmp_path, job, name):
+@pytest.mark.parametrize(
+    ("job", "name", "epsilon"), [((), "dp-sgd", 1), (("privacy.epsilon=8",), "gaussian", 2)]
+)
+def test_deployed_policy_needs_only_a_budget(tmp_path, job, name, epsilon):
     deploy_reviews(root := tmp_path / "d", "epsilon = 2\n")
     run = run_job(root, submit(root, *job))
-    assert {entry["mechanism"] for entry in run.records("ledger") if entry["event"]} == {name}
-    assert 1.99 < seed_guarantee(run).epsilon <= 2
+    assert {entry["mechanism"] for entry in run.records("ledger") if entry["unit"]} == {name}
+    assert epsilon - 0.01 < seed_guarantee(run).epsilon <= epsilon
 
 
 @pytest.mark.parametrize("shared", [False, True])
