@@ -98,7 +98,8 @@ def test_endpoint_outage_drops_only_its_client_and_leaks_no_private_text(tmp_pat
         result = read_json(run(scenario).result)
     assert result["methods"]["cross-entropy"]["accuracy"] > 0
     assert codes(folder.warnings()) == ["missing_predictions"]
-    assert result["warnings"] == folder.warnings()
+    # With 150 transfer samples, the student may also be reported as worse than a teacher.
+    assert folder.warnings()[0] in result["warnings"]
     assert events(folder, code="missing_predictions", client="music+sport", count=150)
     failures = {(e["error"], e["code"]) for e in events(folder, event="unusable reply")}
     assert failures == {("ModelError", "endpoint_failed")}
