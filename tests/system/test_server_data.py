@@ -12,6 +12,7 @@ import pytest
 from fedkd._utils.files import read_arrays, read_json, read_rows
 from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import make_plan
+from fedkd.calibration.scaling import Calibration
 from fedkd.data.server_data import ServerDataset
 from fedkd.errors import DataError, ModelError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
@@ -91,7 +92,7 @@ def test_calibration_failure_warns_and_run_completes(tmp_path, monkeypatch):
     assert events(folder, code="calibration_failed", method="kd")
 
 
-def test_student_temperature_scaling_does_not_affect_accuracy_in_later_rounds(tmp_path):
+def test_calibrating_the_student_does_not_affect_its_training_in_later_rounds(tmp_path):
     server_data = str(write_server_csv(tmp_path / "server.csv"))
     accuracies = []
     for calibrate in (False, True):
@@ -102,7 +103,10 @@ def test_student_temperature_scaling_does_not_affect_accuracy_in_later_rounds(tm
             "calibrate": calibrate,
         }
         folder = run(small(tmp_path / str(calibrate), server=server, rounds={"count": 2}))
-        accuracies.append(read_json(folder.result)["methods"]["cross-entropy"]["accuracy"])
+        undo = Calibration.load(folder.student("cross-entropy")).inverse()
+        with np.load(folder.predictions_file) as arrays:
+            uncalibrated = undo.apply(arrays["probs/cross-entropy"].astype(np.float64))
+            accuracies.append(np.mean(uncalibrated.argmax(axis=1) == arrays["y_true"]))
     assert accuracies[0] == pytest.approx(accuracies[1], abs=0.003)
 
 
@@ -129,10 +133,12 @@ def test_student_is_warm_started_from_saved_model_trained_on_server_data(tmp_pat
     student = {"model": "bow", "epochs": 4}
     first = run(small(tmp_path / "one", server=server, student=student))
     frozen = student | {"learning_rate": 1e-30}
+    # Tuning the temperature and calibration would both rescale the student.
+    method = [{"name": "knot", "display_name": "knot", "temperature": 1, "calibration": "none"}]
     server["model_path"] = str(first.server / "model")
-    folder = run(small(tmp_path / "two", server=server, student=frozen))
+    folder = run(small(tmp_path / "two", server=server, student=frozen, method=method))
     with np.load(folder.predictions_file) as arrays:
-        assert np.array_equal(arrays["probs/server-model"], arrays["probs/knot/mixture/size"])
+        assert np.array_equal(arrays["probs/server-model"], arrays["probs/knot"])
     assert read_json(folder.result)["baselines"]["server-model"]["accuracy"] > 0.4
 
 

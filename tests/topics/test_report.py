@@ -59,7 +59,8 @@ def test_paired_differences_are_colored_by_direction(write_run: WriteRun) -> Non
 def test_missing_results_render_as_placeholders(write_run: WriteRun) -> None:
     html = render(write_run(clients=0, seeds=1))
     assert 'class="absent"' in html
-    assert ">–</td>" in html and "nan" not in Page(html).text
+    assert ">–</td>" not in html  # A metric that no model has gets no column.
+    assert "nan" not in Page(html).text
     assert html.count("<svg") == 0
 
 
