@@ -13,7 +13,6 @@ from safetensors.torch import load_model
 from sklearn.datasets import load_wine, make_blobs
 from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.linear_model import LogisticRegression
-from sklearn.neighbors import KNeighborsClassifier
 from sklearn.pipeline import make_pipeline
 from torch import nn
 
@@ -301,7 +300,7 @@ def test_augmented_table_keeps_its_values_and_dtypes():
         ("teachers[0]", {"teachers": network(), "transfer": X.astype(int)}),
         ("student", {"student": network(4)}),
         ("student", {"student": network(), "transfer": TEXTS}),
-        ("student", {"student": KNeighborsClassifier()}),
+        ("student", {"student": object()}),
         ("student.lr", {"student": {"lr": 0.1}}),
         ("method", {"method": "fedavg"}),
         ("cost", {"cost": 1 - np.eye(4)}),

@@ -95,7 +95,7 @@ def _find_limitation(y_true: Int64Array, num_units: int) -> str:
     if not num_events:
         return "one class"
     if num_events < MIN_EVENTS:
-        return "too few events"
+        return "a class is rare"
     return "too few samples" if num_units < MIN_TEST_SAMPLES else ""
 
 

@@ -76,7 +76,7 @@ def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
     elif off[STUDENT]:
         text = f"Personalize before using the risks: the {subject} is off at {ratios(STUDENT)}."
     else:
-        text = f"At no site is the predicted {subject} clearly off."
+        text = f"Where it can be estimated, the predicted {subject} is not clearly off."
     names = {model: [row.name for row in found] for model, found in off.items()}
     return (Notice(text, code="site_calibration", **names), *_describe_slope(sites))
 
