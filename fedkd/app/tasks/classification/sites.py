@@ -141,6 +141,8 @@ def compare_sites(scenario: Scenario, folder: RunDirectory, result: SeedResult) 
             name=f"seed {result.seed}, own model of {site.config.name}",
             role="teacher",
             model=site.config.teacher.settings,
+            # Only trained models go through the stage cache, which copies its own files back.
+            writes=[] if site.own_model else [folder.root / _own_file(index)],
             key=(result.seed, index, repr(site.config.teacher)),
         )
         for index, site in sites.items()
