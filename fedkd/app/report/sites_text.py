@@ -91,7 +91,14 @@ def _describe_slope(sites: SiteSummary) -> Iterator[str]:
 
 
 def format_score(row: SiteRow, model: str, metric: str, missing: str = NOT_ESTIMABLE) -> str:
-    """Format a model's metric at a site, without its interval."""
+    """Format a model's metric at a site, without its interval.
+
+    Args:
+        row: The site's results.
+        model: The site's own model, the student or the personalized student.
+        metric: A key of ``SITE_SPECS``.
+        missing: The text to return if the metric cannot be estimated there.
+    """
     score = row.score(model, metric)
     return missing if score is None else format_number(score.mean, SITE_SPECS[metric].decimals)
 

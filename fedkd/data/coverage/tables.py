@@ -304,7 +304,7 @@ def _find_swapped_sites(
         # Medians, because a mean would let one large site outvote the others.
         correlations = np.ma.masked_equal([fixed[peer][0] for peer in peers], 0)
         num_rows = np.sum([fixed[peer][1] for peer in peers], axis=0)
-        medians = np.ma.median(correlations, axis=0)  # type: ignore[no-untyped-call]
+        medians = np.ma.median(correlations, axis=0)  # type: ignore[no-untyped-call]  # untyped in NumPy
         others = medians.filled(0), num_rows
         ours = fixed.get(site) or sites.correlate(table, features)
         for index in sites.find_swaps(ours, others, shares):
