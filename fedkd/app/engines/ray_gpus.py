@@ -70,6 +70,7 @@ class _Worker:
     node: str | None = None  # known once it has started
     call: Call | None = None
     is_fresh: bool = True
+    is_excused: bool = False  # a failure to start would repeat one that was already counted
     last_needed: float = field(default_factory=time.monotonic)
 
 
@@ -153,8 +154,7 @@ class GpuPool:
         except exceptions.RayError as error:
             self._stop(worker)
             self._forget_dead_nodes()
-            # A failed start counts against a waiting call, or it could be repeated forever.
-            if call := call or self._take(worker.reservation):
+            if call := call or self._blame_failed_start(worker):
                 self._finish(call, reference, retry=isinstance(error, CRASHES))
             return
         if call is None:
@@ -165,6 +165,19 @@ class GpuPool:
         # The models of earlier tasks may be the reason that the memory did not suffice.
         self._finish(call, reference, retry=not (outcome.is_healthy or worker.is_fresh))
         worker.is_fresh = False
+
+    def _blame_failed_start(self, worker: _Worker) -> Call | None:
+        """Return the waiting call that a failed start counts against, so that starts cannot loop.
+
+        Starts that overlap count once. Ray keeps placing actors on a dead node until it misses
+        its heartbeats, and they then fail together, which would use up all retries of one call.
+        """
+        if worker.is_excused:
+            return None
+        for other in self._workers:
+            if other.node is None and other.reservation == worker.reservation:
+                other.is_excused = True
+        return self._take(worker.reservation)
 
     def _finish(self, call: Call, result: Any, *, retry: bool) -> None:
         if retry and call.retries < MAX_RETRIES:
