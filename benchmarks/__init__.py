@@ -1,5 +1,1 @@
-"""Speed and accuracy benchmarks. Published measurements are stored in ``results/``."""
-
-import os
-
-os.environ.setdefault("FEDKD_CACHE", "off")  # cache hits would distort timings
+"""Benchmarks of ``speed`` and model ``quality``. Published measurements are in ``results/``."""

@@ -10,11 +10,12 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from benchmarks import __main__ as command
-from benchmarks import federated_topics, methods, problems, synthetic, topic_paper
-from benchmarks.suite import comparison, plots, tables
-from benchmarks.suite.papers import paper_runs
-from benchmarks.suite.runs import RESULTS, load_records
+from benchmarks.quality import __main__ as command
+from benchmarks.quality import federated_topics, methods, synthetic, topic_paper
+from benchmarks.quality.suite import comparison, plots, tables
+from benchmarks.quality.suite.papers import paper_runs
+from benchmarks.quality.suite.runs import RESULTS, load_records
+from benchmarks.speed import problems
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.methods import parse_methods
 from fedkd.topics.method import parse_topic_methods
@@ -24,7 +25,7 @@ RUNS = [*comparison.comparison_runs(), *paper_runs()]
 
 def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
     with patch.dict(os.environ):  # the script sets thread limits on import
-        transport = import_module("benchmarks.transport")
+        transport = import_module("benchmarks.speed.transport")
     elapsed = []
 
     def jitted_solver(problem):
@@ -48,7 +49,7 @@ def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
 
 
 def test_page_and_plots_match_the_committed_results():
-    assert tables.PAGE.read_text("utf-8") == tables.render(), "Run `python -m benchmarks`."
+    assert tables.PAGE.read_text("utf-8") == tables.render(), "Run `python -m benchmarks.quality`."
     for name in ("benchmark.svg", "communication.svg"):
         assert plots.results_hash() in (tables.PAGE.parent / "assets" / name).read_text("utf-8")
 

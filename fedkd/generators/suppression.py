@@ -1,7 +1,7 @@
 """Statistical disclosure control for statistics without DP noise.
 
 These rules keep a message from determining a person's values. They are no formal guarantee, and
-they do not prevent membership inference; ``benchmarks/statistic_attacks.py`` measures both.
+they do not prevent membership inference; ``benchmarks/quality/statistic_attacks.py`` measures both.
 """
 
 from __future__ import annotations

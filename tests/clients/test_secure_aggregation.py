@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from benchmarks.secure_aggregation import enroll, measure
+from benchmarks.speed.secure_aggregation import enroll, measure
 from clients.classification.secure_aggregation import release_masked
 from clients.secure_aggregation import SecureAggregationClient
 from fedkd._utils.files import write_rows

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from benchmarks.statistic_attacks import Dataset, Setting, attack
+from benchmarks.quality.statistic_attacks import Dataset, Setting, attack
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.generators import EmbeddingKind, Suppression, TableKind, TextKind

@@ -14,7 +14,7 @@ from flwr.app import Context, RecordDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.secure_aggregation import RUN, enroll
+from benchmarks.speed.secure_aggregation import RUN, enroll
 from clients.app import app
 from clients.faults import ClientCrashError
 from clients.secure_aggregation import SecureAggregationClient as Session

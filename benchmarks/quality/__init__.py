@@ -1,0 +1,1 @@
+"""Benchmarks of accuracy, calibration, privacy and robustness. They may use the cache."""

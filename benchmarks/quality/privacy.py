@@ -1,0 +1,74 @@
+"""Measure accuracy and calibration under differential privacy, with default settings.
+
+Run ``python -m benchmarks.quality.privacy [PATTERN ...]``. Patterns such as
+``'sst2/distributed/*'`` select runs by ``dataset/setting/epsilon/partition/seed``. Finished runs
+are skipped.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Iterator
+from fnmatch import fnmatch
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import fedkd
+from benchmarks.evidence import read_results, write_results
+
+RESULTS = Path(__file__).parents[1] / "results" / "privacy.json"
+DATASETS = ("banking77", "clinc150", "ag_news", "sst2")
+MODEL = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
+PARTITIONS = {"iid": {"by": "iid"}, "dirichlet": {"by": "dirichlet", "alpha": 0.1}}
+# Mechanism, secure aggregation, number of clients and epsilons.
+SETTINGS = {
+    "local": ("gaussian", False, 10, (1, 3, 8)),
+    "distributed": ("gaussian", True, 10, (1, 3, 8)),
+    "dp-sgd": ("dp-sgd", False, 10, (1, 3, 8)),
+    "client": ("client-gaussian", True, 1000, (3,)),
+}
+
+
+def scenarios() -> Iterator[tuple[str, dict[str, Any]]]:
+    for seed, dataset, setting, partition in product(range(3), DATASETS, SETTINGS, PARTITIONS):
+        mechanism, secure, count, epsilons = SETTINGS[setting]
+        if mechanism == "dp-sgd" and seed:
+            continue
+        for epsilon in epsilons:
+            if mechanism == "gaussian" and partition != "iid" and epsilon > (3 if secure else 1):
+                continue  # A sum over records does not depend on the partition.
+            privacy = {"mechanism": {"name": mechanism}, "secure_aggregation": secure}
+            scenario = {
+                "name": "privacy",
+                "seeds": [seed],
+                "data": {
+                    "source": dataset,
+                    "max_samples": 10_000,
+                    "transfer": {"max_samples": 1500},
+                },
+                "clients": {"count": count, "partition": PARTITIONS[partition]},
+                "teacher": MODEL,
+                "student": MODEL,
+                "method": [{"name": "cross-entropy"}],
+                "privacy": privacy | {"epsilon": epsilon},
+                "run": {"baselines": False},
+            }
+            yield f"{dataset}/{setting}/{epsilon}/{partition}/{seed}", scenario
+
+
+def main(patterns: list[str]) -> None:
+    records = {record["run"]: record for record in read_results(RESULTS)}
+    for key, scenario in scenarios():
+        if key not in records and any(fnmatch(key, pattern) for pattern in patterns):
+            results = fedkd.run(scenario)
+            scores = results.metrics.loc["cross-entropy", ["accuracy", "ece"]]
+            records[key] = {"run": key, **scores.astype(float).round(4).to_dict()}
+            write_results(RESULTS, [records[name] for name in sorted(records)])
+            shutil.rmtree(results.folder)
+            print(records[key], flush=True)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:] or ["*"])

@@ -1,0 +1,103 @@
+"""Measure word probes and accuracy for each value of ``privacy.min_document_frequency``.
+
+python -m benchmarks.quality.rare_words [--seeds N]
+
+The default is chosen on the validation split, which no client or student is trained on.
+"""
+
+from __future__ import annotations
+
+import argparse
+import string
+from itertools import product
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+from sklearn.metrics import roc_auc_score
+
+import fedkd
+from benchmarks.evidence import read_results, write_results
+from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.corpus import load_corpus
+from fedkd.data.samples import Samples
+from fedkd.data.types.text import Texts
+from fedkd.models.bow.model import BagOfWords
+from fedkd.models.training import trainer
+from fedkd.models.training.open_set import fit_open_set, predict_odds
+from fedkd.models.training.rare_features import drop_rare_features
+
+RESULTS = Path(__file__).parents[1] / "results" / "rare_words.json"
+DATASETS = ("ag_news", "banking77")
+FREQUENCIES = (1, 2, 3)
+KEYS = ("dataset", "min_document_frequency", "seed")
+NUM_PRIVATE = 800
+NUM_PROBES = 1000
+NUM_PLANTED = 100
+
+
+def accuracies(dataset: str, frequency: int, seed: int, validation: Samples) -> dict[str, float]:
+    """Return the default student's accuracies with ten Dirichlet(0.1) clients."""
+    scenario = {
+        "name": "rare-words",
+        "seeds": [seed],
+        "data": {"source": dataset, "transfer": {"from": "train", "max_samples": 1500}},
+        "clients": {"count": 10, "partition": {"by": "dirichlet", "alpha": 0.1}},
+        "privacy": {"min_document_frequency": frequency},
+    }
+    with TemporaryDirectory() as folder:
+        result = fedkd.run(scenario, {"run.output_dir": folder, "run.baselines": False})
+        student = fedkd.load_student(next(Path(folder).glob(f"*/*/{seed}/student")))
+        predicted = student.predict(list(validation.inputs)).probabilities.argmax(axis=1)
+        test = result.metrics["accuracy"].iloc[0]
+    return {"validation": float(np.mean(predicted == validation.label)), "test": float(test)}
+
+
+def probe_aucs(train: Samples, frequency: int, seed: int) -> dict[str, float]:
+    """Return how well one-word queries find made-up surnames that are each in one record.
+
+    Each surname is compared with an unrelated nonsense word, which also exposes its prefix. The
+    queries are part of the open-set model's background, as a coordinator could arrange.
+    """
+    rng = np.random.default_rng(seed)
+    words = ["".join(row) for row in rng.choice([*string.ascii_lowercase], (NUM_PROBES + 1, 9))]
+    rows = rng.permutation(len(train))
+    private = train.select(rows[:NUM_PRIVATE])
+    texts = [f"{t} {words[i]}" if i < NUM_PLANTED else t for i, t in enumerate(private.inputs)]
+    public = Texts([*words, *train.inputs[rows[NUM_PRIVATE : 2 * NUM_PRIVATE]]])
+    model = BagOfWords()
+    inputs = drop_rare_features(model, Texts(texts), frequency)
+    teacher = model.build(train.label.max() + 1, seed=seed, fit_inputs=inputs)
+    loss = trainer.hard_label_loss(private.label)
+    trainer.fit(teacher, inputs, loss, model.without_validation(NUM_PRIVATE), seed=seed)
+    probs = trainer.predict_proba(teacher, words)
+    odds = predict_odds(fit_open_set(model, inputs, private.label, public, seed=seed), words)
+    is_planted = np.arange(NUM_PROBES) < NUM_PLANTED
+    distance = np.abs(probs[:-1] - np.median(probs, axis=0)).sum(axis=1)
+    return {
+        "teacher_auc": float(roc_auc_score(is_planted, distance)),
+        "open_set_auc": float(roc_auc_score(is_planted, odds[:-1])),
+    }
+
+
+def main() -> None:
+    """Measure the missing runs."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=2)
+    seeds = range(parser.parse_args().seeds)
+    results = read_results(RESULTS)
+    done = {tuple(result[key] for key in KEYS) for result in results}
+    for seed, dataset, frequency in product(seeds, DATASETS, FREQUENCIES):
+        if (dataset, frequency, seed) in done:
+            continue
+        splits = load_corpus(DataConfig(source=dataset), LabelsConfig(), seed, "validation").splits
+        scores = probe_aucs(splits["train"], frequency, seed)
+        scores |= accuracies(dataset, frequency, seed, splits["validation"])
+        result: dict[str, Any] = dict(zip(KEYS, (dataset, frequency, seed), strict=True))
+        results.append(result | {name: round(value, 4) for name, value in scores.items()})
+        write_results(RESULTS, results)
+
+
+if __name__ == "__main__":
+    main()

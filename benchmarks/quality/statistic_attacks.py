@@ -1,0 +1,227 @@
+"""Attack the statistics behind synthetic transfer sets: one client's message, and the sum.
+
+    python -m benchmarks.quality.statistic_attacks
+
+The attacker sees the integers, knows a candidate's class, and has reference samples from the same
+population. Members and non-members have the same classes. There are three attacks:
+
+- membership: the candidate's correlation with the class sums (Homer et al., 2008), as an AUC.
+- subspace: the candidate's leverage in the second moments, relative to the reference, as an AUC.
+- reconstruction: the attacker knows every other feature or word and predicts the rest. The result
+  is the members' error over the non-members', so 0 is exact recovery and 1 is no advantage.
+
+An attacker who knows all other samples recovers the last one from any exact sum. Only DP stops
+that, so it is not measured.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pandas as pd
+from sklearn import datasets
+from sklearn.metrics import roc_auc_score
+
+from fedkd._utils.files import write_json
+from fedkd.data.catalog.download import fetch_dataset
+from fedkd.data.schema import draft_schema
+from fedkd.data.types.table import TableRows
+from fedkd.federation.privacy.public_features import frozen_features
+from fedkd.federation.releases.generators import Words
+from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.generators import (
+    SENSITIVITY,
+    EmbeddingKind,
+    GeneratorKind,
+    Suppression,
+    TableKind,
+    TextKind,
+    WordSketch,
+)
+from fedkd.generators.columns import FEATURE_SCALE
+from fedkd.generators.discriminant import normalize
+from fedkd.generators.embeddings import FEATURE_NORM
+from fedkd.models.spec import ModelSpec
+
+RESULTS = Path(__file__).parents[1] / "results" / "statistic_attacks.json"
+ENCODER = ModelSpec(model="encoder", name="sentence-transformers/all-MiniLM-L6-v2")
+NOISE_MULTIPLIER = 3.73  # epsilon 1 at delta 1e-5
+NUM_CANDIDATES = 300  # members per setting, over all trials
+
+
+class Dataset(NamedTuple):
+    kind: GeneratorKind
+    inputs: Any
+    labels: np.ndarray
+
+
+class Setting(NamedTuple):
+    """What the attacker sees. A size of None stands for a third of the dataset."""
+
+    size: int | None
+    suppression: Suppression | None
+    num_clients: int = 1
+    noise_multiplier: float = 0.0
+
+
+SETTINGS = {
+    "client of 12, control without suppression": Setting(12, None),
+    "client of 12": Setting(12, Suppression()),
+    "client of 150, control without suppression": Setting(150, None),
+    "client of 150": Setting(150, Suppression()),
+    "masked sum of 10 clients": Setting(None, Suppression(), 10),
+    "client of 12, epsilon 1": Setting(12, None, 1, NOISE_MULTIPLIER),
+    "masked sum of 10 clients, epsilon 1": Setting(None, None, 10, NOISE_MULTIPLIER),
+}
+
+
+def features_of(kind: GeneratorKind, inputs: Any) -> np.ndarray:
+    """Return the vectors whose moments the kind releases, shape (num_samples, num_features)."""
+    if isinstance(kind, TableKind):
+        pairs = zip(kind.features, kind.encode(inputs).T, strict=True)
+        return np.hstack([table[cells] for table, cells in pairs]) / FEATURE_SCALE
+    return kind.encode(inputs).toarray() if isinstance(kind, TextKind) else normalize(inputs)
+
+
+def cells_of(kind: GeneratorKind, inputs: Any) -> np.ndarray:
+    """Return the vectors whose class sums the kind releases, shape (num_samples, num_values)."""
+    if not isinstance(kind, TableKind):
+        return features_of(kind, inputs)
+    cells = np.zeros((len(inputs), kind.spans[-1].stop))
+    np.put_along_axis(cells, kind.encode(inputs) + [span.start for span in kind.spans], 1, axis=1)
+    return cells
+
+
+class View:
+    """The class means and within-class covariance that follow from a message."""
+
+    def __init__(self, kind: GeneratorKind, total: dict[str, np.ndarray], stddev: float) -> None:
+        parameters = kind.fit(total, stddev).parameters
+        counts = parameters["class_counts"]
+        self.covariance = None
+        if isinstance(kind, TextKind):
+            self.cells = self.means = parameters["frequencies"] / counts.clip(1)[:, None]
+            return
+        if isinstance(kind, TableKind):
+            self.cells = parameters["probs"]
+            pairs = zip(kind.spans, kind.features, strict=True)
+            self.means = np.hstack([self.cells[:, s] @ table for s, table in pairs]) / FEATURE_SCALE
+            gram = kind.gram.decode(total["moments"]) / FEATURE_SCALE**2
+        else:
+            self.cells = self.means = parameters["means"]
+            gram = kind.gram.decode(total["moments"]) / FEATURE_NORM**2
+        values, vectors = np.linalg.eigh(gram - (self.means.T * counts) @ self.means)
+        # Negative eigenvalues show the size of the rounding errors and the noise.
+        floor = max(-values.min(), 1e-4 * values.mean(), 1e-9)
+        self.covariance = (vectors * (values.clip(0) + floor)) @ vectors.T / max(counts.sum(), 1)
+
+    def leverage(self, features: np.ndarray, labels: np.ndarray) -> np.ndarray:
+        centered = features - self.means[labels]
+        return (centered * np.linalg.solve(self.covariance, centered.T).T).sum(axis=1) + 1e-9
+
+    def completion_error(self, features: np.ndarray, labels: np.ndarray) -> np.ndarray:
+        """Predict the hidden half of each sample, and return its squared error or missed words."""
+        if self.covariance is None:
+            errors = []
+            for row, scores in zip(features, self.means[labels], strict=True):
+                words = np.flatnonzero(row)
+                scores[words[::2]] = -1
+                guesses = np.argsort(-scores, kind="stable")[: len(words[1::2])]
+                errors.append(len(np.setdiff1d(words[1::2], guesses)))
+            return np.array(errors)
+        centered = features - self.means[labels]
+        known = np.arange(features.shape[1]) % 4 < 2  # A table's features come in pairs.
+        slopes = np.linalg.solve(
+            self.covariance[known][:, known], self.covariance[known][:, ~known]
+        )
+        return np.square(centered[:, ~known] - centered[:, known] @ slopes).sum(axis=1)
+
+
+def split(labels: np.ndarray, count: int, rng: np.random.Generator) -> np.ndarray:
+    """Split each class into ``count`` equal parts. Their rows are ordered by shuffled class."""
+    parts = []
+    for label in rng.permutation(labels.max() + 1):
+        rows = rng.permutation(np.flatnonzero(labels == label))
+        parts.append(rows[: len(rows) // count * count].reshape(count, -1))
+    return np.hstack(parts)
+
+
+def attack(data: Dataset, setting: Setting, num_candidates: int) -> dict[str, float | None]:
+    """Return the mean success of each attack over enough trials for ``num_candidates`` members."""
+    kind, inputs, labels = data
+    rng = np.random.default_rng(0)
+    stddev = setting.noise_multiplier * SENSITIVITY
+    rows = split(labels, 3, rng)[0]
+    reference = View(kind, kind.compute(inputs[rows], labels[rows], None), 0)
+    pool = np.setdiff1d(np.arange(len(labels)), rows)
+    trials = []
+    for _ in range(max(1, num_candidates // (setting.size or len(rows)))):
+        members, others = pool[split(labels[pool], 2, rng)[:, : setting.size]]
+        parts = np.array_split(members, setting.num_clients)
+        messages = [kind.compute(inputs[part], labels[part], setting.suppression) for part in parts]
+        total = {name: rng.normal(sum(m[name] for m in messages), stddev) for name in kind.shapes}
+        candidates = np.concatenate([members, others])
+        view = View(kind, total, stddev)
+        trials.append(_score(kind, view, reference, inputs[candidates], labels[candidates]))
+    membership, subspace, *errors = np.mean(trials, axis=0).tolist()
+    return {
+        "people": len(members),
+        "membership": round(membership, 3),
+        "subspace": None if np.isnan(subspace) else round(subspace, 3),
+        "reconstruction": round(errors[0] / errors[1], 3),
+    }
+
+
+def _score(
+    kind: GeneratorKind, view: View, reference: View, inputs: Any, labels: np.ndarray
+) -> list[float]:
+    """Score candidates whose first half are the members."""
+    is_member = np.arange(len(labels)) < len(labels) / 2
+    expected = reference.cells[labels]
+    deviations = cells_of(kind, inputs) - expected
+    if isinstance(kind, EmbeddingKind):
+        whitened = np.linalg.solve(reference.covariance, deviations.T).T
+    else:
+        whitened = deviations / (expected + 0.02)
+    scores = (normalize(whitened) * (view.cells[labels] - expected)).sum(axis=1)
+    features = features_of(kind, inputs)
+    subspace = np.nan
+    if view.covariance is not None:
+        ratios = reference.leverage(features, labels) / view.leverage(features, labels)
+        subspace = roc_auc_score(is_member, ratios)
+    errors = view.completion_error(features, labels)
+    membership = roc_auc_score(is_member, scores)
+    return [membership, subspace, errors[is_member].mean(), errors[~is_member].mean()]
+
+
+def load_datasets() -> Iterator[tuple[str, Dataset]]:
+    for name in ("breast_cancer", "digits"):
+        table = getattr(datasets, f"load_{name}")(as_frame=True)
+        kind = TableKind(len(table.target_names), draft_schema([table.data]))
+        rows = TableRows.from_columns({n: c.to_numpy() for n, c in table.data.items()}, name, None)
+        yield f"table: {name}", Dataset(kind, rows, table.target.to_numpy())
+    frame = pd.read_csv(fetch_dataset("banking77") / "train.csv", keep_default_na=False)
+    texts = frame.text.to_numpy(object)
+    labels = frame.label.to_numpy()
+    embeddings = frozen_features(ENCODER, (), list(texts))
+    yield "embeddings: banking77", Dataset(EmbeddingKind(77, 384, 384), embeddings, labels)
+    sketch = WordSketch.plan(len(texts), 1)
+    query = Query(77, (), Words().parameters(sketch))
+    words, _ = sketch.decode(Words().compute(PrivateData(texts, labels, ENCODER), query)["sketch"])
+    yield "text: banking77", Dataset(TextKind.plan(list(words), 77), texts, labels)
+
+
+def main() -> None:
+    results = []
+    for name, data in load_datasets():
+        for title, setting in SETTINGS.items():
+            results.append({"data": name, "view": title, **attack(data, setting, NUM_CANDIDATES)})
+            print(*results[-1].values(), sep=" | ", flush=True)
+    write_json(RESULTS, results)
+
+
+if __name__ == "__main__":
+    main()

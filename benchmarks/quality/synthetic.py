@@ -1,0 +1,245 @@
+"""Distillation without public data, with the defaults. See docs/evidence/synthetic.md.
+
+``python -m benchmarks.quality.synthetic [CASE ...]`` measures the missing seeds and updates that
+page. The clinical cases need one CSV file per site in ``heart_disease/`` and ``gusto/`` under
+``FEDKD_DATA``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+from sklearn import datasets
+from sklearn.compose import make_column_transformer
+from sklearn.impute import SimpleImputer
+from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import roc_auc_score
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder, StandardScaler
+
+from benchmarks.evidence import read_results, write_results
+from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
+from benchmarks.quality.suite.comparison import DATASETS, MINILM, PARTITIONS
+from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import read_arrays, write_json, write_text
+from fedkd.app.experiment.runner import run_scenario
+from fedkd.app.report.results import SeedResult, read_result
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.corpus import load_corpus
+from fedkd.data.federation import split_federation
+from fedkd.data.server_config import GENERATOR_BASELINE
+from fedkd.data.types import concat_inputs
+
+RESULTS = Path(__file__).parents[1] / "results" / "synthetic.json"
+PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "synthetic.md"
+SEEDS = (0, 1, 2)
+MLP = {"model": "mlp"}
+BOOSTING = {"model": "sklearn"}
+BOW = {"model": "bow"}
+DINO = {"model": "backbone", "name": "facebook/dinov2-small", "image_size": 56}
+NUM_IMAGES = {"train": 4000, "test": 1000}
+DP = {"privacy": {"epsilon": 1.0, "secure_aggregation": True}}
+COLUMNS = ("synthetic", "public", "generator", "pooled")
+_TABLE = re.compile(r"(?<=<!-- results -->\n).*(?=<!-- end -->)", re.DOTALL)
+
+
+@dataclass(frozen=True)
+class Case:
+    """One row of the table.
+
+    Attributes:
+        model: The student, and the teachers unless ``tables`` replaces them.
+        target: The column to compare with and the tolerated loss, or None and the lowest score.
+        num_public: Number of training samples that the run with public data treats as public.
+        tables: Further tables of the scenario.
+    """
+
+    title: str
+    dataset: str
+    model: dict[str, Any]
+    target: tuple[str | None, float]
+    num_public: int = 1500
+    tables: dict[str, Any] = field(default_factory=dict)
+
+
+CASES = {
+    **{
+        f"{name}/{teacher['model']}": Case(
+            f"{title}, {kind} teachers", name, MLP, ("public", 0.015), size, {"teacher": teacher}
+        )
+        for name, title, size in (
+            ("digits", "Digits", 600),
+            ("breast_cancer", "Breast cancer", 190),
+            ("adult", "Adult", 1500),
+        )
+        for kind, teacher in (("MLP", MLP), ("boosting", BOOSTING))
+    },
+    "heart_disease": Case("Heart disease (AUROC)", "heart_disease", MLP, ("pooled", 0.01), 306),
+    "gusto": Case("GUSTO (AUROC)", "gusto", MLP, ("pooled", 0.01), 2000),
+    **{
+        f"{name}/minilm": Case(f"{DATASETS[name].title}, MiniLM", name, MINILM, ("public", 0.01))
+        for name in ("banking77", "clinc150", "ag_news", "sst2")
+    },
+    "fashion_mnist": Case("Fashion-MNIST, DINOv2", "fashion_mnist", DINO, ("public", 0.02), 1000),
+    "banking77/bow": Case("Banking77, bag of words", "banking77", BOW, (None, 0.82)),
+    "ag_news/bow": Case("AG News, bag of words", "ag_news", BOW, (None, 0.83)),
+    "gusto/dp": Case("GUSTO, ε = 1 (AUROC)", "gusto", MLP, (None, 0.815), 2000, DP),
+    "banking77/dp": Case("Banking77, MiniLM, ε = 1", "banking77", MINILM, (None, 0.66), tables=DP),
+}
+
+
+def data_tables(dataset: str, folder: Path) -> dict[str, Any]:
+    """Return the ``[data]`` and ``[clients]`` tables, writing any files that they need."""
+    if dataset in SCHEMAS:
+        write_json(folder / "schema.json", {"fields": SCHEMAS[dataset]})
+        sites = sorted(Path(os.environ["FEDKD_DATA"], dataset).glob("*.csv"))
+        data = {"source": list(map(str, sites)), "label_column": LABELS[dataset]}
+        data |= {"input_type": "table", "schema": str(folder / "schema.json")}
+        return {"data": data | {"on_bad_cells": "repair"}}
+    clients = {"count": 10, "partition": PARTITIONS["non-iid"]}
+    if dataset == "fashion_mnist":
+        return {"data": {"source": str(_write_image_subset(folder))}, "clients": clients}
+    if dataset in DATASETS:
+        return {"data": DATASETS[dataset].data, "clients": clients}
+    file = folder / f"{dataset}.csv"
+    getattr(datasets, f"load_{dataset}")(as_frame=True).frame.to_csv(file, index=False)
+    data = {"source": str(file), "input_type": "table", "label_column": "target"}
+    return {"data": data, "clients": clients}
+
+
+def _write_image_subset(folder: Path) -> Path:
+    """Save the first images of each split, since embedding them all takes too long on a CPU."""
+    splits = load_corpus(DataConfig(source="fashion_mnist"), LabelsConfig(), 0).splits
+    arrays = {}
+    for name, size in NUM_IMAGES.items():
+        arrays[f"x_{name}"] = splits[name].inputs[:size].to_array((28, 28, 1))
+        arrays[f"y_{name}"] = splits[name].label[:size]
+    np.savez(folder / "images.npz", **arrays)
+    return folder / "images.npz"
+
+
+def build_scenario(case: Case, seed: int, folder: Path, *, public: bool) -> Scenario:
+    """Return a case's scenario, with training samples or synthetic ones as the transfer set."""
+    values = data_tables(case.dataset, folder)
+    transfer = (
+        {"from": "train", "max_samples": case.num_public} if public else {"from": "synthetic"}
+    )
+    values |= {
+        "name": "synthetic",
+        "seeds": [seed],
+        "data": values["data"] | {"transfer": transfer},
+        "teacher": case.model,
+        "student": case.model,
+        "method": [{"name": "knot"}],
+        "run": {"output_dir": str(folder / "runs"), "baselines": not public},
+    }
+    return parse_scenario(values | case.tables)
+
+
+def score(case: Case, result: SeedResult, model: str | None = None) -> float:
+    """Return the AUROC on clinical data, or else the accuracy, of a baseline or the student."""
+    model = model or next(iter(result.methods))
+    if case.dataset not in SCHEMAS:
+        return float({**result.methods, **result.baselines}[model]["accuracy"])
+    arrays = read_arrays(result.folder.predictions_file)
+    return float(roc_auc_score(arrays["y_true"], arrays[f"probs/{model}"][:, 1].astype(float)))
+
+
+def pooled_logistic_regression(scenario: Scenario, seed: int) -> float:
+    """Return the test AUROC of scikit-learn's logistic regression on all sites' training rows."""
+    return float(roc_auc_score(*pooled_risks(scenario, seed)))
+
+
+def pooled_risks(scenario: Scenario, seed: int) -> tuple[Int64Array, Float64Array]:
+    """Return the test labels and that regression's risks, both of shape (num_samples,)."""
+    clients = split_federation(scenario.data, scenario.labels, scenario.clients, seed).clients
+    splits = []
+    for parts in ([c.train for c in clients], [c.test for c in clients]):
+        rows = concat_inputs(part.inputs for part in parts)
+        cells = np.hstack([rows.numbers, rows.categories])
+        splits.append((cells, np.concatenate([part.label for part in parts])))
+    features = make_column_transformer(
+        (
+            make_pipeline(SimpleImputer(add_indicator=True), StandardScaler()),
+            slice(len(rows.numeric)),
+        ),
+        remainder=OneHotEncoder(handle_unknown="ignore"),
+    )
+    train, (x_test, y_test) = splits
+    model = make_pipeline(features, LogisticRegression(max_iter=1000)).fit(*train)
+    return y_test, model.predict_proba(x_test)[:, 1]
+
+
+def measure(case: Case, seed: int, folder: Path) -> dict[str, float]:
+    """Run one seed with and without public data."""
+    scenario = build_scenario(case, seed, folder, public=False)
+    result = read_result(run_scenario(scenario).seeds[0])
+    public = read_result(run_scenario(build_scenario(case, seed, folder, public=True)).seeds[0])
+    is_clinical = case.dataset in SCHEMAS
+    pooled = score(case, result, "centralized")
+    scores = {
+        "synthetic": score(case, result),
+        "public": score(case, public),
+        "generator": score(case, result, GENERATOR_BASELINE),
+        "pooled": pooled_logistic_regression(scenario, seed) if is_clinical else pooled,
+        "ece": next(iter(result.methods.values()))["ece"],
+        "public_ece": next(iter(public.methods.values()))["ece"],
+    }
+    traffic = {"download": result.training_bytes[1], "public_download": public.training_bytes[1]}
+    return {name: round(value, 4) for name, value in scores.items()} | traffic
+
+
+def render() -> str:
+    """Return the page with the means of the stored results."""
+    results = read_results(RESULTS)
+    lines = [
+        "| | Seeds | Synthetic | Public samples | Generator's classifier | Pooled | Target | Met |",
+        "|---" * 8 + "|",
+    ]
+    for name, case in CASES.items():
+        runs = [run for run in results if run["case"] == name]
+        if not runs:
+            lines.append(f"| {case.title} | 0 | – | – | – | – | – | not measured |")
+            continue
+        means = {column: fmean(run[column] for run in runs) for column in COLUMNS}
+        reference, value = case.target
+        target = value if reference is None else means[reference] - value
+        scores = (f"{score:.3f}" for score in means.values())
+        verdict = "yes" if means["synthetic"] >= target else "**no**"
+        cells = (case.title, str(len(runs)), *scores, f"≥ {target:.3f}", verdict)
+        lines.append(f"| {' | '.join(cells)} |")
+    return _TABLE.sub("\n".join([*lines, ""]), PAGE.read_text(encoding="utf-8"))
+
+
+def main() -> None:
+    """Measure one seed of every case before the next seed, saving after each run."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of: {', '.join(CASES)}")
+    parser.add_argument("--seeds", nargs="*", type=int, default=SEEDS)
+    args = parser.parse_args()
+    if unknown := sorted(set(args.cases) - set(CASES)):
+        parser.error(f"Unknown cases: {', '.join(unknown)}")
+    for seed in args.seeds:
+        for name in args.cases or CASES:
+            if any((run["case"], run["seed"]) == (name, seed) for run in read_results(RESULTS)):
+                continue
+            with TemporaryDirectory() as folder:
+                record = {"case": name, "seed": seed, **measure(CASES[name], seed, Path(folder))}
+            print(record, flush=True)
+            results = [*read_results(RESULTS), record]
+            write_results(RESULTS, sorted(results, key=lambda run: (run["case"], run["seed"])))
+    write_text(PAGE, render())
+
+
+if __name__ == "__main__":
+    main()

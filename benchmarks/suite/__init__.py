@@ -1,1 +1,0 @@
-"""The accuracy benchmark behind ``docs/benchmark.md``. Run it with ``python -m benchmarks``."""
