@@ -21,8 +21,15 @@ from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     as_gaussian,
     compute_epsilon,
+    compute_unmasked_epsilon,
 )
-from fedkd.federation.privacy.budget import LOCK_FILE, Budget, open_budget, word_release_cost
+from fedkd.federation.privacy.budget import (
+    LOCK_FILE,
+    Budget,
+    check_unmasked_epsilon,
+    open_budget,
+    word_release_cost,
+)
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_unit
 from fedkd.federation.privacy.keystream import NoiseStream
@@ -266,7 +273,7 @@ class Gate:
             return PrivacyCost(name, parameters, event=cost)
         spent = ledger.events if event is None else (*ledger.events, event)
         if any(other.num_honest for other in spent):
-            unmasked = compute_epsilon([other.unmasked for other in spent], policy.delta)
+            unmasked = compute_unmasked_epsilon(spent, policy.delta)
             parameters["epsilon_unmasked"] = unmasked if math.isfinite(unmasked) else None
         total = compute_epsilon(spent, policy.delta)
         bound = total if math.isfinite(total) else None  # Vocabulary releases can exhaust delta.
@@ -306,22 +313,25 @@ class Gate:
             client = client.at_round(client.round - 1)
 
     def _check_budget(self, event: PrivacyEvent) -> None:
-        policy = self.policy
+        policy = self.policy or PrivacyPolicy()
+        if policy.epsilon is not None:
+            self._check_epsilon(event, policy.epsilon, policy.delta)
+        check_unmasked_epsilon((*self.budget.ledger.events, event), policy)
+
+    def _check_epsilon(self, event: PrivacyEvent, epsilon: float, delta: float) -> None:
         ledger = self.budget.ledger
-        if policy is None or policy.epsilon is None:
-            return
         if UNPROTECTED in ledger.units:
             raise BudgetError(
-                f"Epsilon {policy.epsilon:g} cannot be guaranteed after earlier non-DP releases.",
+                f"Epsilon {epsilon:g} cannot be guaranteed after earlier non-DP releases.",
                 code="unprotected_releases",
                 hint="Switch to new data and run `fedkd deploy new-budget`, or unset `epsilon`.",
             )
-        before = compute_epsilon(ledger.events, policy.delta)
-        after = compute_epsilon((*ledger.events, event), policy.delta)
-        if after > policy.epsilon:
+        before = compute_epsilon(ledger.events, delta)
+        after = compute_epsilon((*ledger.events, event), delta)
+        if after > epsilon:
             raise BudgetError(
                 f"This release would raise $key from {before:.4g} to $value, exceeding the "
-                f"client's privacy budget of {policy.epsilon:g}.",
+                f"client's privacy budget of {epsilon:g}.",
                 key="epsilon",
                 value=round(after, 4),
             )

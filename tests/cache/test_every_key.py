@@ -119,6 +119,7 @@ VALUES: dict[str, Any] = {
     "*.chunk_size": 50,
     "*.noise_multiplier": 9.0,
     "*delta": 1e-4,
+    "*.max_unmasked_epsilon": 100.0,
     "*.max_queries": 10**6,
     "*.max_bytes": 10**9,
     "*.allowed_mechanisms": ["none"],

@@ -9,6 +9,8 @@ from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 from clients.classification.secure_aggregation import release_masked
 from clients.faults import ClientCrashError
 from fedkd.app.deploy.demo import run_demo
+from fedkd.app.report.results import read_result
+from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.tasks.classification.prototypes import expected_snr
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
@@ -20,11 +22,13 @@ from tests.cache.tiny import complete, outcome, tiny, write_data
 from tests.clients.secagg import make_terms
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
+from tests.deploy.test_approval import details
 from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, events, raises
 from tests.system.small import write_scenario
 
 PRIVACY = {"epsilon": 3, "mechanism": {"name": "gaussian"}, "secure_aggregation": True}
+TRUSTING = "epsilon = 3\nmax_unmasked_epsilon = 10"
 JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='gaussian'}"
 JOB += ("privacy.secure_aggregation=true", "privacy.spare_clients=0")
 
@@ -64,6 +68,8 @@ def test_sum_has_the_promised_noise_with_or_without_masks(tmp_path, monkeypatch)
     expected = {"num_colluding": 3, "min_survivors": 7, "num_honest": 4, "noise_multiplier": sigma}
     expected["epsilon_unmasked"] = get_epsilon_gaussian(sigma / 2, 1e-5)
     assert entry["parameters"] == pytest.approx(expected, rel=1e-3)
+    (worst,) = details(describe_leakage([read_result(run)]), "unmasked_epsilon", "epsilon")
+    assert worst == pytest.approx(expected["epsilon_unmasked"], rel=1e-3)
     monkeypatch.setattr("server.secure_aggregation.MAX_MASKED_SIMULATION", 0)
     assert np.array_equal(total(run), total(simulate(tmp_path / "plain", monkeypatch, 3)))
     monkeypatch.setattr(NoiseStream, "discrete_gaussian", lambda *_: 0)
@@ -76,7 +82,7 @@ def test_sum_has_the_promised_noise_with_or_without_masks(tmp_path, monkeypatch)
 
 @pytest.mark.slow
 def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, monkeypatch):
-    client, requests = deploy(root := tmp_path / "d", "epsilon = 3"), []
+    client, requests = deploy(root := tmp_path / "d", TRUSTING), []
     strict = "mechanism = { name = 'gaussian', noise_multiplier = 2.0 }"
     (client.with_name("b") / "policy.toml").write_text(strict)
     record = lambda c, fields: requests.append(fields) or release_masked(c, fields)  # noqa: E731
@@ -105,7 +111,7 @@ def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, 
     ],
 )
 def test_client_refuses_noise_that_it_cannot_vouch_for(tmp_path, mechanism, noise, error):
-    client = deploy(root := tmp_path / "d", "epsilon = 3")
+    client = deploy(root := tmp_path / "d", TRUSTING)
     approve(client, job := submit(root, *JOB, f"privacy.mechanism.name='{mechanism}'"))
     fields = {"statistic": "class_sums"} if mechanism == "gaussian" else {}
     transfer_id = fingerprint(job.public[0].transfer)

@@ -24,7 +24,7 @@ JOB = "teacher.num_features=64", "privacy={epsilon=3, secure_aggregation=true}",
 SIGMA = get_sigma_gaussian(3, 1e-5)
 
 
-def deploy(root, names="abcde", policy="epsilon = 3"):
+def deploy(root, names="abcde", policy="epsilon = 3\nmax_unmasked_epsilon = 10"):
     client = deploy_reviews(root, policy, names)
     for name in names:
         configure(client.with_name(name), teacher={"num_features": 64})

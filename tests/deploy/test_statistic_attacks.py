@@ -19,7 +19,7 @@ from fedkd.federation.protocol.client_config import REFUSALS_FILE
 from fedkd.federation.protocol.messages import ARRAYS, ROUND
 from tests.deploy.jobs import approve, run_job, server_run, submit
 from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_distributed_dp import charges, deploy
+from tests.deploy.test_distributed_dp import TRUSTING, charges, deploy
 from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, events, raises
 
@@ -125,7 +125,7 @@ def test_masked_clients_cannot_be_given_different_parameters(tmp_path, monkeypat
 @pytest.mark.slow
 @pytest.mark.parametrize("secure", [[], [SECURE, "privacy.spare_clients=0"]])
 def test_statistics_of_all_seeds_compose_to_the_reported_epsilon(tmp_path, secure):
-    client = deploy(root := tmp_path / "d", NOISY)
+    client = deploy(root := tmp_path / "d", TRUSTING)
     names = ["label_counts", "mentions"]
     job = statistics_job(root, names, "privacy.epsilon=8", "seeds=[0, 1]", *secure)
     for seed in (0, 1):

@@ -95,6 +95,18 @@ def compute_epsilon(events: Iterable[PrivacyEvent], delta: float) -> float:
     return epsilon + (_gaussian_epsilon(tuple(rest.items()), remaining) if rest else 0.0)
 
 
+def compute_unmasked_epsilon(events: Iterable[PrivacyEvent], delta: float) -> float:
+    """Return the total epsilon if all other clients collude, so that only one's own noise counts.
+
+    >>> shared = PrivacyEvent("gaussian", 1.39, num_honest=4)
+    >>> round(compute_epsilon([shared], 1e-5), 1)
+    3.0
+    >>> round(compute_unmasked_epsilon([shared], 1e-5), 1)
+    6.7
+    """
+    return compute_epsilon([event.unmasked for event in events], delta)
+
+
 def threshold_delta(events: Iterable[PrivacyEvent]) -> float:
     """Return the total DP delta spent on noisy-threshold vocabulary selection (a union bound)."""
     return math.fsum(event.count * event.delta for event in events)

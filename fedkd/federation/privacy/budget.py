@@ -11,8 +11,9 @@ data that overlaps with no earlier budget, and the reason is recorded in the led
 from __future__ import annotations
 
 import hmac
+import math
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from fedkd.errors import BudgetError, LedgerError
 from fedkd.federation.privacy.accountant import (
     PrivacyEvent,
     compute_epsilon,
+    compute_unmasked_epsilon,
     count_events,
     threshold_delta,
 )
@@ -162,6 +164,29 @@ def open_budget(root: Path, run: str | None) -> Budget:
     return budget
 
 
+def check_unmasked_epsilon(events: Sequence[PrivacyEvent], policy: PrivacyPolicy) -> None:
+    """Raise :class:`BudgetError` if collusion could raise epsilon above the policy's limit.
+
+    Args:
+        events: Everything that the client has spent and is about to spend.
+        policy: Its policy, with ``max_unmasked_epsilon``.
+    """
+    limit = policy.max_unmasked_epsilon
+    if limit is None:
+        return
+    worst = compute_unmasked_epsilon(events, policy.delta)
+    if worst > limit * (1 + _RELATIVE_TOLERANCE):
+        sufficient = math.ceil(10 * worst) / 10 if math.isfinite(worst) else worst
+        raise BudgetError(
+            f"If the other clients collude with the server, the total epsilon would be "
+            f"{worst:.4g}, but $key is $value.",
+            key="max_unmasked_epsilon",
+            value=limit,
+            hint=f"To trust them with their share of the noise, set it to {sufficient:g} or more. "
+            "Otherwise the job needs a smaller epsilon, or no secure aggregation.",
+        )
+
+
 def word_release_cost(
     cost: PrivacyCost,
     previous_events: Iterable[PrivacyEvent],
@@ -221,6 +246,9 @@ def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
         cap = "" if policy.epsilon is None else f" of {policy.epsilon:g}"
         epsilon = compute_epsilon(ledger.events, policy.delta)
         spent = f"epsilon {epsilon:.4g}{cap} at delta {policy.delta:g}, {spent}"
+    if any(event.num_honest for event in ledger.events):
+        worst = compute_unmasked_epsilon(ledger.events, policy.delta)
+        spent += f"; epsilon {worst:.4g} if all other clients collude"
     if policy.epsilon is not None and UNPROTECTED in ledger.units:
         spent += (
             f"; some releases had no privacy guarantee, so epsilon = {policy.epsilon:g} blocks new "

@@ -154,6 +154,12 @@ class PrivacyPolicy(BaseConfig):
         description="Fraction of clients that may drop out of secure aggregation. Beyond it, "
         "nothing is unmasked. Larger values need more noise.",
     )
+    max_unmasked_epsilon: PositiveFloat | None = Field(
+        None,
+        description="Limit on a client's total ε if all other clients collude with the server, "
+        "which leaves only its own share of distributed noise. In policy.toml it defaults to "
+        "`epsilon`, so relying on other clients needs a larger value. A simulation has no default.",
+    )
     allow_codistillation: bool | None = Field(
         None,
         description="Allow training the teacher on the consensus of all clients' predictions "

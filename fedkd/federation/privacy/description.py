@@ -122,6 +122,15 @@ def describe_trust(policy: PrivacyPolicy) -> str:
     return f"{loss} if over {policy.max_colluding:.0%} of the clients collude with the server."
 
 
+def describe_collusion(epsilon: float) -> Notice:
+    """State the total epsilon that remains if the trust behind distributed noise is misplaced."""
+    text = (
+        f"Worst case: epsilon is {epsilon:.3g} in total if all other clients collude with the "
+        "server, since each client adds only a share of the noise."
+    )
+    return Notice(text, code="unmasked_epsilon", epsilon=epsilon)
+
+
 def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
     """Return the limitations of a privacy configuration, for display in reports."""
     lines = ["A client's participation, name, sample count and teacher type are not protected."]

@@ -11,7 +11,13 @@ from functools import partial
 import numpy as np
 
 from fedkd.errors import BudgetError, Notice
-from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise, compute_epsilon
+from fedkd.federation.privacy.accountant import (
+    PrivacyEvent,
+    calibrate_noise,
+    compute_epsilon,
+    compute_unmasked_epsilon,
+)
+from fedkd.federation.privacy.budget import check_unmasked_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.ledger import Ledger
@@ -89,17 +95,20 @@ def expected_vote_accuracy(
 
 @dataclass(frozen=True)
 class Spending:
-    """The privacy cost of a job. Both values are None if it cannot be forecast.
+    """The privacy cost of a job. The epsilons are None if it cannot be forecast.
 
     Attributes:
         mechanism: The mechanism, with its noise calibrated.
         job_epsilon: The epsilon of the job's new work on its own.
         total_epsilon: The client's epsilon after the job. It is less than the sum over its jobs.
+        unmasked_epsilon: The same if all other clients collude with the server. None unless this
+            job or an earlier one relies on their noise.
     """
 
     mechanism: Mechanism
     job_epsilon: float | None = None
     total_epsilon: float | None = None
+    unmasked_epsilon: float | None = None
 
 
 def plan_spending(
@@ -111,6 +120,7 @@ def plan_spending(
     num_trainings: int,
     num_classes: int,
     remaining_fraction: float = 1.0,
+    num_honest: int = 0,
 ) -> Spending:
     """Calibrate a policy's mechanism so that new work fits into the remaining privacy budget.
 
@@ -124,16 +134,19 @@ def plan_spending(
         num_classes: Number of classes.
         remaining_fraction: The part of the job that the new work is, if the job is approved again
             after some of its seeds have run. These count toward ``job_epsilon``.
+        num_honest: The most clients among which a secure sum's noise can be divided, or 0 if the
+            client adds all of it.
 
     Raises:
-        BudgetError: If the remaining budget or ``job_epsilon`` does not cover the work.
+        BudgetError: If the remaining budget or ``job_epsilon`` does not cover the work, or if
+            the total could exceed ``max_unmasked_epsilon``.
     """
     mechanism = get_mechanism(policy)
     spent = compute_epsilon(ledger.events, policy.delta)
     if not (mechanism.spends_per_release or isinstance(mechanism, DPSGD)):
         return Spending(mechanism)
     if not num_trainings:
-        return Spending(mechanism, 0.0, spent)
+        return Spending(mechanism, 0.0, spent, _unmasked_epsilon(ledger.events, policy.delta))
 
     event = partial(mechanism.planned_event, num_queries, num_classes)
     if isinstance(mechanism, DPSGD):
@@ -170,4 +183,12 @@ def plan_spending(
             value=job_epsilon,
             hint="Leave the noise level unset, so that it is calibrated.",
         )
-    return Spending(mechanism.with_noise(noise), cost, total)
+    events = (*ledger.events, replace(event(noise), num_honest=num_honest))
+    check_unmasked_epsilon(events, policy)
+    unmasked = _unmasked_epsilon(events, policy.delta)
+    return Spending(mechanism.with_noise(noise), cost, total, unmasked)
+
+
+def _unmasked_epsilon(events: Sequence[PrivacyEvent], delta: float) -> float | None:
+    is_shared = any(event.num_honest for event in events)
+    return compute_unmasked_epsilon(events, delta) if is_shared else None

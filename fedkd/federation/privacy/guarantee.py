@@ -82,6 +82,13 @@ def weakest_guarantee(guarantees: Iterable[Guarantee]) -> Guarantee:
     return Guarantee(unit, _largest(values, "delta"), _largest(values, "epsilon"))
 
 
+def max_unmasked_epsilon(entries: Iterable[Mapping[str, Any]]) -> float | None:
+    """Return the largest epsilon under collusion in a ledger, or None without distributed noise."""
+    shared = [e["parameters"] for e in entries if "epsilon_unmasked" in e.get("parameters", ())]
+    values = (parameters["epsilon_unmasked"] for parameters in shared)
+    return max((v if isinstance(v, int | float) else math.inf for v in values), default=None)
+
+
 def get_privacy_unit(entry: Mapping[str, Any]) -> str | None:
     """Return the unit of data that DP protects in a reply, or None if it has no private data."""
     if entry["row_range"] is not None or entry.get("event"):

@@ -35,7 +35,7 @@ from fedkd.models.spec import ModelSpec
 POLICY_FILE = "policy.toml"
 _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
     **dict.fromkeys(("epsilon", "delta", "vocabulary_epsilon", "allow_instance_weights"), min),
-    **dict.fromkeys(("max_queries", "max_bytes", "max_dropout"), min),
+    **dict.fromkeys(("max_queries", "max_bytes", "max_dropout", "max_unmasked_epsilon"), min),
     **dict.fromkeys(("min_train_samples", "min_clients", "max_colluding"), max),
     "min_document_frequency": max,
 }

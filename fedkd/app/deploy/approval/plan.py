@@ -52,9 +52,14 @@ from fedkd.errors import DataError, DeployError, Notice, PolicyError
 from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, get_mechanism
+from fedkd.federation.privacy.config import (
+    MechanismSpec,
+    PrivacyConfig,
+    PrivacyPolicy,
+    get_mechanism,
+)
 from fedkd.federation.privacy.forecast import plan_spending
-from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
+from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares, plan_tolerance
 from fedkd.federation.protocol.client_config import (
     CLIENT_CONFIG_FILE,
     FORECAST_FILE,
@@ -105,6 +110,7 @@ class JobPlan:
         mechanism: The privacy mechanism of new teachers, calibrated to the remaining budget.
         epsilon: The client's total epsilon after the job, or None without DP.
         job_epsilon: The epsilon of this job alone, or None without DP.
+        unmasked_epsilon: The total if all other clients collude, or None without distributed noise.
         schema: The schema that private tables are read with, or None for other inputs.
         notes: Data quality warnings for the operator.
 
@@ -127,9 +133,7 @@ class JobPlan:
         self.requested = privacy.for_client(-1, settings.name)
         self.own_policy = policies.read_client_policy(folder)
         accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
-        if self.own_policy.epsilon:  # The job's epsilon limits the job, not the client's total.
-            accepted = accepted.model_copy(update={"epsilon": self.own_policy.epsilon})
-        self.policy = first.resolve_policy(accepted)
+        self.policy = first.resolve_policy(_with_lifetime_budget(accepted, self.own_policy))
         self._check_policy(secure=privacy.secure_aggregation)
         check_query_source(scenario, self.own_policy.approval.queries)
         check_augmented(scenario, job)
@@ -147,6 +151,8 @@ class JobPlan:
         new = [seed for seed in self.seeds if not seed.is_trained]
         limits = self.requested.epsilon, self.own_policy.approval.max_job_epsilon
         was_approved = (self.seeds[0].run_dir / CLIENT_CONFIG_FILE).is_file()
+        num_enrolled = len(list((self.folder / PEERS_DIR).glob("*.pub")))
+        num_shares = max_noise_shares(self.policy, num_enrolled)
         spending = plan_spending(
             self.policy,
             open_budget(self.state, "").ledger,
@@ -155,10 +161,12 @@ class JobPlan:
             num_trainings=len(new) * scenario.effective_rounds.num_trainings,
             num_classes=len(self.seeds[0].config.class_names),
             remaining_fraction=len(new) / len(self.seeds) if was_approved else 1.0,
+            num_honest=num_shares if privacy.secure_aggregation else 0,
         )
         self.mechanism = spending.mechanism
         self.job_epsilon = spending.job_epsilon
         self.epsilon = spending.total_epsilon
+        self.unmasked_epsilon = spending.unmasked_epsilon
 
     @property
     def models(self) -> list[str]:
@@ -345,6 +353,18 @@ class JobPlan:
         transfer = self.job.public[config.seed].transfer
         settings = json.dumps([*inputs, *transfer.schema.items()], sort_keys=True)
         return fingerprint([settings, *transfer.content_keys()])[:32]
+
+
+def _with_lifetime_budget(accepted: PrivacyPolicy, own: PrivacyPolicy) -> PrivacyPolicy:
+    """Restore the client's total budget, since a job's epsilon limits only that job.
+
+    The budget also holds under collusion, unless the operator has accepted a larger worst case.
+    """
+    if own.epsilon is None:
+        return accepted
+    limits = accepted.max_unmasked_epsilon, own.max_unmasked_epsilon or own.epsilon
+    update = {"epsilon": own.epsilon, "max_unmasked_epsilon": min(filter(None, limits))}
+    return accepted.model_copy(update=update)
 
 
 def parse_job(job: Job, folder: Path) -> Scenario:

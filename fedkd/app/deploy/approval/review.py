@@ -16,6 +16,7 @@ from fedkd.federation.privacy.budget import describe_budget
 from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
+    describe_collusion,
     describe_group_privacy,
     describe_guarantee,
     describe_statistics,
@@ -95,7 +96,9 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
 
 
 def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
-    """Say how much of the budget the job spends, and whether another client could waste it."""
+    """Say how much of the budget the job spends, and what other clients could do to it."""
+    if plan.unmasked_epsilon is not None:
+        yield describe_collusion(plan.unmasked_epsilon)
     if not plan.job_epsilon or plan.epsilon is None:
         return
     budget = plan.policy.epsilon

@@ -18,8 +18,12 @@ from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.summary import AGREEMENT_CAVEAT, Summary
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import LedgerError
-from fedkd.federation.privacy.description import DRAFTED_SCHEMA, describe_disclosure
-from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_guarantee
+from fedkd.federation.privacy.description import (
+    DRAFTED_SCHEMA,
+    describe_collusion,
+    describe_disclosure,
+)
+from fedkd.federation.privacy.guarantee import UNPROTECTED, max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.models.serialization import README_FILE, update_readme
 
@@ -44,9 +48,12 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
         if not students:
             continue
         try:
-            totals = compare_ledgers(result.folder.root).totals
+            ledgers = compare_ledgers(result.folder.root)
+            totals = ledgers.totals
+            worst_epsilon = max_unmasked_epsilon(ledgers.entries)
         except LedgerError:
             totals = None
+            worst_epsilon = None
         sources = source_names(scenario)
         render = partial(render_template, "model_card.md.jinja", result=result, index=index)
         for key, tables in students.items():
@@ -56,6 +63,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             is_drafted = InputSpec.load(result.folder.student(key)).schema_origin == "drafted"
             is_private = any(total.guarantee.unit for total in totals or ())
             caveats = [DRAFTED_SCHEMA] if is_drafted and is_private else []
+            if worst_epsilon and is_private:
+                caveats.append(describe_collusion(worst_epsilon))
             if result.num_disclosed:
                 caveats.append(describe_disclosure(result.num_disclosed))
             values: dict[str, dict[str, Any]] = {

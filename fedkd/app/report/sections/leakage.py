@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
+from fedkd._utils.files import read_jsonl
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.results import SeedResult, mean_bytes_sent, seed_guarantee
-from fedkd.federation.privacy.description import describe_disclosure
-from fedkd.federation.privacy.guarantee import weakest_guarantee
+from fedkd.federation.privacy.description import describe_collusion, describe_disclosure
+from fedkd.federation.privacy.guarantee import max_unmasked_epsilon, weakest_guarantee
 from fedkd.federation.privacy.ledger import LEDGER_FILE
 
 
@@ -27,8 +28,12 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         privacy = f"{guarantee.unit}-level differential privacy ({budget})"
         if guarantee.unit == "record":
             privacy += ", which does not cover a person with several records"
+    worst = max_unmasked_epsilon(
+        entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
+    )
     return (
         f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
+        *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *describe_disclosed(results),
         *filter(None, [results[0].mechanism_selection]),
         *describe_audit(results),

@@ -267,7 +267,10 @@ def _describe_privacy(
         yield "privacy", f"{names}: {describe_guarantee(policy)}"
         event = resolved.events[clients[0]]
         for sentence in describe_privacy_cost(scenario, federation, policy, event):
-            yield "", f"{sentence[0].upper()}{sentence[1:]}."
+            text = f"{sentence[0].upper()}{sentence[1:]}."
+            if isinstance(sentence, Notice):
+                text = Notice(text, sentence.code, **sentence.details)
+            yield "", text
 
 
 def _plan_clients(

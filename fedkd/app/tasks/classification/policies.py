@@ -19,7 +19,12 @@ from fedkd.app.tasks.classification.communication import (
 from fedkd.app.tasks.classification.prototypes import statistic_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
-from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.accountant import (
+    PrivacyEvent,
+    compute_epsilon,
+    compute_unmasked_epsilon,
+)
+from fedkd.federation.privacy.budget import check_unmasked_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, sends_only_statistics
 from fedkd.federation.privacy.forecast import (
     describe_signal,
@@ -36,6 +41,7 @@ from fedkd.federation.privacy.policy import (
     restrict_requests,
     scenario_error_paths,
 )
+from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.protocol.sampling import no_statistics_error
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import RequestKind
@@ -95,6 +101,8 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         event = mechanism.event(queries, num_classes)
         if training is not None:
             event = replace(training, count=training.count * rounds.num_trainings)
+        if event is not None and scenario.privacy.secure_aggregation:
+            event = replace(event, num_honest=max_noise_shares(policy, len(federation.clients)))
         size = len(client.train) or setup.model.settings.get("num_train_samples")
         try:
             with error_scope():
@@ -105,6 +113,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
                 _check_limits(policy, scenario, federation)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
                 _check_budget(policy, first, queries // num_rounds, seeds)
+                check_unmasked_epsilon([first] * seeds if first else [], policy)
         except PolicyError as error:
             resolved.refusals[client.name] = error
         resolved.policies[client.name] = calibrated
@@ -204,6 +213,13 @@ def describe_privacy_cost(
     else:
         trained = f"training in {num_rounds} rounds" if num_rounds > 1 else "training"
         yield f"{noise}; {trained} costs {spent}; predictions add no privacy cost"
+    if event.num_honest:
+        worst = compute_unmasked_epsilon([event] * seeds_per_budget(scenario), delta)
+        text = (
+            f"if all other clients collude with the server, epsilon is {worst:.3g}; a deployed "
+            "client accepts more than its budget only if it sets `max_unmasked_epsilon`"
+        )
+        yield Notice(text, code="unmasked_epsilon", epsilon=worst)
     covered = num_rounds
     budget = policy.epsilon or math.inf
     while (

@@ -21,7 +21,7 @@ from fedkd._utils.arrays import FloatArray
 from fedkd._utils.files import hash_file
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
-from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.request_fields import TERM_SETTINGS, CheckedFields
 from fedkd.federation.run_directory import run_name
@@ -92,6 +92,19 @@ def plan_tolerance(policy: PrivacyPolicy, num_members: int, num_enrolled: int = 
     remaining = num_members - math.floor(round(policy.max_dropout * num_members, 6))
     minimum = max(policy.min_clients or MIN_CLIENTS, _min_survivors(num_members, colluding))
     return Tolerance(colluding, max(remaining, minimum))
+
+
+def max_noise_shares(policy: PrivacyPolicy, num_enrolled: int) -> int:
+    """Return the most clients that can share a secure sum's DP noise, or 0 if each adds its own.
+
+    A server that invites every enrolled client makes each one's share smallest.
+
+    >>> max_noise_shares(PrivacyPolicy(mechanism={"name": "gaussian"}), 10)
+    4
+    """
+    if get_mechanism(policy).protection != "noisy-sums":
+        return 0
+    return plan_tolerance(policy, num_enrolled).num_honest
 
 
 def max_spare_clients(policy: PrivacyPolicy, num_members: int, num_enrolled: int = 0) -> int:
