@@ -40,7 +40,12 @@ from fedkd.federation.privacy.ledger import (
     training_entry,
 )
 from fedkd.federation.privacy.mechanisms import Mechanism
-from fedkd.federation.privacy.policy import check_policy, read_policy
+from fedkd.federation.privacy.policy import (
+    check_dp_consent,
+    check_policy,
+    read_client_policy,
+    read_policy,
+)
 from fedkd.federation.protocol.client_config import FORECAST_FILE, TRAINING_FILE
 from fedkd.federation.protocol.encoding import describe_encoding, encode, prediction_mask
 from fedkd.federation.protocol.fields import Fields
@@ -75,6 +80,9 @@ class Gate:
     def authorize(self, kind: RequestKind, fields: Fields) -> None:
         """Raise :class:`PolicyError` if the policy forbids a request, before it is handled."""
         policy = self.policy
+        if self.client.config.deployed:  # An approval may be older than the need for consent.
+            own = read_client_policy(self.client.root.parent)
+            check_dp_consent(own, policy or PrivacyPolicy())
         if policy is None:
             return
         if kind not in policy.effective_requests:

@@ -70,7 +70,9 @@ def enroll(root: Path, names: Collection[str]) -> dict[str, Client]:
         )
         config.write(folder)
         write_policy(folder, PrivacyPolicy())
-        write_agreement(folder.parents[1], None, [RUN])
+        consent = "allow_without_dp = true\n"
+        write_text(root / name / "policy.toml", consent)
+        write_agreement(folder.parents[1], consent, [RUN])
         clients[name] = Client(folder, config)
     return clients
 

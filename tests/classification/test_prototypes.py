@@ -24,6 +24,7 @@ from fedkd.federation.requests import REQUESTS
 from fedkd.generators import SENSITIVITY
 from fedkd.models.spec import ModelSpec
 from tests.cache.tiny import complete, outcome, tiny
+from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.deploy.test_side_channels import ask
@@ -174,7 +175,7 @@ def test_deployed_client_sends_exact_sums_only_by_consent(tmp_path):
         ("mechanism.name = 'argmax'", "privacy.mechanism"),
         ("mechanism.name = 'dp-sgd'\nepsilon = 3", "privacy.mechanism"),
     ):
-        (client / "policy.toml").write_text(policy)
+        set_policy(client, policy)
         with raises(PolicyError, key=key):
             approve(client, submit(root, *exact))
     (client / "policy.toml").write_text("epsilon = 2")  # The client adds noise of its own accord.

@@ -26,6 +26,7 @@ from fedkd.federation.protocol.messages import read_refusal, request_content
 from fedkd.federation.protocol.receipts import NODE_KEY_FILE, detach_receipt, verify_receipt
 from fedkd.federation.run_directory import RunDirectory
 from server.requests import Request, ledger_entry
+from tests.deploy.federation import set_policy
 from tests.system.small import small
 
 SendRequest = Callable[..., RecordDict]
@@ -81,6 +82,7 @@ class DeployedClient:
         self.state.parent.mkdir(parents=True, exist_ok=True)
         public = make_node_key(self.state.parent / NODE_KEY_FILE, "food")
         (self.state.parent / "node.pub").write_bytes(public)
+        set_policy(self.state.parent)
 
     def directory(self, run: str) -> Path:
         """Return the directory of a run (``CONFIGURATION/SEED``), creating it if needed."""

@@ -17,6 +17,11 @@ from fedkd.app.tasks.task_type import get_task
 AGREED_SIZE = 5000
 
 
+def set_policy(client: Path, policy: str = "") -> None:
+    """Write a ``policy.toml`` that also accepts jobs without DP, unless it sets ``epsilon``."""
+    (client / "policy.toml").write_text(f"allow_without_dp = true\n{policy}")
+
+
 def enroll(root: Path, names: Sequence[str], port: int = 8443) -> list[Path]:
     """Create a federation and return the directories of its server and clients."""
     init_server(root / "server", "localhost", port)
@@ -37,3 +42,4 @@ def init_deployment(root: Path, names: Sequence[str], host: str, port: int, file
         table = tomli_w.dumps({key: model.model_dump(exclude_none=True, exclude={"path"})})
         text = f"min_reply_seconds = 0\n{text}"
         (folder / "client.toml").write_text(f"{text}\n{table}")
+        set_policy(folder)

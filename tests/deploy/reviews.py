@@ -11,7 +11,7 @@ from typing import Any
 
 import tomli_w
 
-from tests.deploy.federation import init_deployment
+from tests.deploy.federation import init_deployment, set_policy
 
 WORDS = {"bad": "awful poor broken dull", "good": "great fine lovely solid"}
 THINGS = [
@@ -73,5 +73,5 @@ def deploy_reviews(root: Path, policy: str = "", names: Sequence[str] = ("a",)) 
         write_csv(client / "test.csv", reviews(20, f"test {name}"))
         data = {"path": "private.csv", "test": "test.csv"}
         configure(client, data=data | {"num_samples": 50, "class_names": [*WORDS]})
-        (client / "policy.toml").write_text(policy)
+        set_policy(client, policy)
     return root / "clients" / names[0]

@@ -18,6 +18,7 @@ from fedkd.errors import BudgetError, DataError, DeployError, ModelError, Scenar
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
+from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import (
     DP_SGD,
@@ -67,7 +68,7 @@ def test_review_lists_releases_and_changes_and_only_approval_enables_a_job(root,
     assert job.id in capsys.readouterr().out and hash_directory(client, "state") == before
     run_cli("deploy", "approve", client, job.id)
     assert receive_job(client, job.to_bytes()) and not pending_jobs(client)
-    (client / "policy.toml").write_text("max_queries = 9999")
+    set_policy(client, "max_queries = 9999")
     assert job.id in pending_jobs(client), "the edit withdrew its approval"
     tampered = job.to_bytes().replace(b"lamp", b"gout", 1)
     assert not receive_job(client, tampered)
@@ -157,7 +158,7 @@ def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root)
 
 def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
     client = deploy_reviews(root, "allow_codistillation = true", ["a", "b"])
-    (client / "policy.toml").write_text("allow_pretraining = true")
+    set_policy(client, "allow_pretraining = true")
     write_csv(root / "server/labeled.csv", reviews(200, "labeled"))
     server = "server={max_samples=40, pretrain_teachers=true}"
     job = submit(

@@ -15,6 +15,7 @@ from fedkd.federation.protocol.sampling import Template
 from fedkd.generators import TableKind, TextKind
 from fedkd.methods.subclass.query import encode_membership
 from tests.deploy import test_synthetic_jobs as hospitals
+from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.deploy.test_side_channels import PUBLIC, ROUNDS, ask, forge, offer
@@ -71,7 +72,7 @@ def test_policy_can_accept_only_queries_that_the_client_draws(tmp_path):
     JobPlan(root / "clients/a", submit(root, "data.transfer.from='schema'"))
     with raises(PolicyError, key="approval.queries"):
         JobPlan(root / "clients/a", submit(root))
-    (root / "clients/a/policy.toml").write_text("approval.queries = 'synthetic'")
+    set_policy(root / "clients/a", "approval.queries = 'synthetic'")
     JobPlan(root / "clients/a", submit(root))
 
 

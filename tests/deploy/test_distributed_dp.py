@@ -20,6 +20,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import SENSITIVITY
 from tests.cache.tiny import complete, outcome, tiny, write_data
 from tests.clients.secagg import make_terms
+from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_approval import details
@@ -84,7 +85,7 @@ def test_sum_has_the_promised_noise_with_or_without_masks(tmp_path, monkeypatch)
 def test_all_clients_add_the_strictest_noise_and_every_job_is_charged(tmp_path, monkeypatch):
     client, requests = deploy(root := tmp_path / "d", TRUSTING), []
     strict = "mechanism = { name = 'gaussian', noise_multiplier = 2.0 }"
-    (client.with_name("b") / "policy.toml").write_text(strict)
+    set_policy(client.with_name("b"), strict)
     record = lambda c, fields: requests.append(fields) or release_masked(c, fields)  # noqa: E731
     monkeypatch.setattr("clients.app.release_masked", record)
     runs = [run_job(root, job := submit(root, *JOB))]

@@ -31,7 +31,7 @@ from fedkd.errors import (
     ScenarioError,
 )
 from fedkd.federation.adversaries import AttackConfig
-from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.config import ClientPolicy, PrivacyPolicy
 from fedkd.federation.privacy.description import describe_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.policy import read_policy
@@ -39,7 +39,7 @@ from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.run_directory import RunDirectory
 from tests.deploy.conftest import CLIENTS, notice_counts
-from tests.deploy.federation import init_deployment
+from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, server_run, submit
 from tests.deploy.topic_deployment import seed_dir, set_data
 from tests.errors import raises
@@ -242,7 +242,7 @@ def test_client_serves_only_the_approved_run_and_policy(deployment: Path) -> Non
             "transfer", (0, 1), other_transfer
         )
     # Editing the policy revokes earlier approvals, so no run continues under the old policy.
-    (client / "policy.toml").write_text("max_queries = 5\n")
+    set_policy(client, "max_queries = 5\n")
     with raises(PolicyError, code="not_approved"):
         resolve_run(client, approved)
     approve(client)
@@ -253,7 +253,7 @@ def test_client_serves_only_the_approved_run_and_policy(deployment: Path) -> Non
 
 def test_default_policy_allows_only_required_requests(deployment: Path) -> None:
     client = deployment / "clients" / "food"
-    assert read_policy(client) == PrivacyPolicy()
+    assert read_policy(client) == ClientPolicy(allow_without_dp=True)
     notes = approve(client)
     assert any(describe_guarantee(PrivacyPolicy()) in note for note in notes)
     needed = ("describe", "train", "predict_transfer", "predict_test", "evaluate")
@@ -289,7 +289,7 @@ def test_invalid_policy_aborts_client_preparation(deployment: Path) -> None:
 def test_client_policy_is_calibrated_and_cannot_be_relaxed_by_scenario(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     policy = "epsilon = 3\ndelta = 1e-6\nmechanism = { name = 'pate', num_teachers = 2 }\n"
-    (client / "policy.toml").write_text(policy)
+    set_policy(client, policy)
     classes = list(submit(deployment).public[0].class_names)
     for key, value in (("num_samples", 100), ("class_names", classes)):
         with raises(DataError, key=f"data.{key}"):
@@ -321,7 +321,7 @@ def test_client_loads_only_plugins_listed_in_client_settings(deployment: Path) -
         "    name: Literal['mine'] = 'mine'\n"
         "    protection = 'heuristic'\n"
     )
-    (client / "policy.toml").write_text('mechanism = { name = "mine" }\n')
+    set_policy(client, 'mechanism = { name = "mine" }\n')
     with raises(PolicyError, code="unknown_name", value="mine"):
         approve(client)
     settings = (client / "client.toml").read_text()

@@ -16,6 +16,7 @@ from fedkd.errors import BudgetError
 from fedkd.federation.privacy.ledger import read_ledger
 from server.requests import RequestDispatcher
 from server.run import run_seed
+from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, deployed_client_app, run_job, server_run, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.errors import events, raises
@@ -92,7 +93,7 @@ def test_crashed_job_resumes_without_an_absent_client(tmp_path, monkeypatch, ste
 def test_client_that_demands_too_much_noise_is_dropped_and_named(tmp_path, noise):
     client = deploy(root := tmp_path / "d")
     policy = f"mechanism = {{ name = 'gaussian', noise_multiplier = {noise} }}"
-    (client.with_name("b") / "policy.toml").write_text(policy)
+    set_policy(client.with_name("b"), policy)
     run = run_job(root, submit(root, *JOB))
     assert run.done and summed(run) == "acde"
     assert [event["clients"] for event in events(run, code="noisy_statistic")] == [["b"]]

@@ -9,7 +9,7 @@ import pytest
 from fedkd._utils.files import read_json
 from fedkd.errors import DataError, PolicyError
 from tests.deploy.conftest import CLIENTS
-from tests.deploy.federation import init_deployment
+from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.topic_deployment import set_data
 from tests.errors import raises
@@ -68,5 +68,5 @@ def test_deployed_secure_rounds_need_every_clients_consent(tmp_path: Path) -> No
     with raises(PolicyError, key="allow_codistillation"):
         approve(folder / "clients" / "food", job)
     for name in CLIENTS:
-        (folder / "clients" / name / "policy.toml").write_text("allow_codistillation = true")
+        set_policy(folder / "clients" / name, "allow_codistillation = true")
     assert read_json(run_job(folder, job).result)["hashes"] == read_json(inline.result)["hashes"]

@@ -21,7 +21,7 @@ from fedkd.errors import DeployError, PolicyError
 from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.protocol.sampling import Template, encode_generator
 from fedkd.generators import TableGenerator, schema_generator
-from tests.deploy.federation import init_deployment
+from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure
 from tests.deploy.test_side_channels import ask
@@ -59,7 +59,7 @@ def deploy(root, policy=CONSENT, port=8443):
         patients(200, index).to_csv(client / "train.csv", index=False)
         patients(50, 10 + index).to_csv(client / "test.csv", index=False)
         configure(client, data=data)
-        (client / "policy.toml").write_text(policy)
+        set_policy(client, policy)
     return root
 
 
@@ -81,7 +81,7 @@ def review_codes(client, job):
 
 def test_job_has_no_rows_and_a_hospital_may_keep_its_statistics(tmp_path):
     root = deploy(tmp_path)
-    (root / "clients/d/policy.toml").write_text("")
+    set_policy(root / "clients/d")
     remote = read_scenario(root / "server/scenario.toml", ["run.backend='remote'"])
     assert make_plan(remote).num_transfer == 400
     job = submit(root)

@@ -22,7 +22,7 @@ from fedkd.errors import (
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.topics.encoding import MAX_VOCAB_SIZE
 from fedkd.topics.data.vocabulary import Vocabulary
-from tests.deploy.federation import init_deployment
+from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, submit
 from tests.deploy.topic_deployment import (
     NAMES,
@@ -74,7 +74,7 @@ def test_topic_client_rejects_privacy_mechanism_and_teacher_table(
     )
     with raises(PolicyError, key="mechanism", value="pate"):
         approve(client)
-    (client / "policy.toml").write_text("")
+    set_policy(client)
     file = client / "client.toml"
     before = file.read_text()
     file.write_text(f'{before}\n[teacher]\nmodel = "bow"\n')
@@ -119,7 +119,7 @@ def test_job_cannot_lower_the_vocabulary_threshold_of_the_policy(topic_deploymen
     job = submit(topic_deployment, "topics.vocabulary.min_client_df=1")
     with raises(PolicyError, key="topics.vocabulary.min_client_df", value=1):
         approve(client, job)
-    (client / "policy.toml").write_text("approval.min_client_df = 1")
+    set_policy(client, "approval.min_client_df = 1")
     approve(client, job)
 
 

@@ -32,7 +32,7 @@ from fedkd.models.tabular.mlp import MLP
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training.trainer import predict_proba
-from tests.deploy.federation import init_deployment
+from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure
 from tests.errors import raises, run_cli
@@ -272,7 +272,7 @@ def test_clients_receive_the_student_of_an_unlabeled_table(scenario, tmp_path):
         customers(100, seed).to_csv(client / "data.csv")
         data = {"path": "data.csv", "input_type": "table"}
         configure(client, data=data, teacher=scenario["teacher"])
-        (client / "policy.toml").write_text("allow_student_evaluation = true")
+        set_policy(client, "allow_student_evaluation = true")
     run_job(tmp_path, job := submit(tmp_path))
     assert accuracy(fedkd.load_student(client / "state" / job.id / "0/student")) > 0.9
     with raises(StructuredError, key="teacher.model", code="wrong_input_type"):

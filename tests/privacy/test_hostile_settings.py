@@ -14,6 +14,7 @@ from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.generators import SENSITIVITY
 from fedkd.generators.prototypes import Projection
+from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_distributed_dp import charges, deploy
@@ -80,6 +81,6 @@ def test_one_table_row_changes_neither_approval_nor_the_other_rows(tmp_path, cel
     np.testing.assert_equal(*seen)
     assert seen[0][1][:, 0].tolist() == list(range(9))
     assert "schema_invalid" in [getattr(note, "code", "") for note in plan.notes]
-    (client / "policy.toml").write_text("")
+    set_policy(client)
     with raises(DataError, value="b"):
         JobPlan(client, job)

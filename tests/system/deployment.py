@@ -19,6 +19,7 @@ from fedkd.app.deploy.demo import imitate_client
 from fedkd.app.deploy.submit import JobClient
 from fedkd.app.scenario.config import Scenario
 from fedkd.federation.run_directory import RunDirectory
+from tests.deploy.federation import set_policy
 
 
 @dataclass(frozen=True)
@@ -34,10 +35,13 @@ class Deployment:
 
     def imitate(self, scenario: Scenario, inline: RunDirectory) -> None:
         """Switch the clients to the data and teachers of a simulation, and approve all jobs."""
+        features = ["codistillation", "pretraining", "student_evaluation"]
+        if not scenario.queries_transfer_set:
+            features.append("exact_statistics")
+        consents = "".join(f"allow_{feature} = true\n" for feature in features)
         for index, folder in enumerate(self.clients):
             imitate_client(folder, scenario, inline, index)
-            with (folder / "policy.toml").open("a") as policy:
-                policy.write("[approval]\nautomatic = true\n")
+            set_policy(folder, f"{consents}[approval]\nautomatic = true\n")
             refresh_data(folder)
 
     def finish(self, job: str) -> RunDirectory:

@@ -35,10 +35,16 @@ def set_private_umask() -> None:
 @app.command()
 def demo(
     folder: NewFolder,
-    scenario: Annotated[Path, typer.Option(help="Scenario file or example.")] = Path("quickstart"),
+    scenario: Annotated[
+        Path | None, typer.Option(help="Scenario file or example. Default: quickstart with DP.")
+    ] = None,
+    allow_without_dp: Annotated[
+        bool, typer.Option("--allow-without-dp", help="Let the clients accept a job without DP.")
+    ] = False,
 ) -> None:
     """Enroll a server and its clients on this machine, run one job and stop them."""
-    typer.echo(f"report   {deploy.demo.run_demo(folder, scenario, typer.echo)}")
+    report = deploy.demo.run_demo(folder, scenario, typer.echo, allow_without_dp=allow_without_dp)
+    typer.echo(f"report   {report}")
 
 
 @app.command()

@@ -20,6 +20,7 @@ from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
+from fedkd.errors import PolicyError
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import JOB_FILE
@@ -27,6 +28,8 @@ from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import filter_settings, is_pretrained
 from fedkd.models.spec import ModelSpec
+
+DEMO_PRIVACY = "privacy={epsilon=3, secure_aggregation=true, max_unmasked_epsilon=7}"
 
 
 def enroll_clients(root: Path, sizes: Mapping[str, int], *, topics: bool = False) -> list[Path]:
@@ -44,11 +47,11 @@ def enroll_clients(root: Path, sizes: Mapping[str, int], *, topics: bool = False
 
 
 def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: int) -> None:
-    """Give a deployed client the data, model and consents of client ``index`` of a simulation.
+    """Give a deployed client the data and model of client ``index`` of a simulation.
 
     Args:
-        folder: Directory of an enrolled client. Its settings and policy files are overwritten.
-        scenario: The simulated scenario, which defines the client's teacher and consents.
+        folder: Directory of an enrolled client. Its ``client.toml`` is overwritten.
+        scenario: The simulated scenario, which defines the client's teacher.
         run: The simulation's prepared run directory, whose data files the client will read.
         index: Position of the simulated client.
     """
@@ -71,29 +74,63 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
     table = model.model_dump(exclude_none=True)
     values |= {"topics": table} if scenario.topics else {"teacher": filter_settings(table)}
     write_text(folder / CLIENT_FILE, tomli_w.dumps(values))
-    policy = (scenario.privacy or PrivacyConfig()).for_client(index, settings.name)
-    keys = ("allow_codistillation", "allow_pretraining", "allow_student_evaluation")
-    consents = {key: getattr(policy, key) is not False for key in keys}
-    if not scenario.queries_transfer_set:
-        consents["allow_exact_statistics"] = policy.allow_exact_statistics is not False
-    write_text(folder / POLICY_FILE, tomli_w.dumps(consents))
 
 
-def run_demo(root: Path, file: Path, log: LogFunction) -> Path:
-    """Deploy a scenario's simulated clients in ``root``, run one seed and return the report."""
-    scenario = read_scenario(file, [f"run.output_dir={root / 'data'}"])
+def demo_policy(scenario: Scenario, index: int, name: str) -> dict[str, object]:
+    """Return a ``policy.toml`` that permits a scenario's client what it needs, and nothing more."""
+    privacy = scenario.privacy or PrivacyConfig()
+    policy = privacy.for_client(index, name)
+    needs = {
+        "allow_codistillation": scenario.effective_rounds.count > 1,
+        "allow_pretraining": bool(scenario.server and scenario.server.pretrain_teachers),
+        "allow_student_evaluation": scenario.clients.evaluate_student,
+        "allow_exact_statistics": bool(policy.statistics) and not policy.epsilon,
+    }
+    consents = {key: True for key in needs if needs[key] and getattr(policy, key) is not False}
+    if policy.epsilon is None:
+        return {"allow_without_dp": True, **consents}
+    budget = {"epsilon": policy.epsilon, "delta": policy.delta}
+    if privacy.secure_aggregation:  # One of n shares of noise costs at most about n times the ε.
+        worst_case = policy.max_unmasked_epsilon or policy.epsilon * scenario.clients.count
+        budget["max_unmasked_epsilon"] = worst_case
+    return {**budget, **consents}
+
+
+def run_demo(
+    root: Path, file: Path | None, log: LogFunction, *, allow_without_dp: bool = False
+) -> Path:
+    """Deploy a scenario's simulated clients, run one seed and return the report.
+
+    Args:
+        root: New directory for the server and the clients.
+        file: The scenario, or None for the quickstart with distributed DP.
+        log: Called with progress messages and each client's review of the job.
+        allow_without_dp: Whether clients without a privacy budget consent to the job.
+
+    Raises:
+        PolicyError: If a client has neither a budget nor that consent.
+    """
+    overrides = [] if file else [DEMO_PRIVACY]
+    output = f"run.output_dir={root / 'data'}"
+    scenario = read_scenario(file or Path("quickstart"), [*overrides, output])
     server = root / "server"
     scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1], "baseline": ()})
     get_task(scenario).check(scenario, deployed=True)
+    if not (allow_without_dp or (scenario.privacy and scenario.privacy.epsilon)):
+        raise _no_consent()
     with socket.create_server(("127.0.0.1", 0)) as unused:
         enrollment.init_server(server, "localhost", unused.getsockname()[1])
     run = prepare_run(scenario, scenario.seeds[0])
     names = read_json(run.manifest)["clients"]
     check_deployable(scenario, list(names))
+    policies = [demo_policy(scenario, index, name) for index, name in enumerate(names)]
+    if not (allow_without_dp or all("epsilon" in policy for policy in policies)):
+        raise _no_consent()
     sizes = {name: count_rows(run.client(i) / "private.jsonl") or 1 for i, name in enumerate(names)}
     clients = enroll_clients(root, sizes)
     for index, folder in enumerate(clients):
         imitate_client(folder, scenario, run, index)
+        write_text(folder / POLICY_FILE, tomli_w.dumps(policies[index]))
     log(f"{read_roster(server)}\nStarting the server and {len(clients)} clients in {root}.")
     try:
         daemon.up(server)
@@ -110,3 +147,11 @@ def run_demo(root: Path, file: Path, log: LogFunction) -> Path:
         for folder in (*clients, server):
             daemon.down(folder)
     return get_task(scenario).write_report(results)
+
+
+def _no_consent() -> PolicyError:
+    return PolicyError(
+        "The scenario does not give every client a $key, so its releases can reveal records.",
+        key="privacy.epsilon",
+        hint="Set it, or pass --allow-without-dp.",
+    )

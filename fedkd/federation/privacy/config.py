@@ -297,6 +297,11 @@ class ApprovalPolicy(BaseConfig):
 class ClientPolicy(PrivacyPolicy):
     """The ``policy.toml`` of a deployed client, with conditions that no scenario can set."""
 
+    allow_without_dp: bool = Field(
+        False,
+        description="Take part in jobs although `epsilon` is not set. What the client then sends "
+        "can reveal whether a record is in its data.",
+    )
     approval: ApprovalPolicy = ApprovalPolicy()
 
 

@@ -62,7 +62,8 @@ def read_client_policy(folder: Path) -> ClientPolicy:
 
 def parse_policy(values: dict[str, Any], text: str = "") -> PrivacyPolicy:
     """Validate policy values, raising :class:`PolicyError` with the offending key and line."""
-    kind = ClientPolicy if "approval" in values else PrivacyPolicy
+    client_keys = ClientPolicy.model_fields.keys() - PrivacyPolicy.model_fields.keys()
+    kind = ClientPolicy if client_keys & values.keys() else PrivacyPolicy
     return validate_file(kind, values, POLICY_FILE, text, error_type=PolicyError)
 
 
@@ -224,6 +225,27 @@ def check_accepts(policy: PrivacyPolicy, key: ConsentKey, *, deployed: bool) -> 
     allowed = getattr(policy, key)
     if allowed is False or (allowed is None and deployed):
         raise PolicyError("This client declines because $key is off.", key=key, value=allowed)
+
+
+def check_dp_consent(own: ClientPolicy, policy: PrivacyPolicy) -> None:
+    """Raise :class:`PolicyError` unless a deployed client has DP, or consents to go without it.
+
+    Only the operator's own budget counts as DP: a job's ε can be arbitrarily large, and nothing
+    would limit the sum over jobs.
+
+    Args:
+        own: The operator's ``policy.toml``.
+        policy: The policy under which a job would be served.
+    """
+    has_dp = own.epsilon is not None and get_mechanism(policy).unit is not None
+    if not (has_dp or own.allow_without_dp):
+        raise PolicyError(
+            "This client has no differential privacy budget for the job, and $key is off.",
+            key="allow_without_dp",
+            value=False,
+            hint=f"Set `epsilon` in {POLICY_FILE}. To accept that the coordinator may learn "
+            "whether a record is in the data, set `allow_without_dp = true` instead.",
+        )
 
 
 def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:

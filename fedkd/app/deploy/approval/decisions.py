@@ -137,11 +137,16 @@ def check_client(folder: Path) -> list[str]:
     if settings.data.input_type:
         teacher.check_inputs(get_input_type(settings.data.input_type), "teacher.model")
     (folder / STATE_DIR / REFUSALS_FILE).unlink(missing_ok=True)
+    warnings = []
+    if policy.epsilon is None and not policy.allow_without_dp:
+        text = f"Every job is refused until {POLICY_FILE} sets `epsilon` or `allow_without_dp`."
+        warnings.append(Notice(text, code="no_dp_consent"))
     return [
         f"client {settings.name}, data version {current_version(folder, settings)[0]}",
         f"privacy: {describe_guarantee(policy)}",
         budget.describe_budget(folder / STATE_DIR, policy),
         f"jobs to review: {', '.join(pending_jobs(folder)) or 'none'}",
+        *warnings,
     ]
 
 

@@ -134,6 +134,7 @@ class JobPlan:
         self.own_policy = policies.read_client_policy(folder)
         accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
         self.policy = first.resolve_policy(_with_lifetime_budget(accepted, self.own_policy))
+        policies.check_dp_consent(self.own_policy, self.policy)
         self._check_policy(secure=privacy.secure_aggregation)
         check_query_source(scenario, self.own_policy.approval.queries)
         check_augmented(scenario, job)

@@ -1,0 +1,80 @@
+"""A deployed client sends nothing without DP unless its operator has consented."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedkd._utils.files import hash_directory
+from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
+from fedkd.app.deploy.demo import demo_policy, run_demo
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import PolicyError
+from fedkd.federation.protocol.client_config import write_agreement
+from fedkd.federation.protocol.messages import read_refusal
+from tests.deploy.federation import set_policy
+from tests.deploy.jobs import approve, submit
+from tests.deploy.reviews import deploy_reviews
+from tests.deploy.test_side_channels import ask
+from tests.errors import codes, raises
+from tests.system.small import small, write_scenario
+
+AUTOMATIC = "approval.automatic = true\n"
+
+
+@pytest.mark.parametrize(
+    ("policy", "overrides"),
+    [
+        ("", ()),
+        ("mechanism.name = 'argmax'", ()),
+        ("allow_exact_statistics = true", ("privacy.statistics=[{name='class_sums'}]",)),
+        ("", ("privacy={epsilon=1000, mechanism.name='dp-sgd'}",)),
+    ],
+    ids=["predictions", "heuristic", "statistics", "coordinators-epsilon"],
+)
+def test_job_without_dp_is_refused_before_any_data_is_read(tmp_path, policy, overrides):
+    client = deploy_reviews(root := tmp_path / "d")
+    (client / "policy.toml").write_text(AUTOMATIC + policy)
+    (client / "private.csv").write_text("not a table")
+    job = submit(root, *overrides)
+    assert not receive_job(client, job.to_bytes())
+    assert review_job(client, job.id)[-1].details["key"] == "allow_without_dp"
+    with raises(PolicyError, key="allow_without_dp"):
+        approve(client, job)
+    assert "no_dp_consent" in codes(check_client(client))
+    assert not (client / "state" / job.id / "0").exists()
+
+
+@pytest.mark.parametrize("policy", ["epsilon = 3", "allow_without_dp = true"])
+def test_budget_or_consent_admits_the_job(tmp_path, policy):
+    client = deploy_reviews(root := tmp_path / "d")
+    (client / "policy.toml").write_text(AUTOMATIC + policy)
+    assert receive_job(client, submit(root).to_bytes())
+    assert "no_dp_consent" not in codes(check_client(client))
+
+
+def test_gate_refuses_a_job_that_was_approved_without_consent(tmp_path):
+    """This is the state that an earlier version of fedkd leaves behind."""
+    client = deploy_reviews(root := tmp_path / "d")
+    approve(client, job := submit(root))
+    (client / "policy.toml").write_text("")
+    write_agreement(client / "state", "", [f"{job.id}/0"])
+    public_id = fingerprint(job.public[0].transfer)
+    before = hash_directory(client / "state", "teachers")
+    for message_type in ("query.describe", "train.teacher", "query.predict"):
+        reply = ask(client, job.runs[0], message_type, transfer_id=public_id)
+        assert read_refusal(reply).key == "allow_without_dp"
+    assert hash_directory(client / "state", "teachers") == before
+    assert not (client / "state/refusals.jsonl").exists(), "the client is not paused"
+    set_policy(client)
+    approve(client, job)
+    assert not read_refusal(ask(client, job.runs[0], "query.predict", transfer_id=public_id))
+
+
+def test_demo_consents_only_to_what_its_job_needs(tmp_path):
+    private = small(tmp_path, privacy={"epsilon": 3})
+    assert demo_policy(private, 0, "a") == {"epsilon": 3, "delta": 1e-5}
+    exposed = small(tmp_path, rounds={"count": 2})
+    assert set(demo_policy(exposed, 0, "a")) == {"allow_without_dp", "allow_codistillation"}
+    with raises(PolicyError, key="privacy.epsilon"):
+        run_demo(tmp_path / "demo", write_scenario(tmp_path / "a.toml", exposed), print)
+    assert not (tmp_path / "demo").exists()
