@@ -93,7 +93,8 @@ class ReaderConfig(BaseConfig):
         None,
         alias="schema",
         description="JSON file with the public Table Schema: each column's type, range or "
-        "categories and missing-value codes, or the format of images. `fedkd init` drafts one.",
+        "categories and missing-value codes, or the format of images. `fedkd init` drafts one. "
+        "In a scenario, 'heart_disease' names that dataset's bundled schema.",
     )
     text_column: str = Field("text", description="Name of the text column.")
     label_column: str = Field("label", description="Name of the label column.")

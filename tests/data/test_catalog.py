@@ -21,7 +21,13 @@ import pytest
 from fedkd.app.scenario.load import example_scenarios, load_scenario
 from fedkd.data.catalog import converters
 from fedkd.data.catalog.download import fetch_dataset
-from fedkd.data.catalog.recipes import RemoteFile, dataset_cache, find_dataset, load_catalog
+from fedkd.data.catalog.recipes import (
+    RemoteFile,
+    dataset_cache,
+    dataset_name,
+    find_dataset,
+    load_catalog,
+)
 from fedkd.data.readers.sources import resolve_sources
 from fedkd.errors import DataError
 from fedkd.topics.data.corpus import corpus_files
@@ -135,7 +141,7 @@ def test_bundled_scenarios_use_only_recipes_and_generated_data(name) -> None:
     data, server = scenario.data, scenario.server
     sources = [data.source] if isinstance(data.source, str) else data.source
     for source in {*sources, data.transfer.source, server and server.source} - {None}:
-        if source not in load_catalog():
+        if dataset_name(source) is None:
             assert source.startswith("generated:")
             (corpus_files if scenario.topics else resolve_sources)(source)
     assert scenario.run.input_dir is None  # set by any relative path

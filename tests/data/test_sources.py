@@ -365,7 +365,7 @@ def test_hub_test_split_with_hidden_labels_is_not_used(monkeypatch) -> None:
 
 def test_builtin_dataset_metadata_matches_the_data_files(real_data: Path) -> None:
     for entry in load_catalog().values():
-        if not (real_data / entry.folder).is_dir():
+        if entry.sites or not (real_data / entry.folder).is_dir():  # sites have no class names
             continue
         folder = real_data / entry.folder
         names = json.loads((folder / "labels.json").read_text(encoding="utf-8"))

@@ -51,8 +51,9 @@ def scenarios() -> None:
 def _download_size(*sources: object) -> str:
     """Return the total size of the datasets that are not available locally, or "ready"."""
     from fedkd.app.report.formatting import format_bytes
-    from fedkd.data.catalog.recipes import find_dataset, load_catalog
+    from fedkd.data.catalog.recipes import dataset_name, find_dataset, load_catalog
 
-    missing = [r for n, r in load_catalog().items() if n in sources and not find_dataset(n)]
+    names = {dataset_name(source) for source in sources if isinstance(source, str)}
+    missing = [r for n, r in load_catalog().items() if n in names and not find_dataset(n)]
     files = {file for recipe in missing for file in recipe.files}
     return format_bytes(sum(file.size for file in files)) if files else "ready"

@@ -14,12 +14,13 @@ from typing import Any, Literal
 from fedkd.errors import ScenarioError
 
 Table = dict[str, Any]
-PathKind = Literal["file", "dataset", "model"]  # datasets and models can also be given by name
+PathKind = Literal["file", "dataset", "schema", "model"]  # all but files can be given by name
 _MODELS = ("student", "teacher", "teacher.override.*")
 _PATH_KEYS: dict[PathKind, list[str]] = {
-    "file": ["plugins.*", "data.schema", "labels.matrix", "server.model_path"]
+    "file": ["plugins.*", "labels.matrix", "server.model_path"]
     + [f"{model}.path" for model in _MODELS],
     "dataset": ["data.source", "data.source.*", "data.transfer.source", "server.source"],
+    "schema": ["data.schema"],
     "model": ["labels.encoder", "topics.encoder"]
     + [key for model in _MODELS for key in (f"{model}.name", f"topics.{model}.encoder")],
 }
@@ -67,7 +68,7 @@ def resolve_paths(
                     suggestion=relative_path(path, base),
                     hint="Paths in a scenario file are relative to that file.",
                 )
-            is_path = kind == "file" or "." in (path if kind == "dataset" else path[0])
+            is_path = kind in ("file", "schema") or "." in (path if kind == "dataset" else path[0])
             if root == cwd or not is_path:
                 continue  # a Hub ID, or a mistake that its loader reports
         parent[key] = f"{base}/./{path if root == base else relative_path(path, base)}"
@@ -93,11 +94,13 @@ def relative_path(path: str | Path, folder: Path) -> str:
 
 
 def _is_dataset_name(kind: PathKind, name: str) -> bool:
-    if kind != "dataset":
+    if kind not in ("dataset", "schema"):
         return False
-    from fedkd.data.catalog.recipes import load_catalog  # noqa: PLC0415 (slows down --help)
+    from fedkd.data.catalog import recipes  # noqa: PLC0415 (slows down --help)
 
-    return name.startswith(("generated:", "hub:")) or name in load_catalog()
+    if kind == "schema":
+        return recipes.bundled_schema(name) is not None
+    return name.startswith(("generated:", "hub:")) or recipes.dataset_name(name) is not None
 
 
 def _find_paths(values: Table) -> Iterator[tuple[PathKind, list[str], Any, str | int]]:

@@ -17,7 +17,7 @@ from sklearn.model_selection import train_test_split
 
 from fedkd._utils.files import read_json, write_arrays, write_json, write_text
 from fedkd._utils.text import normalize_text
-from fedkd.data.catalog.recipes import Recipe, RemoteFile
+from fedkd.data.catalog.recipes import Recipe, RemoteFile, bundled_schema
 
 Files = dict[RemoteFile, Path]
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0e-\x1f\x7f-\x9f]")
@@ -37,10 +37,21 @@ def convert(recipe: Recipe, files: Files, folder: Path) -> None:
             images = np.frombuffer(x, np.uint8, offset=16).reshape(-1, 28, 28)
             labels = np.array(recipe.labels)[np.frombuffer(y, np.uint8, offset=8)]
             write_arrays(folder / f"{split}.npz", {"x": images, "y": labels}, compress=True)
+    elif recipe.format == "sites":
+        for name, path in zip(recipe.sites.values(), files.values(), strict=True):
+            write_text(folder / name, _read_site(recipe, path).to_csv(index=False))
     else:
         frame = _split(recipe, _clean(recipe, _READERS[recipe.format](recipe, files)))
         for split, rows in frame.groupby(frame.pop("split")):
             write_text(folder / f"{split}.csv", rows.to_csv(index=False))
+
+
+def _read_site(recipe: Recipe, path: Path) -> pd.DataFrame:
+    """Name the columns and map the labels in the last one. Other cells keep their spelling."""
+    schema = read_json(Path(str(bundled_schema(recipe.folder))))
+    names = [field["name"] for field in schema["fields"]]
+    frame = pd.read_csv(path, names=names, dtype=str, na_filter=False)
+    return frame.replace({names[-1]: recipe.label_map})
 
 
 def _read_regex(recipe: Recipe, files: Files) -> pd.DataFrame:

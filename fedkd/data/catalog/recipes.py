@@ -56,6 +56,12 @@ class Recipe(BaseConfig):
         return {n: (v,) for n, v in zip(self.labels, self.values, strict=True)}
 
     @property
+    def sites(self) -> dict[str, str]:
+        """The converted file of each site, if the dataset has one file per site."""
+        names = [file.domain for file in self.files] if self.format == "sites" else []
+        return {name: f"{name}.csv" for name in names if name}
+
+    @property
     def fingerprint(self) -> str:
         """A hash that invalidates the converted files when the recipe changes."""
         fields = self.model_dump_json(exclude={"description", "license", "splits"})
@@ -70,6 +76,24 @@ def load_catalog() -> dict[str, Recipe]:
         name: Recipe(**{"folder": name} | tables[table.get("folder", name)] | table)
         for name, table in tables.items()
     }
+
+
+def dataset_name(source: str) -> str | None:
+    """Return the named dataset that a source refers to, or None for any other source.
+
+    Example:
+        >>> [dataset_name(s) for s in ("sst2", "heart_disease/va", "heart_disease/va.csv")]
+        ['sst2', 'heart_disease', None]
+    """
+    name, slash, site = source.partition("/")
+    recipe = load_catalog().get(name)
+    return name if recipe and (not slash or site in recipe.sites) else None
+
+
+def bundled_schema(name: str) -> Path | None:
+    """Return the handwritten Table Schema of a named dataset, if it has one."""
+    file = Path(__file__).with_name("schemas") / f"{name}.json"
+    return file if name in load_catalog() and file.is_file() else None
 
 
 def dataset_cache() -> Path:

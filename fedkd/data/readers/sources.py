@@ -12,7 +12,7 @@ from pathlib import Path
 from fedkd._utils.files import list_files, suggest_path
 from fedkd.data.bins import bin_names
 from fedkd.data.catalog.download import fetch_dataset
-from fedkd.data.catalog.recipes import Recipe, find_dataset, load_catalog
+from fedkd.data.catalog.recipes import Recipe, dataset_name, find_dataset, load_catalog
 from fedkd.data.generated import generate_moods
 from fedkd.data.readers.cleaning import HOLD_OUT_HINT, clean_tables, to_class_name
 from fedkd.data.readers.images import METADATA_FILES, find_images
@@ -49,8 +49,8 @@ class ResolvedSource:
 
     @property
     def has_default_columns(self) -> bool:
-        """Whether this is a built-in dataset, whose columns are always "text" and "label"."""
-        return self.entry is not None or self.spec.startswith("generated:")
+        """Whether this is a built-in dataset whose columns are "text" and "label"."""
+        return not self.entry.sites if self.entry else self.spec.startswith("generated:")
 
     def origin(self, split: str) -> str:
         """Return the name to show in messages for the files of a split."""
@@ -260,11 +260,8 @@ def _resolve_source(spec: str) -> ResolvedSource:
         return ResolvedSource(name, spec)
     if spec.startswith("hub:"):
         return ResolvedSource(re.split("[/:]", spec.partition("@")[0])[-1], spec)
-    if entry := load_catalog().get(spec):
-        folder = fetch_dataset(spec)
-        found = {split: folder / file for split, file in entry.splits.items()}
-        files = {split: _split_files(path) for split, path in found.items() if path.is_file()}
-        return ResolvedSource(spec, spec, _require_train(folder, files), entry)
+    if dataset_name(spec):
+        return _resolve_dataset(spec)
     path = Path(spec).expanduser()
     path = path if path.exists() else find_dataset(spec) or path
     if path.is_file():
@@ -277,14 +274,28 @@ def _resolve_source(spec: str) -> ResolvedSource:
         return ResolvedSource(path.resolve().name, spec, _find_splits(path))
     similar = suggest_path(path)
     names = ["generated:moods", *load_catalog()]
+    sites = [f"{name}/{site}" for name, entry in load_catalog().items() for site in entry.sites]
     hint = f"Use a path relative to the scenario, hub:owner/name, or one of: {', '.join(names)}."
     raise DataError(
         "$key is $value, but there is no such file, directory or dataset.",
         key="data.source",
         value=spec,
-        suggestion=similar or closest(spec, names),
+        suggestion=similar or closest(spec, names + sites),
         hint=None if similar else hint,
     )
+
+
+def _resolve_dataset(spec: str) -> ResolvedSource:
+    """Locate a named dataset. If it has sites, ``NAME/SITE`` selects one and ``NAME`` pools all."""
+    name, _, site = spec.partition("/")
+    entry = load_catalog()[name]
+    folder = fetch_dataset(name)
+    if entry.sites:
+        paths = tuple(folder / file for key, file in entry.sites.items() if site in ("", key))
+        return ResolvedSource(site or name, spec, {"train": paths}, entry)
+    found = {split: folder / file for split, file in entry.splits.items()}
+    files = {split: _split_files(path) for split, path in found.items() if path.is_file()}
+    return ResolvedSource(name, spec, _require_train(folder, files), entry)
 
 
 def _split_files(path: Path) -> tuple[Path, ...]:

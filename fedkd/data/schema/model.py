@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic.alias_generators import to_camel
 
+from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.schema.cells import parse_date, parse_number
 from fedkd.errors import DataError, closest
 
@@ -294,9 +295,14 @@ class DataSchema(_Descriptor):
 
     @classmethod
     def read(cls, path: str | Path) -> Self:
-        """Read a JSON file, or raise ``DataError`` if it is missing or invalid."""
+        """Read a JSON file, or the schema of a named dataset such as "heart_disease".
+
+        Raises:
+            DataError: If the file is missing or invalid.
+        """
+        file = bundled_schema(str(path)) or Path(path).expanduser()
         try:
-            descriptor = json.loads(Path(path).expanduser().read_bytes())
+            descriptor = json.loads(file.read_bytes())
         except (OSError, ValueError) as error:
             message = f"$key is $value, which is not a readable JSON file ({error})."
             raise DataError(message, key="data.schema", value=str(path), hint=_HINT) from error

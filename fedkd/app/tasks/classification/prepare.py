@@ -30,6 +30,7 @@ from fedkd.app.tasks.classification.synthetic import (
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
 from fedkd.app.tasks.classification.unlabeled import build_unlabeled_federation, check_held_out
 from fedkd.config import client_key_path
+from fedkd.data.catalog.recipes import bundled_schema
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.label_sets import LabelSet
 from fedkd.data.readers.sources import resolve_sources
@@ -106,7 +107,11 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
             commits |= source.commit()
     models = (scenario.student, scenario.teacher, *scenario.teacher.override)
     locations = [model.settings.get(key) for model in models for key in ("name", "path")]
-    names = [scenario.data.schema_, labels.matrix, labels.encoder, *locations, saved]
+    names = [labels.matrix, labels.encoder, *locations, saved]
+    if schema := bundled_schema(data.schema_ or ""):
+        files[f"schemas/{schema.name}"] = schema
+    else:
+        names.append(data.schema_)
     for function in filter(None, (model.settings.get("function") for model in models)):
         with suppress(ModelError):  # reported when the teacher is checked
             files |= list_files(CallableTeacher(function=function).files())
