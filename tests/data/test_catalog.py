@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from threading import Thread
+from unittest.mock import Mock
 
 import numpy as np
 import pandas as pd
@@ -28,7 +29,9 @@ from fedkd.data.catalog.recipes import (
     find_dataset,
     load_catalog,
 )
-from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.readers.sources import read_source, resolve_sources
+from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.schema import DataSchema
 from fedkd.errors import DataError
 from fedkd.topics.data.corpus import corpus_files
 from tests.errors import raises, run_cli
@@ -91,6 +94,30 @@ def test_failed_download_leaves_nothing_and_can_be_done_by_hand(server, body, co
         fetch_dataset("sst5")
     (folder / "a.txt").write_bytes(UPSTREAM)
     assert (fetch_dataset("sst5") / "train.csv").read_text() == CONVERTED
+
+
+@pytest.mark.parametrize("name", load_catalog())
+def test_every_dataset_can_be_downloaded_by_hand(name, monkeypatch) -> None:
+    """Each file is replaced by its URL, so that the converter's input shows where it came from."""
+    recipe = load_catalog()[name]
+    urls = [(file.base_url or recipe.base_url) + file.path for file in recipe.files]
+    files = tuple(
+        file.model_copy(update={"sha256": hashlib.sha256(url.encode()).hexdigest()})
+        for file, url in zip(recipe.files, urls, strict=True)
+    )
+    monkeypatch.setitem(load_catalog(), name, recipe.model_copy(update={"files": files}))
+    monkeypatch.setattr("requests.get", Mock(side_effect=ConnectionError))
+    monkeypatch.setattr(converters, "convert", converter := Mock())
+    folder = dataset_cache() / "downloads" / recipe.folder
+    for index, url in enumerate(urls):
+        with raises(
+            DataError, code="download_failed", value=url, mentions=[*urls[index:], str(folder)]
+        ):
+            fetch_dataset(name)
+        (folder / f"download ({index}).txt").write_text(url)
+    assert fetch_dataset(name) == find_dataset(name)
+    _, paths, _ = converter.call_args.args
+    assert [path.read_text() for path in paths.values()] == urls
 
 
 def test_interrupted_conversion_is_not_used(server, monkeypatch) -> None:
@@ -207,6 +234,39 @@ def test_upstream_formats_are_converted(tmp_path, name) -> None:
     contents, rows = CONVERSIONS[name]
     convert(tmp_path, name, *contents, hold_out={})
     assert (tmp_path / "train.csv").read_text().splitlines()[1:] == rows
+
+
+def test_tokenized_corpus_keeps_its_upstream_file_names(tmp_path) -> None:
+    convert(tmp_path, "bbc_news", "a b\ttrain\tsport\n", "a\nb\n")
+    assert (tmp_path / "vocabulary.txt").read_text() == "a\nb\n"
+
+
+def test_heart_disease_has_one_file_per_hospital(tmp_path, monkeypatch) -> None:
+    header = "age,sex,cp,trestbps,chol,fbs,restecg,thalach,exang,oldpeak,slope,ca,thal,disease"
+    inputs = "50.0,1,4,?,0,0,1,120,1,.5,2,?,7"
+    folder = tmp_path / "heart_disease"
+    folder.mkdir()
+    convert(folder, "heart_disease", *(f"{inputs},{num}\n" for num in (0, 1, 2, 4)))
+    monkeypatch.setenv("FEDKD_DATA", str(tmp_path))
+    sites = resolve_sources(load_scenario("heart-disease").data.source)
+    assert [site.name for site in sites] == ["cleveland", "hungarian", "switzerland", "va"]
+    for site, label in zip(sites, "0111", strict=True):
+        (file,) = site.files["train"]
+        assert file.read_text().splitlines() == [header, f"{inputs},{label}"]
+    (pooled,) = resolve_sources("heart_disease")
+    table = read_source(pooled, ColumnNames("age", "disease", None), ["train"]).tables["train"]
+    assert list(table.label) == list("0111")
+    with raises(DataError, key="data.source", suggestion="heart_disease/hungarian"):
+        resolve_sources("heart_disease/hungary")
+
+
+def test_bundled_schema_is_found_by_name_from_any_directory(tmp_path) -> None:
+    file = tmp_path / "copy.toml"
+    file.write_text(example_scenarios()["heart-disease"].read_text())
+    (tmp_path / "heart_disease").mkdir()  # as after copying the dataset
+    scenario = load_scenario(file)
+    assert scenario.config_hash == load_scenario("heart-disease").config_hash
+    assert not DataSchema.read(scenario.data.schema_).is_drafted
 
 
 def test_validation_split_is_stratified_and_test_texts_are_removed(tmp_path) -> None:

@@ -29,8 +29,8 @@ def convert(recipe: Recipe, files: Files, folder: Path) -> None:
     """Write the splits and class names of a dataset to ``folder``."""
     write_json(folder / "labels.json", recipe.labels)
     if recipe.format == "copy":
-        for path in files.values():
-            shutil.copy(path, folder)
+        for file, path in files.items():
+            shutil.copy(path, folder / file.path)
     elif recipe.format == "mnist":
         for split in ("train", "test"):
             x, y = (gzip.decompress(p.read_bytes()) for f, p in files.items() if f.split == split)

@@ -17,7 +17,8 @@ def fetch_dataset(name: str) -> Path:
     """Return the directory of a dataset such as "sst2", downloading and converting it if needed.
 
     Raises:
-        DataError: If the name is unknown, the cache is read-only or a download fails.
+        DataError: If the name is unknown, the cache is read-only or a download fails. The error of
+            a failed download lists the missing URLs and the directory in which to save them.
     """
     if folder := recipes.find_dataset(name):
         return folder
@@ -50,7 +51,9 @@ def _download(recipe: recipes.Recipe, folder: Path) -> dict[recipes.RemoteFile, 
 
     paths = {file: folder / file.path.replace("/", "-") for file in recipe.files}
     urls = {file: (file.base_url or recipe.base_url) + file.path for file in recipe.files}
-    missing = [f for f, path in paths.items() if not path.is_file() or hash_file(path) != f.sha256]
+    # Files that were saved by hand are recognized by content, since browsers choose other names.
+    present = {hash_file(path): path for path in folder.glob("*") if path.is_file()}
+    missing = [file for file in recipe.files if file.sha256 not in present]
     pooch.get_logger().setLevel("WARNING")
     for index, file in enumerate(missing):
         path = paths[file]
@@ -66,4 +69,4 @@ def _download(recipe: recipes.Recipe, folder: Path) -> dict[recipes.RemoteFile, 
             files = "".join(f"\n  {urls[f]}\n    as {paths[f].name}" for f in missing[index:])
             hint = f"Check your connection and try again, or save these files in {folder}:{files}"
             raise DataError(message, value=urls[file], code=code, hint=hint) from error
-    return paths
+    return {file: present.get(file.sha256, path) for file, path in paths.items()}
