@@ -29,6 +29,7 @@ from fedkd.app.cli.catalog import datasets, scenarios
 from fedkd.app.cli.compare import compare
 from fedkd.app.cli.deploy import app as deploy_app
 from fedkd.app.cli.export import export
+from fedkd.app.cli.groups import MainCommands
 from fedkd.app.cli.init import init
 from fedkd.app.cli.listing import list_results, show
 from fedkd.app.cli.personalize import personalize
@@ -50,6 +51,7 @@ class _Argument(typer.core.TyperArgument):
 vars(typer.main)["TyperArgument"] = _Argument
 app = typer.Typer(
     name="fedkd",
+    cls=MainCommands,
     no_args_is_help=True,
     suggest_commands=False,  # click already suggests commands.
     pretty_exceptions_enable=False,

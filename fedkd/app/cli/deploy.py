@@ -12,8 +12,9 @@ import typer
 from fedkd.app import deploy
 from fedkd.app.cli import approval
 from fedkd.app.cli.arguments import Overrides, ScenarioFile
+from fedkd.app.cli.groups import DeployCommands
 
-app = typer.Typer(help="Create, start and stop a multi-machine deployment.")
+app = typer.Typer(cls=DeployCommands, help="Create, start and stop a multi-machine deployment.")
 app.add_typer(approval.app)
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Server or client directory.")]
 NewFolder = Annotated[Path, typer.Argument(metavar="DIR", help="Directory to create.")]

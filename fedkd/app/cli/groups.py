@@ -1,0 +1,59 @@
+"""The grouping of commands in ``--help``."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+from typer.core import TyperGroup
+
+
+class _GroupedCommands(TyperGroup):
+    """A command group that lists its commands under the titles and in the order of ``PANELS``."""
+
+    PANELS: ClassVar[dict[str, tuple[str, ...]]]
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        ordered = {}
+        for title, names in self.PANELS.items():
+            for name in names:
+                command: Any = self.commands[name]
+                command.rich_help_panel = title
+                ordered[name] = command
+        self.commands = ordered | self.commands
+
+
+class MainCommands(_GroupedCommands):
+    """The commands of ``fedkd``, by task."""
+
+    PANELS: ClassVar = {
+        "Set up an experiment": ("init", "check", "schema", "scenarios", "datasets"),
+        "Train": ("run", "sweep", "redistill", "cache"),
+        "Read the results": ("list", "show", "report", "compare"),
+        "Use a student": ("predict", "calibrate", "personalize", "export", "push"),
+        "Verify privacy": ("ledger", "audit"),
+        "Run across organizations": ("deploy",),
+    }
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find a command, and explain the alternatives to the former ``fedkd distill``."""
+        if args[0] == "distill" and not ctx.resilient_parsing:
+            ctx.fail(
+                "`fedkd distill` is now `fedkd redistill`, which trains new students from a "
+                "finished run. To run a scenario, use `fedkd run`. To distill your own teachers in "
+                "Python, call `fedkd.distill`."
+            )
+        return super().resolve_command(ctx, args)
+
+
+class DeployCommands(_GroupedCommands):
+    """The commands of ``fedkd deploy``, by who runs them."""
+
+    PANELS: ClassVar = {
+        "Try it on one machine": ("demo",),
+        "Coordinator: server and clients": ("init", "invite", "admit", "remove", "renew"),
+        "Coordinator: jobs": ("submit", "jobs", "wait", "cancel"),
+        "Client: keys and data": ("join", "trust", "rotate-key", "refresh", "new-budget"),
+        "Client: jobs": ("review", "approve", "reject"),
+        "Any machine": ("check", "up", "serve", "status", "down", "roster"),
+    }
