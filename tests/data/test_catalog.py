@@ -256,8 +256,8 @@ def test_heart_disease_has_one_file_per_hospital(tmp_path, monkeypatch) -> None:
     (pooled,) = resolve_sources("heart_disease")
     table = read_source(pooled, ColumnNames("age", "disease", None), ["train"]).tables["train"]
     assert list(table.label) == list("0111")
-    with raises(DataError, key="data.source", suggestion="heart_disease/hungarian"):
-        resolve_sources("heart_disease/hungary")
+    with raises(DataError, key="data.source", suggestion="heart_disease:hungarian"):
+        resolve_sources("heart_disease:hungary")
 
 
 def test_bundled_schema_is_found_by_name_from_any_directory(tmp_path) -> None:

@@ -20,7 +20,7 @@ class _GroupedCommands(TyperGroup):
                 command: Any = self.commands[name]
                 command.rich_help_panel = title
                 ordered[name] = command
-        self.commands = ordered | self.commands
+        self.commands = {**ordered, **self.commands}
 
 
 class MainCommands(_GroupedCommands):

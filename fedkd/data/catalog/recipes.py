@@ -82,12 +82,12 @@ def dataset_name(source: str) -> str | None:
     """Return the named dataset that a source refers to, or None for any other source.
 
     Example:
-        >>> [dataset_name(s) for s in ("sst2", "heart_disease/va", "heart_disease/va.csv")]
+        >>> [dataset_name(s) for s in ("sst2", "heart_disease:va", "heart_disease/va.csv")]
         ['sst2', 'heart_disease', None]
     """
-    name, slash, site = source.partition("/")
+    name, colon, site = source.partition(":")
     recipe = load_catalog().get(name)
-    return name if recipe and (not slash or site in recipe.sites) else None
+    return name if recipe and (not colon or site in recipe.sites) else None
 
 
 def bundled_schema(name: str) -> Path | None:

@@ -274,7 +274,7 @@ def _resolve_source(spec: str) -> ResolvedSource:
         return ResolvedSource(path.resolve().name, spec, _find_splits(path))
     similar = suggest_path(path)
     names = ["generated:moods", *load_catalog()]
-    sites = [f"{name}/{site}" for name, entry in load_catalog().items() for site in entry.sites]
+    sites = [f"{name}:{site}" for name, entry in load_catalog().items() for site in entry.sites]
     hint = f"Use a path relative to the scenario, hub:owner/name, or one of: {', '.join(names)}."
     raise DataError(
         "$key is $value, but there is no such file, directory or dataset.",
@@ -286,8 +286,8 @@ def _resolve_source(spec: str) -> ResolvedSource:
 
 
 def _resolve_dataset(spec: str) -> ResolvedSource:
-    """Locate a named dataset. If it has sites, ``NAME/SITE`` selects one and ``NAME`` pools all."""
-    name, _, site = spec.partition("/")
+    """Locate a named dataset. If it has sites, ``NAME:SITE`` selects one and ``NAME`` pools all."""
+    name, _, site = spec.partition(":")
     entry = load_catalog()[name]
     folder = fetch_dataset(name)
     if entry.sites:
