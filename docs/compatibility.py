@@ -87,7 +87,7 @@ def _cell(row: Changes, column: Changes) -> str:
         return ""
     values: dict[str, Any] = {
         "name": "example",
-        "data": {"source": "generated:moods", "transfer": {"max_samples": 1000}},
+        "data": {"source": "generated:moods", "transfer": {"from": "train", "max_samples": 1000}},
         "clients": {"count": 10},
         "method": [{"name": "knot"}],
     }

@@ -83,7 +83,11 @@ def test_benchmark_scenarios_are_valid():
 
 @pytest.mark.slow
 def test_benchmark_resumes_and_reuses_the_tuned_learning_rate(tmp_path, monkeypatch):
-    data = {"source": "generated:moods", "max_samples": 200, "transfer": {"max_samples": 20}}
+    data = {
+        "source": "generated:moods",
+        "max_samples": 200,
+        "transfer": {"from": "train", "max_samples": 20},
+    }
     tiny = comparison.Dataset("Moods", data, {"model": "bow", "epochs": 1, "num_features": 256})
     groups = [{"baseline": [{"name": name, "num_rounds": 1}]} for name in ("fedavg", "fedprox")]
     monkeypatch.setattr(comparison, "DATASETS", {"moods": tiny})

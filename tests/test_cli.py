@@ -34,7 +34,7 @@ seeds = [0, 1]
 source = "generated:moods"
 domain_column = "domain"
 max_samples = 500
-transfer = { max_samples = 100, num_augmented = 0 }
+transfer = { from = "train", max_samples = 100, num_augmented = 0 }
 [labels]
 geometry = "coordinates"
 [clients]

@@ -66,7 +66,7 @@ def measure(case: str, seed: int, output_dir: str) -> dict[str, Any]:
         "name": "label-sets",
         "seeds": [seed],
         "plugins": load_plugins([Path(__file__)]),
-        "data": {"source": dataset, "transfer": {"max_samples": 1500}},
+        "data": {"source": dataset, "transfer": {"from": "train", "max_samples": 1500}},
         "labels": {"geometry": "ordinal", "override": override},
         "clients": {"count": 5, "partition": {"by": "quantity"}},
         "teacher": MODELS[model],

@@ -75,7 +75,7 @@ class Case:
 
 def _temperature_scenario(source: str, model: dict[str, Any], **clients: Any) -> dict[str, Any]:
     return {
-        "data": {"source": source, "transfer": {"max_samples": 1500}},
+        "data": {"source": source, "transfer": {"from": "train", "max_samples": 1500}},
         "clients": clients,
         "teacher": model,
         "student": model,

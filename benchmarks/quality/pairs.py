@@ -26,7 +26,11 @@ def main(models: list[str]) -> None:
         scenario = {
             "name": "pairs",
             "seeds": [seed],
-            "data": {"source": "sick_nli", "transfer": {"max_samples": 1500}, **INPUTS[inputs]},
+            "data": {
+                "source": "sick_nli",
+                "transfer": {"from": "train", "max_samples": 1500},
+                **INPUTS[inputs],
+            },
             "clients": {"count": 4, "partition": {"by": "dirichlet", "alpha": 1.0}},
             "teacher": {"model": model, **MODELS[model]},
             "student": {"model": model, **MODELS[model]},

@@ -46,7 +46,7 @@ def scenarios() -> Iterator[tuple[str, dict[str, Any]]]:
                 "data": {
                     "source": dataset,
                     "max_samples": 10_000,
-                    "transfer": {"max_samples": 1500},
+                    "transfer": {"from": "train", "max_samples": 1500},
                 },
                 "clients": {"count": count, "partition": PARTITIONS[partition]},
                 "teacher": MODEL,

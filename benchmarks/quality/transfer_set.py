@@ -28,8 +28,8 @@ CASES: dict[str, tuple[dict[str, str], dict[str, Any]]] = {
     "minilm-sst2": (MINILM, {"source": "sst2", "max_samples": 1500}),
     "pool-random": (BOW, {"source": "pool", "max_samples": 8000, "num_augmented": 0}),
     "pool-all": (BOW, {"source": "pool"}),
-    "augmented": (BOW, {"max_samples": 1500}),
-    "not-augmented": (BOW, {"max_samples": 1500, "num_augmented": 0}),
+    "augmented": (BOW, {"from": "train", "max_samples": 1500}),
+    "not-augmented": (BOW, {"from": "train", "max_samples": 1500, "num_augmented": 0}),
 }
 
 

@@ -15,7 +15,9 @@ from fedkd._utils.files import write_json
 
 SCENARIO = """
 name = "cache"
-data = { source = "banking77", max_samples = 5000, transfer = { max_samples = 1500 } }
+data.source = "banking77"
+data.max_samples = 5000
+data.transfer = { from = "train", max_samples = 1500 }
 clients = { count = 4 }
 teacher = { model = "encoder", name = "sentence-transformers/all-MiniLM-L6-v2" }
 student = { model = "encoder", name = "sentence-transformers/all-MiniLM-L6-v2" }

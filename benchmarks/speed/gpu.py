@@ -180,7 +180,7 @@ def scenario(
             "data": {
                 "source": "generated:moods",
                 "max_samples": 4 * num_samples,
-                "transfer": {"max_samples": num_samples},
+                "transfer": {"from": "train", "max_samples": num_samples},
             },
             "labels": {"geometry": "coordinates"},
             "clients": {"count": CLIENTS, "partition": {"by": "iid"}},

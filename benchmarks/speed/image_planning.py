@@ -49,7 +49,7 @@ def read_and_hash(path: Path, *, decode: bool) -> float:
 def plan(num_transfer: int = 5000, **splits: Path) -> float:
     splits["train"].touch()  # or a repeated call would reuse the partition
     start, source = time.process_time(), {name: str(path) for name, path in splits.items()}
-    data = {"source": source, "transfer": {"max_samples": num_transfer}}
+    data = {"source": source, "transfer": {"from": "train", "max_samples": num_transfer}}
     tables = {"teacher": {"model": "cnn"}, "student": {"model": "cnn"}, "clients": {"count": 10}}
     fedkd.plan({"name": "images", "data": data, "method": [{"name": "knot"}]} | tables)
     return time.process_time() - start

@@ -82,7 +82,7 @@ def write_scenario(folder: Path, name: str) -> Path:
     _, data, model, _ = JOBS[name]
     scenario = {
         "name": name,
-        "data": data | {"transfer": {"max_samples": 1500}},
+        "data": data | {"transfer": {"from": "train", "max_samples": 1500}},
         "clients": {"count": 10, "partition": PARTITIONS["non-iid"]},
         "teacher": model,
         "student": model,

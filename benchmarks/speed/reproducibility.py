@@ -106,7 +106,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "run": {"chunk_size": 64, "max_retries": 2, "backoff": 0.0},
     },
     "topics": {
-        "data": {"source": "generated:topics", "transfer": {"max_samples": 120}},
+        "data": {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 120}},
         "labels": {},
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
         "rounds": {"count": 2},

@@ -32,8 +32,8 @@ class TransferConfig(BaseConfig):
         "train",
         alias="from",
         description="Dataset split to treat as public, or 'synthetic' to sample from the clients' "
-        "summed statistics, or 'schema' to sample rows from the schema alone. Without `source` "
-        "and `max_samples`, the default is 'synthetic' if the inputs allow it.",
+        "summed statistics, or 'schema' to sample rows from the schema alone. Without `source`, "
+        "the default is 'synthetic' if the inputs allow it.",
     )
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."

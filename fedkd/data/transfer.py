@@ -84,9 +84,11 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
     if count and candidates is not train:
         message = f"Dropped {count} private samples that also occur in the transfer set."
         warnings.append(Notice(message, code="private_transfer_overlap", count=count))
-    if not len(private):
+    # Without a limit, at most copies of test samples would stay private.
+    if not len(private) or (candidates is train and config.max_samples is None):
         message = f"The transfer set takes all {len(train)} training samples. Limit it with $key."
-        hint = f"Try {len(pool) // 4}." if len(pool) >= 4 else "Add more training samples."
+        hint = f"Try {len(pool) // 4}, with `data.transfer.from = 'train'`."
+        hint = hint if len(pool) >= 4 else "Add more training samples."
         hint += (
             " To keep them all private, provide public samples in `data.transfer.source`. Images, "
             "and texts under DP, need those unless all models share a frozen backbone or encoder."

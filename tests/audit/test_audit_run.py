@@ -192,7 +192,7 @@ def test_membership_inference_succeeds_on_overfitted_teachers(real_data, run):
     folder = run(
         data={
             "source": "amazon_stars",
-            "transfer": {"max_samples": 100, "num_augmented": 0},
+            "transfer": {"from": "train", "max_samples": 100, "num_augmented": 0},
             "max_samples": 800,
         },
         labels={"geometry": "ordinal", "values": [-2, -1, 1, 2]},

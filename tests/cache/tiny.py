@@ -50,7 +50,10 @@ def tiny(folder: Path, *changes: dict[str, Any]) -> Scenario:
         write_data(data)
     values = {
         "name": "tiny",
-        "data": {"source": str(data), "transfer": {"max_samples": 30, "num_augmented": 0}},
+        "data": {
+            "source": str(data),
+            "transfer": {"from": "train", "max_samples": 30, "num_augmented": 0},
+        },
         "clients": {"count": 3},
         "teacher": dict(MODEL),
         "student": dict(MODEL),

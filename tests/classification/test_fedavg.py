@@ -91,7 +91,11 @@ def test_model_selection_ignores_test_labels(trainer: FedAvgTrainer) -> None:
 def scenario(**tables: object) -> Scenario:
     values = {
         "name": "fedavg",
-        "data": {"source": "generated:moods", "max_samples": 900, "transfer": {"max_samples": 60}},
+        "data": {
+            "source": "generated:moods",
+            "max_samples": 900,
+            "transfer": {"from": "train", "max_samples": 60},
+        },
         "clients": {"count": 3, "partition": {"by": "shards"}},
         "method": [{"name": "knot"}],
         "student": {"epochs": 2},

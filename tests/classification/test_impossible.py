@@ -134,7 +134,11 @@ def test_missing_epsilon_error_points_to_the_clients_override() -> None:
 def test_privacy_forecast_splits_budget_across_seeds_only_in_deployment(
     backend: str, per_seed: float, total: float
 ) -> None:
-    data = {"source": "generated:moods", "transfer": {"max_samples": 50}, "max_samples": 150}
+    data = {
+        "source": "generated:moods",
+        "transfer": {"from": "train", "max_samples": 50},
+        "max_samples": 150,
+    }
     scenario = make_scenario(privacy=PATE, seeds=[0, 1], run={"backend": backend}, data=data)
     federation = build_federation(scenario, 0)
     resolved = build_policies(scenario, federation)

@@ -88,7 +88,10 @@ def scenario(folder: Path, maps: list[dict], **tables: object) -> Scenario:
     override = [{"clients": [f"client-{i}"], "label_map": m} for i, m in enumerate(maps)]
     values = {
         "name": "label-sets",
-        "data": {"source": str(folder / "stars.csv"), "transfer": {"max_samples": 80}},
+        "data": {
+            "source": str(folder / "stars.csv"),
+            "transfer": {"from": "train", "max_samples": 80},
+        },
         "labels": {"geometry": "ordinal", "values": [1, 2, 3, 4], "override": override},
         "clients": {"count": 2, "evaluate_student": True},
         "method": [{"name": name} for name in ("knot", "cross-entropy", "symmetric-kl")],

@@ -21,7 +21,11 @@ CALLABLE_TEACHER = {"model": "callable", "function": "tests.custom_teacher:guess
 
 
 def make_scenario(**tables: Any) -> Scenario:
-    data = {"source": "generated:moods", "transfer": {"max_samples": 9}, "max_samples": 99}
+    data = {
+        "source": "generated:moods",
+        "transfer": {"from": "train", "max_samples": 9},
+        "max_samples": 99,
+    }
     common = {"name": "a", "data": data, "clients": {"count": 2}, "method": [{"name": "knot"}]}
     return parse_scenario(common | tables)
 
@@ -58,7 +62,7 @@ def test_plan_checks_min_train_samples_for_every_seed(tmp_path: Path) -> None:
     tables = {
         "data": {
             "source": str(tmp_path / "a.csv"),
-            "transfer": {"max_samples": 12},
+            "transfer": {"from": "train", "max_samples": 12},
             "domain_column": "site",
         },
         "clients": {"count": 2, "partition": {"by": "domain"}},

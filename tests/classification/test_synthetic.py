@@ -162,12 +162,26 @@ def test_synthetic_is_the_default_only_if_nothing_else_is_asked_for(tmp_path):
     (tmp_path / "saved.toml").write_text(dump_scenario(default))
     assert load_scenario(tmp_path / "saved.toml").config_hash == default.config_hash
     assert shops(tmp_path, **unset).sampling.statistic == "text_statistics"
-    for given in ({"data.transfer.max_samples": 50}, {"data.transfer.source": "public.csv"}):
+    for given in ({"data.transfer.from": "train"}, {"data.transfer.source": "public.csv"}):
         assert hospitals(tmp_path, **unset | given).sampling is None
     assert (
         build(tmp_path, **unset, **{"data.source": "x", "data.input_type": "image"}).sampling
         is None
     )
+
+
+def test_a_size_alone_makes_no_private_sample_public(tmp_path):
+    sized = {"data.transfer.from": None, "data.transfer.max_samples": 50}
+    scenario = hospitals(tmp_path, **sized)
+    assert scenario.sampling.num_samples == 50
+    assert not scenario.data.discloses_samples
+    topics = parse_scenario(
+        {"name": "t", "data": {"source": "x", "transfer": {"max_samples": 50}}, "topics": {}}
+    )
+    assert not topics.data.discloses_samples
+    for input_type in ("image", "pair"):
+        with raises(ScenarioError, key="data.transfer.from", code="missing_key"):
+            build(tmp_path, **sized, **{"data.source": "x", "data.input_type": input_type})
 
 
 def test_rows_from_the_schema_need_nothing_but_predictions(tmp_path):

@@ -26,7 +26,7 @@ from tests.system.small import run, small, write_server_csv
 
 def scenario(out=Path("unused"), transfer=(), test_size=0.2, **tables):
     data = {"source": "generated:moods", "max_samples": 400, "test_size": test_size}
-    data["transfer"] = {"max_samples": 100, **dict(transfer)}
+    data["transfer"] = {"from": "train", "max_samples": 100, **dict(transfer)}
     return small(out, data=data, clients={"count": 2}, method=[{"name": "cross-entropy"}], **tables)
 
 

@@ -130,7 +130,11 @@ def test_pretrained_teacher_is_distilled_in_rounds_with_labeled_server_data():
 
 def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     frame = pd.DataFrame({"text": TEXTS, "label": [text[0] for text in TEXTS]})
-    data = {"source": frame, "test_size": 0, "transfer": {"max_samples": 40, "num_augmented": 0}}
+    data = {
+        "source": frame,
+        "test_size": 0,
+        "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
+    }
     result = fedkd.run(
         {"data": data, "clients.count": 2, "teacher.hidden_size": 16, "method": ["knot", "lelp"]}
     )

@@ -27,7 +27,7 @@ def _files(tmp_path, monkeypatch):
 
 
 def scenario(clients=None, **data):
-    data = {"source": FILES, "transfer": {"max_samples": 20}} | data
+    data = {"source": FILES, "transfer": {"from": "train", "max_samples": 20}} | data
     values = {"name": "files", "data": data, "method": [{"name": "cross-entropy"}]}
     return parse_scenario(values | ({"clients": clients} if clients else {}), "files.toml")
 
@@ -54,7 +54,7 @@ def test_conflicting_settings_and_empty_clients_are_rejected():
     with raises(ScenarioError, key="data.domain_column"):
         scenario(domain_column="region")
     with raises(DataError, key="data.source"):
-        origins(scenario(transfer={"max_samples": 94}))
+        origins(scenario(transfer={"from": "train", "max_samples": 94}))
 
 
 @pytest.mark.parametrize("arguments", [["sites"], sorted(FILES), [*sorted(FILES), "other.toml"]])

@@ -11,7 +11,11 @@ from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.federation import Federation, split_federation
 from tests.errors import codes
 
-MOODS = {"source": "generated:moods", "domain_column": "domain", "transfer": {"max_samples": 1000}}
+MOODS = {
+    "source": "generated:moods",
+    "domain_column": "domain",
+    "transfer": {"from": "train", "max_samples": 1000},
+}
 
 
 def split(data: dict, clients: dict, labels: dict | None = None, seed: int = 0) -> Federation:
@@ -70,7 +74,7 @@ def test_different_seeds_give_different_splits() -> None:
 
 def test_federation_is_cached_until_source_file_changes(write) -> None:
     rows = [(f"row {n}", "ab"[n % 2]) for n in range(40)]
-    data = {"source": str(write("a.csv", rows)), "transfer": {"max_samples": 5}}
+    data = {"source": str(write("a.csv", rows)), "transfer": {"from": "train", "max_samples": 5}}
     first = split(data, {"count": 2})
     assert split(data, {"count": 2}) is first
     write("a.csv", [*rows, ("a new row", "a")])
@@ -99,18 +103,22 @@ def test_warns_about_degenerate_clients_and_train_test_overlap(write) -> None:
 def test_federation_splits_are_disjoint_on_real_datasets(real_data: Path) -> None:
     domains = {"by": "domain"}
     stars = split(
-        {"source": "amazon_stars", "domain_column": "domain", "transfer": {"max_samples": 1600}},
+        {
+            "source": "amazon_stars",
+            "domain_column": "domain",
+            "transfer": {"from": "train", "max_samples": 1600},
+        },
         {"count": 4, "partition": domains},
     )
     sst = split(
-        {"source": "sst5", "transfer": {"max_samples": 2000}},
+        {"source": "sst5", "transfer": {"from": "train", "max_samples": 2000}},
         {"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}},
     )
     dialogues = split(
         {
             "source": ["meld", "dailydialog"],
             "domain_column": "source",
-            "transfer": {"max_samples": 2000},
+            "transfer": {"from": "train", "max_samples": 2000},
         },
         {"count": 2, "partition": domains},
         {"rename": {"joy": "happiness"}},

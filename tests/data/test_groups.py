@@ -37,7 +37,7 @@ def scenario(frame=None, tables=None, **data):
     if frame is not None:
         frame.to_csv("a.csv", index=False)
     defaults = {"source": "a.csv", "input_type": "table", "label_column": "outcome"}
-    defaults |= {"group_column": "patient_id", "transfer": {"max_samples": 100}}
+    defaults |= {"group_column": "patient_id", "transfer": {"from": "train", "max_samples": 100}}
     values = {"name": "a", "data": defaults | data, "method": [{"name": "cross-entropy"}]}
     models = {"teacher": {"model": "mlp"}, "student": {"model": "mlp"}}
     return parse_scenario(values | models | {"clients": {"count": 2}} | (tables or {}))
@@ -137,7 +137,7 @@ def test_run_validates_on_other_people_and_keeps_their_ids_on_the_clients(tmp_pa
 
     monkeypatch.setattr(trainer, "train_val_split", record)
     data = {"source": visits(), "input_type": "table", "label_column": "outcome"}
-    data |= {"group_column": "patient_id", "transfer": {"max_samples": 96}}
+    data |= {"group_column": "patient_id", "transfer": {"from": "train", "max_samples": 96}}
     model = {"model": "mlp", "epochs": 1}
     settings = {"data": data, "clients": {"count": 2}, "teacher": model, "student": model}
     (seed,) = fedkd.run(settings | {"method": "cross-entropy", "run": {"num_workers": 1}}).seeds
@@ -154,7 +154,10 @@ def test_deployed_client_stores_its_own_groups_and_bins_its_own_target(tmp_path)
     frame = visits().assign(outcome=lambda d: d.m0)
     frame.iloc[:400].to_csv("public.csv", index=False)
     data = {"input_type": "table", "label_column": "outcome", "group_column": "patient_id"}
-    public = {"source": str(tmp_path / "public.csv"), "transfer": {"max_samples": 200}}
+    public = {
+        "source": str(tmp_path / "public.csv"),
+        "transfer": {"from": "train", "max_samples": 200},
+    }
     values = {"name": "a", "data": data | public}
     values |= {"labels": {"bins": [-9, 0, 9]}, "clients": {"count": 2}, "privacy": {"epsilon": 3}}
     values |= {"method": [{"name": "cross-entropy"}], "run": {"backend": "remote"}}
@@ -188,7 +191,10 @@ def test_rows_that_are_equal_by_chance_are_different_people():
 def test_copies_of_measurements_are_one_record_unless_their_ids_differ():
     once = visits().iloc[::8]
     twice = pd.concat([once, once.assign(patient_id=once.patient_id + "b")])
-    settings = {"transfer": {"max_samples": 40}, "input_columns": ["m0", "m1", "m2", "m3"]}
+    settings = {
+        "transfer": {"from": "train", "max_samples": 40},
+        "input_columns": ["m0", "m1", "m2", "m3"],
+    }
     copies = parts(split(scenario(twice, group_column=None, **settings)))
     assert sum(map(len, copies)) == 160  # The transfer set has one copy of each of its rows.
     assert sum(map(len, parts(split(scenario(**settings))))) == 200

@@ -23,7 +23,8 @@ def test_client_cannot_take_over_the_student_by_overstating_its_size(tmp_path):
 
     def accuracy(agreed_size):
         admit(root / "server", attacker / "application.json", agreed_size)
-        job = submit(root, "data.labeled=true", "student.epochs=30", "data.transfer.max_samples=99")
+        transfer = "data.transfer.from=train", "data.transfer.max_samples=99"
+        job = submit(root, "data.labeled=true", "student.epochs=30", *transfer)
         return read_json(run_job(root, job).result)["methods"]["cross-entropy"]["accuracy"]
 
     assert accuracy(10**9) < 0.3, "without a cap, the attack must work"

@@ -162,7 +162,10 @@ def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
     write_csv(root / "server/labeled.csv", reviews(200, "labeled"))
     server = "server={max_samples=40, pretrain_teachers=true}"
     job = submit(
-        root, "data={source='labeled.csv', transfer={max_samples=60}}", server, "rounds.count=2"
+        root,
+        "data={source='labeled.csv', transfer={from='train', max_samples=60}}",
+        server,
+        "rounds.count=2",
     )
     assert events(run_job(root, job), code="pretraining_skipped", clients=["b"])
     assert [path.parents[3] for path in root.rglob("pretrained")] == [client]

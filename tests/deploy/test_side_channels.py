@@ -92,7 +92,7 @@ def test_private_file_named_as_public_data_is_not_hashed_into_refusals(tmp_path)
     private = reviews(100, "a")
     write_csv(client / "private.csv", private)
     write_csv(tmp_path / "d/server/private.csv", PUBLIC)
-    data = "{source='private.csv', test_size=0.01, transfer={max_samples=50}}"
+    data = "{source='private.csv', test_size=0.01, transfer={from='train', max_samples=50}}"
     run, _ = offer(client, PUBLIC, f"data={data}")
     refusal = read_refusal(ask(client, run, "query.predict", set="test", transfer_id="wrong"))
     assert refusal.key == "transfer_id"

@@ -44,7 +44,7 @@ def test_client_settings_include_per_client_topic_model_overrides(topic_deployme
 def test_topic_deployment_matches_simulation_and_resumes_without_retraining(
     tmp_path: Path, rounds: int
 ) -> None:
-    data = {"source": "generated:topics", "transfer": {"max_samples": 200}}
+    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}}
     methods = [
         {"name": "topics"},
         {"name": "topics", "latent_weight": 0.1},

@@ -151,7 +151,7 @@ def test_remote_plan_skips_partition_and_baselines(tmp_path: Path) -> None:
 
 
 def test_student_with_more_topics_than_public_documents_is_rejected(tmp_path: Path) -> None:
-    data = {"source": "generated:topics", "transfer": {"max_samples": 60}}
+    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 60}}
     topics = {"student": {"num_topics": 61}}
     folder = make_topic_deployment(
         tmp_path, topic_scenario(tmp_path, data=data, topics=topics), None

@@ -70,7 +70,7 @@ def cached_hub_dataset(folder: Path) -> datasets.DatasetDict:
 
 def test_hub_datasets_are_identified_by_commit(tmp_path: Path, monkeypatch) -> None:
     commits = {name: cached_hub_dataset(tmp_path / (40 * name)) for name in "ab"}
-    data = {"data": {"source": "hub:owner/name", "transfer": {"max_samples": 9}}}
+    data = {"data": {"source": "hub:owner/name", "transfer": {"from": "train", "max_samples": 9}}}
     common = {"name": "own", "clients": {"count": 2}, "method": [{"name": "knot"}]}
     run = {"run": {"output_dir": str(tmp_path / "runs")}}
     scenario = parse_scenario(common | data | run)
@@ -81,7 +81,10 @@ def test_hub_datasets_are_identified_by_commit(tmp_path: Path, monkeypatch) -> N
     with raises(DataError, code="inputs_changed", value=["hub:owner/name"]):
         check_resumable(scenario)
     # When offline, `datasets` returns the cached revision regardless of the requested one.
-    pinned = {"source": f"hub:owner/name@{40 * 'a'}", "transfer": {"max_samples": 9}}
+    pinned = {
+        "source": f"hub:owner/name@{40 * 'a'}",
+        "transfer": {"from": "train", "max_samples": 9},
+    }
     with raises(DataError, key="data.source", value=pinned["source"], mentions=40 * "b"):
         make_plan(parse_scenario(common | run | {"data": pinned}))
 

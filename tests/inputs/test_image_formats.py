@@ -52,7 +52,7 @@ def read(source, **options):
 
 
 def scenario(source, out, **data):
-    data = {"source": str(source), "transfer": {"max_samples": 30}} | data
+    data = {"source": str(source), "transfer": {"from": "train", "max_samples": 30}} | data
     tables = {"teacher": "cnn", "student": "cnn", "method": "cross-entropy", "clients.count": 2}
     return {"data": data, "run": {"output_dir": str(out), "baselines": False}} | tables
 

@@ -60,7 +60,11 @@ def png(pixels, **options):
 
 
 def scenario(source, out):
-    data = {"source": source, "input_type": "image", "transfer": {"max_samples": 50}}
+    data = {
+        "source": source,
+        "input_type": "image",
+        "transfer": {"from": "train", "max_samples": 50},
+    }
     tables = {"teacher": CNN, "student": CNN, "method": [{"name": "knot"}], "clients": {"count": 2}}
     return {"name": "images", "data": data, "run": {"output_dir": str(out)}} | tables
 

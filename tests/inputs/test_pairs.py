@@ -43,7 +43,7 @@ def test_keys_depend_on_order_and_boundary():
 
 def test_deployed_clients_read_their_own_columns(tmp_path):
     pairs(200).to_csv(source := tmp_path / "public.csv")
-    data = DATA | {"source": str(source), "transfer": {"max_samples": 100}}
+    data = DATA | {"source": str(source), "transfer": {"from": "train", "max_samples": 100}}
     scenario = {"name": "pairs", "data": data, "clients": {"count": 2}, "method": [{"name": "kd"}]}
     (tmp_path / "pairs.toml").write_text(tomli_w.dumps(scenario | {"run": {"backend": "remote"}}))
     init_deployment(tmp_path, ["a", "b"], "localhost", 8443, tmp_path / "pairs.toml")

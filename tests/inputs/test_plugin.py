@@ -31,7 +31,11 @@ def signals(count, seed):
 def scenario(tmp_path, monkeypatch):
     monkeypatch.setattr(registry, "_plugins", {})
     model = {"model": "spectrum", "epochs": 4, "learning_rate": 0.1}
-    data = {"source": signals(240, 0), "input_type": "signal", "transfer": {"max_samples": 60}}
+    data = {
+        "source": signals(240, 0),
+        "input_type": "signal",
+        "transfer": {"from": "train", "max_samples": 60},
+    }
     return {
         "name": "signals",
         "plugins": [str(PLUGIN)],

@@ -64,7 +64,11 @@ def accuracy(student):
 def scenario(tmp_path):
     return {
         "name": "table",
-        "data": {"source": customers(400), "input_type": "table", "transfer": {"max_samples": 80}},
+        "data": {
+            "source": customers(400),
+            "input_type": "table",
+            "transfer": {"from": "train", "max_samples": 80},
+        },
         "clients": {"count": 2},
         "teacher": {"model": "sklearn", "estimator": "DecisionTreeClassifier"},
         "student": SHORT,

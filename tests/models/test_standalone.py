@@ -130,7 +130,11 @@ def test_only_the_last_rounds_student_is_saved_with_its_sentence_encoder(tiny_be
     model = {"model": "encoder", "name": tiny_bert, "epochs": 1}
     scenario = {
         "name": "small",
-        "data": {"source": "generated:moods", "max_samples": 120, "transfer": {"max_samples": 40}},
+        "data": {
+            "source": "generated:moods",
+            "max_samples": 120,
+            "transfer": {"from": "train", "max_samples": 40},
+        },
         "clients": {"count": 2, "evaluate_student": True},
         "method": [{"name": "cross-entropy"}],
         "rounds": {"count": 2},

@@ -23,7 +23,7 @@ def scenario(folder, **transfer):
         "source": str(folder / "patients.csv"),
         "input_type": "table",
         "label_column": "outcome",
-        "transfer": {"max_samples": NUM_PUBLIC, "num_augmented": 20, **transfer},
+        "transfer": {"from": "train", "max_samples": NUM_PUBLIC, "num_augmented": 20, **transfer},
     }
     model = {"model": "mlp", "epochs": 1}
     tables = {"labels": {}, "clients": {"count": 2}, "method": [{"name": "cross-entropy"}]}

@@ -343,7 +343,7 @@ EXPECTED = {
 def build(case):
     values = {
         "name": "example",
-        "data": {"source": "generated:moods", "transfer": {"max_samples": 100}},
+        "data": {"source": "generated:moods", "transfer": {"from": "train", "max_samples": 100}},
         "clients": {"count": 6},
         **knot(),
     }

@@ -29,7 +29,10 @@ def project(tmp_path, monkeypatch):
 
 def write(changes=None):
     model = {"epochs": 1, "num_features": 256}
-    values = {"name": "s", "data": {"source": "data.csv", "transfer": {"max_samples": 40}}}
+    values = {
+        "name": "s",
+        "data": {"source": "data.csv", "transfer": {"from": "train", "max_samples": 40}},
+    }
     values |= {"clients": {"count": 2}, "method": [{"name": "cross-entropy"}]}
     values |= {"teacher": dict(model), "student": dict(model), "run": {"baselines": False}}
     for key, value in (changes or {}).items():

@@ -147,7 +147,8 @@ def test_error_reports_line_in_out_of_order_table(tmp_path):
 @pytest.mark.parametrize("table", ["teacher", "privacy"])
 def test_rejects_override_for_unknown_client(tmp_path, table):
     override = f"[[{table}.override]]\nclients = ['client-O']\n"
-    scenario = load_scenario(write(tmp_path, MINIMAL + override), ["data.transfer.max_samples=9"])
+    transfer = "data.transfer={from='train', max_samples=9}"
+    scenario = load_scenario(write(tmp_path, MINIMAL + override), [transfer])
     with raises(ScenarioError, key=f"{table}.override.0.clients", value="client-O"):
         make_plan(scenario)
 

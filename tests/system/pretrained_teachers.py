@@ -116,7 +116,7 @@ class FiveClients:
                 "name": "pretrained-teachers",
                 "data": {
                     "source": files,
-                    "transfer": {"max_samples": self.transfer, "num_augmented": 0},
+                    "transfer": {"from": "train", "max_samples": self.transfer, "num_augmented": 0},
                 },
                 "clients": {"count": 5, "partition": {"by": "iid"}},
                 "teacher": {"model": "bow", "override": override},

@@ -17,7 +17,10 @@ def test_honest_clients_are_not_flagged_as_outliers(completed_run):
 def test_colluding_clients_are_flagged_and_robust_aggregation_improves_accuracy(tmp_path):
     scenario = small(
         tmp_path,
-        data={"source": "generated:moods", "transfer": {"max_samples": 400, "num_augmented": 0}},
+        data={
+            "source": "generated:moods",
+            "transfer": {"from": "train", "max_samples": 400, "num_augmented": 0},
+        },
         clients={"count": 6},
         teacher={"model": "bow"},
         student={"model": "bow"},

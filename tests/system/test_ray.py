@@ -121,7 +121,7 @@ def test_interrupt_terminates_all_ray_processes(tmp_path):
     data = {
         "source": "generated:moods",
         "domain_column": "domain",
-        "transfer": {"max_samples": 1000, "num_augmented": 0},
+        "transfer": {"from": "train", "max_samples": 1000, "num_augmented": 0},
     }
     scenario = ray_scenario(tmp_path / "runs", data=data)
     file = tmp_path / "scenario.toml"

@@ -185,7 +185,11 @@ def local_model(out: Path, settings):
 
 def tables(out: Path, run):
     customers(200).to_csv(source := out / "customers.csv", index=False)
-    data = {"source": str(source), "input_type": "table", "transfer": {"max_samples": 40}}
+    data = {
+        "source": str(source),
+        "input_type": "table",
+        "transfer": {"from": "train", "max_samples": 40},
+    }
     mlp = {"model": "mlp", "max_steps": 10}
     values = {"name": "table", "data": data, "clients": {"count": 2}, "method": METHOD}
     return parse_scenario(values | {"teacher": mlp, "student": mlp, "run": run})

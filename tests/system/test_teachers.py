@@ -126,7 +126,11 @@ def test_single_class_and_tiny_clients_participate_with_warnings(tmp_path):
     file = write_csv(tmp_path, rows)
     scenario = small(
         tmp_path / "runs",
-        data={"source": str(file), "domain_column": "domain", "transfer": {"max_samples": 60}},
+        data={
+            "source": str(file),
+            "domain_column": "domain",
+            "transfer": {"from": "train", "max_samples": 60},
+        },
         labels={"geometry": "onehot"},
         clients={"count": 3, "partition": {"by": "domain"}},
     )
@@ -203,9 +207,8 @@ def test_bundled_pretrained_scenarios_accept_local_encoder(bert, name):
         changes = ["data={ source = 'generated:topics' }", f"topics.encoder={bert}"]
         changes += ["topics.student.inputs=zero-shot"]
     else:
-        changes = [
-            "data={source='generated:moods', domain_column='domain', transfer={max_samples=60}}"
-        ]
+        changes = ["data={source='generated:moods', domain_column='domain'}"]
+        changes += ["data.transfer={from='train', max_samples=60}"]
         changes += ["labels.geometry=coordinates", f"teacher.name={bert}", f"student.name={bert}"]
     plan = make_plan(load_scenario(name, changes))
     assert len(plan.clients) == 4

@@ -26,7 +26,7 @@ DATA = {
     "source": "generated:moods",
     "test_size": 0,
     "max_samples": 600,
-    "transfer": {"max_samples": 150, "num_augmented": 0},
+    "transfer": {"from": "train", "max_samples": 150, "num_augmented": 0},
 }
 
 

@@ -21,7 +21,7 @@ def small_topics(out: Path, **changes: Any) -> Scenario:
     values: dict[str, Any] = {
         "name": "small-topics",
         "seeds": [0],
-        "data": {"source": "generated:topics", "transfer": {"max_samples": 200}},
+        "data": {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}},
         "clients": {"count": 3, "partition": {"by": "dirichlet", "alpha": 0.5}},
         "topics": topics | changes.pop("topics", {}),
         "method": [{"name": "topics"}],

@@ -60,7 +60,12 @@ def test_run_fails_if_too_few_teachers_train(tmp_path):
         ({"method": [{"name": "topics", "hidden_sizes": []}]}, "method.0.hidden_sizes"),
         ({"method": [{"name": "topics", "word_loss": False}]}, "method.0.word_loss"),
         (
-            {"data": {"source": "generated:topics", "transfer": {"max_samples": 5000}}},
+            {
+                "data": {
+                    "source": "generated:topics",
+                    "transfer": {"from": "train", "max_samples": 5000},
+                }
+            },
             "data.transfer.max_samples",
         ),
         ({"clients": {"partition": {"by": "source"}}}, "clients.partition.by"),
@@ -91,6 +96,6 @@ def test_plan_reports_clients_with_too_few_documents(tmp_path):
     ("topics", "key"), [(5000, "topics.student.num_topics"), (150, "topics.public_fraction")]
 )
 def test_plan_rejects_student_with_too_many_topics(tmp_path, topics, key):
-    data = {"source": "generated:topics", "transfer": {"max_samples": 100}}
+    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 100}}
     with raises(FedkdError, key=key):
         make_plan(small_topics(tmp_path, data=data, topics={"student": {"num_topics": topics}}))

@@ -32,7 +32,7 @@ def write_texts(file: Path, site: str, count: int) -> str:
 
 
 def scenario(folder: Path, sources: list[str], **clients: Any) -> Scenario:
-    data = {"source": sources, "transfer": {"max_samples": 40}}
+    data = {"source": sources, "transfer": {"from": "train", "max_samples": 40}}
     return small_topics(folder, data=data, clients=clients)
 
 

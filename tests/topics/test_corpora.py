@@ -191,7 +191,7 @@ def test_split_drops_duplicates_of_test_documents(tmp_path: Path) -> None:
     lines = [f"cat dog{' fish' * (i % 7)}\ttrain" for i in range(21)]
     lines += ["cat dog fish\ttest", "dog cat\ttest", "cat dog\ttest"]
     folder = write_octis(tmp_path, "".join(f"{line}\n" for line in lines))
-    data = {"source": folder, "transfer": {"max_samples": 5}}
+    data = {"source": folder, "transfer": {"from": "train", "max_samples": 5}}
     scenario = small_topics(tmp_path, data=data)
     corpus = read_corpus(scenario, 0)
     split = split_corpus(scenario, corpus, 0)

@@ -161,7 +161,7 @@ def test_late_client_joins_next_round(tmp_path: Path) -> None:
             raise RuntimeError("offline")
         return app(message, context)
 
-    data = {"source": "generated:topics", "transfer": {"max_samples": 200}}
+    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}}
     clients = {"count": 3, "quorum": 2}
     scenario = small_topics(tmp_path, rounds={"count": 2}, clients=clients, data=data)
     folder = run_scenario(scenario, client_app=late_app).seeds[0]  # type: ignore[arg-type]

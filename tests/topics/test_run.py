@@ -142,7 +142,7 @@ def test_centralized_mode_trains_teacher_and_student_on_all_documents(tmp_path):
 
 def test_student_without_distillation_adds_no_teacher_query(tmp_path):
     methods = [{"name": "topics", "temperature": 1.0}, {"name": "topics", "alpha": 0.0}]
-    data = {"source": "generated:topics", "transfer": {"max_samples": 200}}
+    data = {"source": "generated:topics", "transfer": {"from": "train", "max_samples": 200}}
     upload = {"upload": {"encoding": "dense", "num_posterior_samples": 1}}
     folder = run_scenario(small_topics(tmp_path, method=methods, data=data, topics=upload)).seeds[0]
     names = {

@@ -147,7 +147,7 @@ def test_secure_aggregation_gives_the_same_student_from_masked_releases(run, tmp
 def test_small_clients_take_part_with_a_low_weight_and_keep_rare_words(tmp_path):
     """Client 1 has six documents, and client 2 shares no word with the others."""
     vocabulary = {"strategy": "public"}
-    data = SOURCE | {"transfer": {"max_samples": 300}}
+    data = SOURCE | {"transfer": {"from": "train", "max_samples": 300}}
     student = {"num_topics": 3, "epochs": 1}
     scenario = small_word_queries(
         tmp_path, data=data, topics={"vocabulary": vocabulary, "student": student}

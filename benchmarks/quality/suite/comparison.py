@@ -87,7 +87,7 @@ def comparison_runs() -> Iterator[Run]:
         DATASETS.items(), PARTITIONS, SEEDS, GROUPS
     ):
         scenario = {
-            "data": {"transfer": {"max_samples": 1500}} | dataset.data,
+            "data": {"transfer": {"from": "train", "max_samples": 1500}} | dataset.data,
             "clients": {"count": 10, "partition": PARTITIONS[partition]},
             "teacher": dataset.model,
             "student": dataset.model,

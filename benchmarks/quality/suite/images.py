@@ -31,7 +31,8 @@ def image_runs() -> Iterator[Run]:
     # The LELP paper binarizes CIFAR by the parity of the class index, and has one teacher.
     names = load_catalog()["fashion_mnist"].labels or ()
     binary = base | {
-        "data": base["data"] | {"max_samples": 10_000, "transfer": {"max_samples": 1000}},
+        "data": base["data"]
+        | {"max_samples": 10_000, "transfer": {"from": "train", "max_samples": 1000}},
         "labels": {"rename": {name: ("even", "odd")[i % 2] for i, name in enumerate(names)}},
         "clients": {"count": 1},
         "aggregation": UNCORRECTED,

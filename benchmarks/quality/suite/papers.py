@@ -40,7 +40,7 @@ def _small(
     source: str, model: dict[str, Any], num_private: int, num_transfer: int
 ) -> dict[str, Any]:
     """Return a scenario with one teacher and no corrections of its predictions."""
-    transfer = {"max_samples": num_transfer}
+    transfer = {"from": "train", "max_samples": num_transfer}
     return {
         "data": {"source": source, "max_samples": num_private + num_transfer, "transfer": transfer},
         "clients": {"count": 1},

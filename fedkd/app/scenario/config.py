@@ -193,8 +193,8 @@ class Scenario(BaseConfig):
         data = self.data
         transfer = data.transfer
         privacy = self.privacy or PrivacyConfig()
-        takes_samples = transfer.source or (transfer.max_samples and data.has_source)
-        is_default = not ("from_" in transfer.model_fields_set or takes_samples or not data.labeled)
+        is_given = "from_" in transfer.model_fields_set or transfer.source is not None
+        is_default = data.labeled and not is_given
         if self.topics or not (is_default or transfer.from_ == "synthetic"):
             return self
         statistic = choose_statistic(data, self.teacher, self.student, privacy)
@@ -202,6 +202,14 @@ class Scenario(BaseConfig):
             transfer = transfer.model_copy(update={"from_": "synthetic"})
             object.__setattr__(self, "data", data.model_copy(update={"transfer": transfer}))
             object.__setattr__(self, "privacy", privacy.with_generator(statistic))
+        elif is_default and transfer.max_samples and data.has_source:
+            raise ScenarioError(
+                "These inputs have no generator, so $key must say where the transfer set is from.",
+                key="data.transfer.from",
+                code="missing_key",
+                hint="Provide public samples in `data.transfer.source`, or set it to 'train' to "
+                f"treat {transfer.max_samples} training samples as public.",
+            )
         return self
 
     @model_validator(mode="after")
@@ -217,7 +225,7 @@ class Scenario(BaseConfig):
         data = self.data
         transfer = data.transfer
         # Only a deployment can lack a test set. Its source is then a public corpus.
-        takes_documents = transfer.max_samples or topics.public_fraction or not data.has_test_set
+        takes_documents = topics.public_fraction or not data.has_test_set
         if "from_" not in transfer.model_fields_set and not (takes_documents and data.has_source):
             transfer = transfer.model_copy(update={"from_": "synthetic"})
             transfer.model_fields_set.remove("from_")  # A saved, then edited copy chooses anew.
