@@ -175,9 +175,7 @@ def test_a_size_alone_makes_no_private_sample_public(tmp_path):
     scenario = hospitals(tmp_path, **sized)
     assert scenario.sampling.num_samples == 50
     assert not scenario.data.discloses_samples
-    topics = parse_scenario(
-        {"name": "t", "data": {"source": "x", "transfer": {"max_samples": 50}}, "topics": {}}
-    )
+    topics = load_scenario("topics-quickstart", ["data.transfer={max_samples=50}"])
     assert not topics.data.discloses_samples
     for input_type in ("image", "pair"):
         with raises(ScenarioError, key="data.transfer.from", code="missing_key"):

@@ -128,7 +128,7 @@ OPTIONS = {
     "generator-teacher": {"data.transfer.use_as_teacher": True},
     "statistics-only": {"privacy.statistics_only": True},
     "client-level": {"privacy.mechanism.name": "client-gaussian"},
-    "no-source": {"data.source": []},
+    "no-source": {"data.source": [], "data.transfer": {"max_samples": 100}},
     "faults": {"faults.rate": 0.1},
     "plugins": {"plugins": ["plugin.py"]},
     "sweep": {"sweep.grid": {"privacy.epsilon": [1, 2]}},
