@@ -1,14 +1,19 @@
-"""Shared helpers for the accuracy benchmarks."""
+"""Store the results of the quality benchmarks, and resume interrupted measurements."""
 
 from __future__ import annotations
 
 import argparse
 import json
-from collections.abc import Sequence
+import os
+import traceback
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from fedkd._utils.files import write_text
+from fedkd._utils.files import file_lock, slugify, write_text
+
+Record = dict[str, Any]
 
 
 def command_line(description: str, output: str) -> argparse.ArgumentParser:
@@ -20,12 +25,68 @@ def command_line(description: str, output: str) -> argparse.ArgumentParser:
     return parser
 
 
-def read_results(file: Path) -> list[dict[str, Any]]:
+def read_results(file: Path) -> list[Record]:
     """Load existing results, if any, so that an interrupted benchmark can resume."""
     return json.loads(file.read_text("utf-8")) if file.exists() else []
 
 
-def write_results(file: Path, results: Sequence[dict[str, Any]]) -> None:
+def write_results(file: Path, results: Sequence[Record]) -> None:
     """Write the results as a JSON array with one record per line."""
     lines = ",\n".join(json.dumps(result, ensure_ascii=False) for result in results)
     write_text(file, f"[\n{lines}\n]\n")
+
+
+def find_result(file: Path, key: Mapping[str, Any]) -> Record | None:
+    """Return the stored record that has all the fields of ``key``, if there is one."""
+    return next((record for record in read_results(file) if key.items() <= record.items()), None)
+
+
+def measure_missing(
+    file: Path, keys: Iterable[Record], measure: Callable[..., Record]
+) -> list[Record]:
+    """Measure the records that ``file`` lacks, in order, and store each one at once.
+
+    Several processes may work on one file: each skips what another is measuring. A failure is
+    printed and stores nothing, so that the next call tries again.
+
+    Args:
+        file: The stored results.
+        keys: The fields that identify each record, such as ``{"case": "adult", "seed": 0}``.
+        measure: Takes those fields as keyword arguments, and returns the record's other fields.
+            The time that it takes is stored as ``cpu_seconds``.
+
+    Returns:
+        The keys whose measurement failed.
+    """
+    failed = []
+    for key in keys:
+        title = ", ".join(f"{name} {value}" for name, value in key.items())
+        with ExitStack() as claim:
+            try:
+                claim.enter_context(file_lock(_lock_file(file, title), wait=False))
+            except BlockingIOError:
+                continue
+            if find_result(file, key) is not None:
+                continue
+            start = _cpu_seconds()
+            try:
+                record = key | measure(**key)
+            except Exception:
+                print(f"FAILED: {title}\n{traceback.format_exc()}", flush=True)
+                failed.append(key)
+                continue
+            record["cpu_seconds"] = round(_cpu_seconds() - start, 1)
+            with file_lock(_lock_file(file, "write")):
+                results = [*read_results(file), record]
+                write_results(file, sorted(results, key=lambda r: [r[name] for name in key]))
+            print(f"{title}: {record['cpu_seconds']} CPU seconds", flush=True)
+    return failed
+
+
+def _lock_file(file: Path, name: str) -> Path:
+    return file.with_name(f".{file.stem}-{slugify(name)}.lock")
+
+
+def _cpu_seconds() -> float:
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system

@@ -27,6 +27,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from benchmarks.evidence import read_results, write_results
 from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
+from benchmarks.quality.suite import flamby
 from benchmarks.quality.suite.comparison import DATASETS, MINILM, PARTITIONS
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_json, write_text
@@ -61,13 +62,13 @@ class Case:
         model: The student, and the teachers unless ``tables`` replaces them.
         target: The column to compare with and the tolerated loss, or None and the lowest score.
         num_public: Number of training samples that the run with public data treats as public.
-        tables: Further tables of the scenario.
+        tables: Further tables of the scenario. Only ``data`` and ``run`` are merged by key.
     """
 
     title: str
     dataset: str
     model: dict[str, Any]
-    target: tuple[str | None, float]
+    target: tuple[str | None, float] | None = None
     num_public: int = 1500
     tables: dict[str, Any] = field(default_factory=dict)
 
@@ -106,6 +107,11 @@ def data_tables(dataset: str, folder: Path) -> dict[str, Any]:
         data = {"source": list(map(str, sites)), "label_column": LABELS[dataset]}
         data |= {"input_type": "table", "schema": str(folder / "schema.json")}
         return {"data": data | {"on_bad_cells": "repair"}}
+    if dataset == "flamby":
+        return flamby.write_split(Path(os.environ["FEDKD_DATA"], "heart_disease"), folder)
+    if dataset == "amazon_domains":
+        data = {"source": str(Path(os.environ["FEDKD_DATA"], dataset)), "domain_column": "domain"}
+        return {"data": data, "clients": {"count": 14, "partition": {"by": "domain"}}}
     clients = {"count": 10, "partition": PARTITIONS["non-iid"]}
     if dataset == "fashion_mnist":
         return {"data": {"source": str(_write_image_subset(folder))}, "clients": clients}
@@ -143,7 +149,8 @@ def build_scenario(case: Case, seed: int, folder: Path, *, public: bool) -> Scen
         "method": [{"name": "knot"}],
         "run": {"output_dir": str(folder / "runs"), "baselines": not public},
     }
-    return parse_scenario(values | case.tables)
+    extended = {name: values[name] | case.tables.get(name, {}) for name in ("data", "run")}
+    return parse_scenario(values | case.tables | extended)
 
 
 def score(case: Case, result: SeedResult, model: str | None = None) -> float:
