@@ -7,7 +7,6 @@ record per seed. The cases with a target are those of docs/evidence/synthetic.md
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import product
 
 from benchmarks.evidence import Record
@@ -28,7 +27,6 @@ CASES = synthetic.CASES | {
     "amazon": Case("Amazon reviews", "amazon_domains", BOW),
     "heart_disease/dp": Case("Heart disease, ε = 1", "heart_disease", MLP, tables=DP),
     "flamby": Case("Heart disease, FLamby's split", "flamby", MLP),
-    "banking77/iid": replace(synthetic.CASES["banking77/minilm"], target=None, tables=IID),
     "fashion_mnist/iid": Case("Fashion-MNIST, CNN", "fashion_mnist", SMALL_CNN, tables=IID),
     "fine-tuned": Case("SNIPS, BERT-Tiny", "snips", BERT_TINY, num_public=500, tables=FEW_TEXTS),
 }
@@ -50,7 +48,6 @@ SINGLE_SEED = ("fine-tuned",)
 
 _FIRST = tuple(dict.fromkeys((*NATURAL, *synthetic.CASES)))
 _WITHOUT_DP = [name for name in _FIRST if "privacy" not in CASES[name].tables]
-_FEW_CLASSES = [name for name in LABEL_SKEW if not name.startswith(("banking77", "clinc150"))]
 # Pairs of a case and a run. Each stage is finished for all seeds before the next one starts.
 STAGES: dict[str, list[tuple[str, str]]] = {
     "main": [
@@ -65,9 +62,8 @@ STAGES: dict[str, list[tuple[str, str]]] = {
     ],
     "fine-tuning": list(product(("fine-tuned",), ("synthetic", "public", "pooled", "fedavg"))),
     "variants": [
-        *product((*NATURAL, *_FEW_CLASSES), ("lelp",)),
+        *product(("heart_disease", "ag_news/minilm"), ("lelp",)),
         *product(ABLATED, ("ablation",)),
-        *product(("banking77/iid",), ("synthetic", "pooled", "fedavg")),
         *product(("fashion_mnist/iid",), ("public", "pooled", "fedavg")),
         *product(MULTI_ROUND, ("fedprox", "feddf", "ds-fl")),
     ],
