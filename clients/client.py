@@ -214,6 +214,7 @@ class Client:
             delta=policy.delta,
             cache_dir=self.cache_dir,
             public_cache_dir=self.public_cache_dir,
+            unit=policy.protected_unit,
             declared_samples=self.config.declared_samples,
             num_trainings=1 if rounds is None else rounds.num_trainings,
             needs_validation=rounds is not None,

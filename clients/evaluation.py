@@ -5,16 +5,15 @@ They are computed when the student arrives, so that a request for the statistic 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays
-from fedkd.data.types.storage import read_keys
+from fedkd.data.types.storage import StoredDataset, read_keys
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.people import shuffle_records
 from fedkd.federation.privacy.policy import check_accepts
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.generators import Suppression
@@ -56,20 +55,24 @@ def bind_test_set(client: Client) -> None:
         open_budget(client.root, client.run_name).bind_dataset(file)
 
 
-def save_predictions(
-    client: Client, probs: Float64Array, labels: Int64Array, groups: Sequence[str]
-) -> None:
+def save_predictions(client: Client, probs: Float64Array, test: StoredDataset) -> None:
     """Save the student's test predictions, without the samples of classes that the client lacks.
 
     Args:
         client: The client.
         probs: Probabilities, shape (num_samples, num_classes).
-        labels: True labels, shape (num_samples,).
-        groups: The ID of each sample's person, or ().
+        test: The samples that they are for.
     """
+    labels = np.asarray(test["label"])
+    groups = test.get("group", ())
     is_valid = (labels >= 0) & (labels < probs.shape[1]) & probs.any(axis=1)
-    people = np.array(groups, str)[is_valid] if len(groups) else np.empty(0, str)
-    arrays = {"probs": probs[is_valid], "labels": labels[is_valid], "groups": people}
+    rows = np.flatnonzero(is_valid)
+    people = np.empty(0, str)
+    if groups:  # Person-level DP takes each person's first rows, which must be typical of them.
+        order = shuffle_records(test["inputs"], test["label"], groups)
+        rows = order[is_valid[order]]
+        people = np.array(groups, str)[rows]
+    arrays = {"probs": probs[rows], "labels": labels[rows], "groups": people}
     write_arrays(client.folder / PREDICTIONS_FILE, arrays)
 
 

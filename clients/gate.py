@@ -151,7 +151,7 @@ class Gate:
         cost = PrivacyCost(
             mechanism.name,
             mechanism.parameters,
-            mechanism.unit,
+            weakest_unit({*self.budget.ledger.units, policy.protected_unit}),
             policy.delta,
             event.to_dict(),
             bound,
@@ -276,7 +276,7 @@ class Gate:
         if event is not None:
             self._check_budget(event)
         cost = None if event is None else event.to_dict()
-        unit = weakest_unit({*ledger.units, mechanism.unit})
+        unit = weakest_unit({*ledger.units, policy.protected_unit})
         if unit is None:  # An earlier unprotected release voided the guarantee.
             return PrivacyCost(name, parameters, event=cost)
         spent = ledger.events if event is None else (*ledger.events, event)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseStream
+from fedkd.federation.privacy.people import sum_over_people
 from fedkd.federation.privacy.policy import check_statistics
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE
 from fedkd.federation.protocol.fields import Fields
@@ -105,9 +107,19 @@ class StatisticRequest:
         Call this only for a new release: each replay would let the server time it again for free.
         """
         client = self.client
-        mechanism = get_mechanism(client.policy)
+        unit = client.policy.protected_unit
+        data = self._read_data(None if unit else Suppression())
+        encode = partial(self._encode, client_level=unit == "client")
+        if unit == "person":
+            values = sum_over_people(encode, data, self.statistic.sent_sensitivity(self.query))
+        else:
+            values = encode(data)
+        if unit:  # There is no teacher. Later jobs see this file and plan for a replay.
+            write_json(client.teacher_dir / "teacher.json", {})
+        return values
+
+    def _encode(self, data: PrivateData, *, client_level: bool) -> Int64Array:
         declared = self.statistic.declare(self.query)
-        data = self._read_data(None if mechanism.unit else Suppression())
         arrays = {
             name: array.astype(np.int64) if array.dtype.kind in "biu" else array
             for name, array in self.statistic.compute(data, self.query).items()
@@ -123,9 +135,7 @@ class StatisticRequest:
                 code=error.code,
                 hint="Make `compute` return integer arrays of the declared `shapes` for any data.",
             ) from error
-        if mechanism.unit:  # There is no teacher. Later jobs see this file and plan for a replay.
-            write_json(client.teacher_dir / "teacher.json", {})
-        return self.statistic.encode(arrays, self.query, client_level=mechanism.unit == "client")
+        return self.statistic.encode(arrays, self.query, client_level=client_level)
 
     def _read_data(self, suppression: Suppression | None) -> PrivateData:
         client = self.client

@@ -146,7 +146,7 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
             metrics["student"] = score_predictions(probs, test["label"], client.config.label_set)
             merged = merge_classes(probs, client.config.label_set)
-            save_predictions(client, merged, np.asarray(test["label"]), test.get("group", ()))
+            save_predictions(client, merged, test)
             if not sends_only_statistics(client.policy):  # Such a client has no teacher.
                 local_only = ClassifierClient(replace(client, round=0))
                 metrics["local_only"] = local_only.evaluate_round_teacher()

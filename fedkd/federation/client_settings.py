@@ -29,6 +29,11 @@ class ClientDataConfig(ReaderConfig):
     num_samples: PositiveInt | None = Field(
         None, description="Training set size to report instead of the exact one. Required with DP."
     )
+    num_people: PositiveInt | None = Field(
+        None,
+        description="Number of people to report as the training set size. With person-level DP, "
+        "it is required instead of `num_samples`.",
+    )
     class_names: tuple[LabelName, ...] | None = Field(
         None, description="Classes that the labels may have, in index order. Required with DP."
     )

@@ -121,7 +121,8 @@ def test_repeating_each_person_does_not_narrow_the_interval():
 
 
 def test_record_level_privacy_warns_that_it_does_not_cover_a_person():
-    federation = build_federation(scenario(visits(), {"privacy": {"epsilon": 3}}), 0)
+    privacy = {"epsilon": 3, "unit": "record"}
+    federation = build_federation(scenario(visits(), {"privacy": privacy}), 0)
     (warning,) = (w for w in federation.warnings if w.code == "person_not_covered")
     assert warning.details["max_records"] == 8
 
@@ -165,7 +166,7 @@ def test_deployed_client_stores_its_own_groups_and_bins_its_own_target(tmp_path)
     init_deployment(tmp_path, ["a", "b"], "localhost", 8443, tmp_path / "a.toml")
     job, client, own = submit(tmp_path), tmp_path / "clients" / "a", frame.iloc[400:]
     own.to_csv(client / "data.csv", index=False)
-    data |= {"path": "data.csv", "num_samples": 400}
+    data |= {"path": "data.csv", "num_people": 50}
     configure(client, data=data | {"bins": [-9, 1, 9]}, teacher={"model": "mlp"})
     with raises(DataError, key="data.bins"):
         JobPlan(client, job)
@@ -174,7 +175,8 @@ def test_deployed_client_stores_its_own_groups_and_bins_its_own_target(tmp_path)
     stored = load_dataset(plan.seeds[0].run_dir / "private.jsonl")
     assert stored["group"] == own.patient_id.tolist()
     assert stored["label"] == (own.outcome >= 0).tolist()
-    assert "person_not_covered" in {getattr(line, "code", "") for line in describe_plan(plan)}
+    assert plan.policy.protected_unit == "person"
+    assert "person_not_covered" not in {getattr(line, "code", "") for line in describe_plan(plan)}
 
 
 def test_rows_that_are_equal_by_chance_are_different_people():

@@ -21,7 +21,8 @@ ROW = {"age": 30, "ward": 1, "id": "p0", "label": "good"}
 def deploy_rows(root, rows, policy=FIXED_NOISE, **data):
     client = deploy(root, policy + AUTOMATIC)
     (client / "a.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    configure(client, data=DATA | {"path": "a.jsonl", "group_column": "id"} | data)
+    people = {"group_column": "id", "num_people": 50}
+    configure(client, data=DATA | {"path": "a.jsonl"} | people | data)
     return client
 
 

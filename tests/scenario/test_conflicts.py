@@ -128,6 +128,8 @@ OPTIONS = {
     "generator-teacher": {"data.transfer.use_as_teacher": True},
     "statistics-only": {"privacy.statistics_only": True},
     "client-level": {"privacy.mechanism.name": "client-gaussian"},
+    "person-level": {"privacy.unit": "person"},
+    "groups": {"data.group_column": "patient"},
     "no-source": {"data.source": [], "data.transfer": {"max_samples": 100}},
     "faults": {"faults.rate": 0.1},
     "plugins": {"plugins": ["plugin.py"]},
@@ -187,6 +189,9 @@ EXPECTED = {
     "secure rounds declines": ["privacy.override.0.allow_codistillation"],
     "secure rounds file-teacher": ["teacher.model"],
     # Mechanisms
+    "person-level dp-sgd": ["privacy.unit"],
+    "person-level dp-sgd groups": [],
+    "person-level dp-sgd deployed": [],
     "pate rounds": [MECHANISM],
     "one-pate rounds quorum": ["privacy.override.0.mechanism"],
     "pate pretraining": [MECHANISM],

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import tomli_w
 
-from fedkd._utils.files import count_rows, read_json, write_text
+from fedkd._utils.files import count_rows, read_json, read_rows, write_text
 from fedkd._utils.progress import LogFunction
 from fedkd.app.deploy import daemon, enrollment
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job
@@ -67,6 +67,8 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
         data["class_names"] = read_json(run.manifest)["class_names"]
     if scenario.data.group_column:
         data["group_column"] = "group"
+        if people := set(read_rows(source / "private.jsonl").get("group", ())):
+            data["num_people"] = len(people)
     model = (scenario.topics or scenario).teacher.for_client(index, settings.name)
     if isinstance(model, ModelSpec) and is_pretrained(model.model):
         data.pop("num_samples", None)  # The teacher was not trained on these samples.

@@ -18,6 +18,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.classification.privacy_units import count_people
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets
@@ -63,6 +64,7 @@ def write_federation(
     names = [client.name for client in federation.clients]
     attacks = attacks_by_client(scenario.adversary, names)
     label_sets = resolve_label_sets(scenario.labels, federation, names)
+    people = count_people(scenario, federation)
     for index, client in enumerate(federation.clients):
         client_dir = folder.client(index)
         client_dir.mkdir(parents=True, exist_ok=True)
@@ -79,7 +81,9 @@ def write_federation(
             public_dir=SHARED_TEXTS_DIR,
             plugins=scenario.plugins,
         )
-        config = replace(config, label_set=label_sets.get(client.name))
+        config = replace(
+            config, label_set=label_sets.get(client.name), declared_samples=people.get(client.name)
+        )
         with_attack(config, attacks.get(client.name), scenario.labels, federation).write(client_dir)
     tests = [client.test for client in federation.clients]
     owner = np.repeat(np.arange(len(tests)), [len(split) for split in tests])

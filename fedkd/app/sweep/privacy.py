@@ -25,7 +25,7 @@ METRIC_TITLES = {
     "label_tv": "Label inference TV",
     "member_auc": "Membership AUC",
 }
-_COLORS = {"record": BLUE, "client": ORANGE, None: GREY}
+_COLORS = {"record": BLUE, "person": BLUE, "client": ORANGE, None: GREY}
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
         for score in ("accuracy", "semantic_distance")
         for cost in costs
     ]
-    caption = "Filled circles: record-level DP. Squares: client-level DP. Hollow: no guarantee."
+    caption = "Filled: record- or person-level DP. Squares: client-level DP. Hollow: no guarantee."
     return {
         "header": ["Trial", "Mechanism", "Unit", *METRIC_TITLES.values()],
         "rows": rows,

@@ -4,8 +4,8 @@ A hash chain cannot detect truncation, so deployments keep two independent recor
 the latest entry: ``spent.json``, and the server, which cites it in each request. If either knows
 an entry that the ledger lacks, the client refuses all requests.
 
-A budget is tied to a private dataset through keyed hashes of its samples. It can only be reset for
-data that overlaps with no earlier budget, and the reason is recorded in the ledger.
+A budget is tied to a private dataset through keyed hashes of its samples and its people's IDs. It
+can only be reset for data that overlaps with no earlier budget, and the ledger records the reason.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from fedkd._utils.files import (
     fsync,
     hash_file,
     read_json_or_none,
+    read_rows,
     write_json,
     write_text,
 )
@@ -40,7 +41,7 @@ from fedkd.federation.privacy.accountant import (
     threshold_delta,
 )
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.privacy.guarantee import UNPROTECTED, get_privacy_unit
+from fedkd.federation.privacy.guarantee import UNPROTECTED, get_privacy_unit, weakest_unit
 from fedkd.federation.privacy.keystream import KEY_FILE, load_noise_secret
 from fedkd.federation.privacy.ledger import (
     INCOMPATIBLE_HINT,
@@ -60,6 +61,7 @@ SEEN_FILE = "seen.json"
 LOCK_FILE = "budget.lock"
 _RELATIVE_TOLERANCE = 1e-9
 _HASH_DIR = "rows"
+_WITH_PEOPLE = "+people"  # Hash files without this suffix are older, and only cover samples.
 _MAX_ENTRIES = 2**40  # Stops a malicious server from exhausting the entry numbers.
 _NEW_BUDGET_COMMAND = "`fedkd deploy new-budget DIR --reason ...`"
 
@@ -132,7 +134,7 @@ class Budget:
             raise
 
     def bind_dataset(self, private: Path) -> None:
-        """Record that the current budget covers the samples in a private data file.
+        """Record that the current budget covers the samples and people in a private data file.
 
         Raises :class:`BudgetError` if any belong to an earlier budget, whose cost would be lost.
         """
@@ -140,12 +142,12 @@ class Budget:
             return
         root = self.ledger.path.parent
         prefix = f"{self.ledger.budget_start}-"
-        file = root / _HASH_DIR / f"{prefix}{hash_file(private)[:16]}.txt"
+        file = root / _HASH_DIR / f"{prefix}{hash_file(private)[:16]}{_WITH_PEOPLE}.txt"
         if not file.is_file():
-            hashes = _hash_samples(root, read_keys(private))
+            hashes = _hash_samples(root, read_keys(private), read_rows(private).get("group", ()))
             if hashes & _used_hashes(root, skip=prefix):
                 raise BudgetError(
-                    "Private samples were already used under an earlier privacy budget.",
+                    "Private samples or people were already used under an earlier privacy budget.",
                     code="samples_in_earlier_budget",
                     hint=f"Run {_NEW_BUDGET_COMMAND} to carry their cost over.",
                 )
@@ -245,7 +247,9 @@ def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
     if ledger.events:
         cap = "" if policy.epsilon is None else f" of {policy.epsilon:g}"
         epsilon = compute_epsilon(ledger.events, policy.delta)
-        spent = f"epsilon {epsilon:.4g}{cap} at delta {policy.delta:g}, {spent}"
+        unit = weakest_unit(ledger.units)
+        level = f" per {unit}" if unit else ""
+        spent = f"epsilon {epsilon:.4g}{cap} at delta {policy.delta:g}{level}, {spent}"
     if any(event.num_honest for event in ledger.events):
         worst = compute_unmasked_epsilon(ledger.events, policy.delta)
         spent += f"; epsilon {worst:.4g} if all other clients collude"
@@ -264,7 +268,9 @@ def is_ledger_lost(root: Path) -> bool:
     return (root / SEEN_FILE).is_file() and not _used_hashes(root)
 
 
-def start_new_budget(root: Path, client: str, reason: str, inputs: Iterable[Any]) -> bool:
+def start_new_budget(
+    root: Path, client: str, reason: str, inputs: Iterable[Any], groups: Iterable[str] = ()
+) -> bool:
     """Start a new privacy budget for a deployed client whose private data is now ``inputs``.
 
     Usage resets to zero only if the texts verifiably overlap with no earlier budget. Otherwise all
@@ -275,6 +281,7 @@ def start_new_budget(root: Path, client: str, reason: str, inputs: Iterable[Any]
         client: Name of the client.
         reason: The operator's explanation, for the ledger.
         inputs: The client's private samples.
+        groups: The IDs of their people, if known. New records of an earlier person are an overlap.
 
     Returns:
         Whether usage was reset to zero.
@@ -291,7 +298,7 @@ def start_new_budget(root: Path, client: str, reason: str, inputs: Iterable[Any]
         used_hashes = _used_hashes(root)
         # Without the hashing key, overlap with earlier data cannot be ruled out.
         key_missing = bool(used_hashes) and not (root / KEY_FILE).is_file()
-        carry_over = key_missing or bool(_hash_samples(root, inputs) & used_hashes)
+        carry_over = key_missing or bool(_hash_samples(root, inputs, groups) & used_hashes)
         if carry_over:
             totals = _total_usage(entries, totals if spent is None else spent.totals)
         try:
@@ -333,13 +340,14 @@ def _max_totals(a: Totals, b: Totals) -> Totals:
     )
 
 
-def _hash_samples(root: Path, inputs: Iterable[Any]) -> set[str]:
-    """Return HMACs of private texts under the client's secret, ignoring case and whitespace."""
+def _hash_samples(root: Path, inputs: Iterable[Any], groups: Iterable[str]) -> set[str]:
+    """Return HMACs of people's IDs, and of private texts without their case and whitespace."""
     secret = load_noise_secret(root)
     inputs = list(inputs) or [""]  # A model without data always overlaps with its predecessor.
     # Not `normalize_text`: any change to these stored hashes would forget spent budgets.
     words = (unicodedata.normalize("NFKC", text).lower().split() for text in inputs)
-    messages = (b"row\x1f" + " ".join(row).encode() for row in words)
+    messages = [b"row\x1f" + " ".join(row).encode() for row in words]
+    messages += [b"person\x1f" + group.encode() for group in set(groups)]
     return {hmac.digest(secret, message, "sha256").hex()[:32] for message in messages}
 
 

@@ -89,8 +89,9 @@ class PrivacyPolicy(BaseConfig):
 
     unit: PrivacyUnit | None = Field(
         None,
-        description="Unit of privacy: one training record or a client's whole dataset. Defaults to "
-        "the mechanism's unit, or else to 'record'.",
+        description="Unit of privacy: one record, all records of a person at one client, or a "
+        "client's whole dataset. Defaults to 'person' with a `data.group_column`, and otherwise "
+        "to the mechanism's unit.",
     )
     epsilon: PositiveFloat | None = Field(
         None,
@@ -206,7 +207,7 @@ class PrivacyPolicy(BaseConfig):
     def _check_unit_epsilon_and_requests(self) -> Self:
         name = self.mechanism.name
         unit = self.mechanism.resolve().unit
-        if self.unit is not None and unit is not None and self.unit != unit:
+        if self.mechanism.resolve().conflicts_with(self.unit):
             message = f"$key is $value, but the {name!r} mechanism gives {unit}-level privacy."
             raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
         allowed = (MECHANISMS.find(other) for other in self.allowed_mechanisms)
@@ -221,6 +222,12 @@ class PrivacyPolicy(BaseConfig):
             hint = f"Protected request kinds: {', '.join(self.covered_requests)}."
             raise ScenarioError(message, key="allowed_requests", value=uncovered, hint=hint)
         return self
+
+    @property
+    def protected_unit(self) -> PrivacyUnit | None:
+        """The unit that the mechanism protects under this policy, or None without DP."""
+        unit = self.mechanism.resolve().unit
+        return unit and (self.unit or unit)
 
     @property
     def needs_selection(self) -> bool:
@@ -359,8 +366,9 @@ class PrivacyConfig(PrivacyPolicy):
     @model_validator(mode="after")
     def _check_overridden_units(self) -> Self:
         for override in self.override:
-            unit = None if override.mechanism is None else override.mechanism.resolve().unit
-            if self.unit is not None and unit not in (None, self.unit):
+            mechanism = override.mechanism.resolve() if override.mechanism else None
+            if mechanism and mechanism.conflicts_with(self.unit):
+                unit = mechanism.unit
                 message = f"$key is $value, but a per-client mechanism gives {unit}-level privacy."
                 raise ScenarioError(message, key="unit", value=self.unit, hint="Remove the key.")
         return self

@@ -15,6 +15,7 @@ from fedkd.federation.requests import REQUESTS
 
 _UNITS = {
     "record": "adding or removing one training record",
+    "person": "adding or removing all of one person's records at one client",
     "client": "adding or removing all of a client's records",
     "document": "adding or removing one private document (released vocabulary only)",
 }
@@ -85,7 +86,8 @@ def mechanism_label(name: str) -> str:
 def describe_guarantee(policy: PrivacyPolicy) -> str:
     """Describe a policy's privacy guarantee, including its budget and privacy unit."""
     mechanism = get_mechanism(policy)
-    if mechanism.unit is None:
+    unit = policy.protected_unit
+    if unit is None:
         claim = "No formal privacy guarantee is claimed (mechanism: none, epsilon: none)."
         if mechanism.protection is None:
             return claim
@@ -93,7 +95,7 @@ def describe_guarantee(policy: PrivacyPolicy) -> str:
     budget = "no epsilon limit" if policy.epsilon is None else f"epsilon {policy.epsilon:g}"
     return (
         f"{mechanism.name}, {budget} at delta {policy.delta:g}, "
-        f"for {_UNITS[mechanism.unit]}. Method: {mechanism.rationale}."
+        f"for {_UNITS[unit]}. Method: {mechanism.rationale}."
     )
 
 
@@ -131,8 +133,8 @@ def describe_collusion(epsilon: float) -> Notice:
     return Notice(text, code="unmasked_epsilon", epsilon=epsilon)
 
 
-def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
-    """Return the limitations of a privacy configuration, for display in reports."""
+def disclaimers(privacy: PrivacyConfig | None, *, has_groups: bool = False) -> tuple[str, ...]:
+    """Return the limitations of a privacy configuration, given whether people have IDs."""
     lines = ["A client's participation, name, sample count and teacher type are not protected."]
     specs = [privacy.mechanism, *(table.mechanism for table in privacy.override)] if privacy else []
     lines += [describe_trust(privacy)] if privacy and privacy.secure_aggregation else []
@@ -154,6 +156,9 @@ def disclaimers(privacy: PrivacyConfig | None) -> tuple[str, ...]:
         "Simulations account for each seed and configuration separately. A deployed client "
         "accumulates the privacy cost of all its runs.",
     ]
-    if "record" in units:
+    unit = privacy and privacy.unit
+    if "record" in units and (unit == "person" or (has_groups and unit is None)):
+        lines.append("A person with records at several clients spends the budget of each.")
+    elif "record" in units:
         lines.append("The guarantee is weaker for a person who contributes several records.")
     return tuple(lines)

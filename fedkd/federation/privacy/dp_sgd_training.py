@@ -12,6 +12,7 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -49,6 +50,12 @@ NUM_MATCHING_STEPS = 5  # Each is bounded, and an overconfident teacher needs a 
 MIN_FREQUENCY_RATIO = 0.1  # Noise can make the corrected frequency of a class negative.
 
 
+class _Batch(NamedTuple):
+    features: Tensor
+    targets: Tensor
+    sample_weight: Tensor
+
+
 def fit_dp_sgd(
     network: DenseNetwork,
     inputs: ModelInputs,
@@ -60,6 +67,7 @@ def fit_dp_sgd(
     key: NoiseKey,
     learning_rate: float | None = None,
     declared_samples: int | None = None,
+    sample_weight: Float64Array | None = None,
 ) -> None:
     """Train a network in place, without early stopping, which would consume privacy budget.
 
@@ -73,10 +81,13 @@ def fit_dp_sgd(
         key: Source of the noise.
         learning_rate: Step size. By default, it shrinks as the noise grows.
         declared_samples: Public size of the training set. Defaults to the exact one.
+        sample_weight: Factor on each sample's clipped gradient, shape (num_samples,). The guarantee
+            covers any set of samples whose weights sum to at most 1. Defaults to ones.
     """
     first, *rest = network.layers
     assert isinstance(first, nn.Linear)
-    size = declared_samples or len(label)
+    weights = np.ones(len(label)) if sample_weight is None else sample_weight
+    size = declared_samples or round(weights.sum())
     num_classes = len([*network.layers.parameters()][-1])
     num_reserved = num_intercept_steps(event, size, num_classes)
     event = replace(event, count=event.count - num_reserved)
@@ -86,7 +97,11 @@ def fit_dp_sgd(
     adapter = _Adapter(first, *_fit_components(public_features, dim))
     layers = nn.Sequential(adapter, *rest)
     batches = [
-        (adapter.precompute(network.features(inputs, rows)), torch.from_numpy(label[rows]))
+        _Batch(
+            adapter.precompute(network.features(inputs, rows)),
+            torch.from_numpy(label[rows]),
+            torch.from_numpy(weights[rows]).float(),
+        )
         for rows in np.array_split(np.arange(len(label)), len(label) // MICROBATCH_SIZE + 1)
     ]
     weight_noise = HIDDEN_WEIGHT_NOISE if rest else LINEAR_WEIGHT_NOISE
@@ -124,12 +139,13 @@ def _predict(layers: nn.Module, features: Tensor) -> Tensor:
     return torch.softmax(layers.eval()(features).double(), dim=1).nan_to_num()
 
 
-def _residual_sum(layers: nn.Module, batches: list[tuple[Tensor, Tensor]]) -> Float64Array:
+def _residual_sum(layers: nn.Module, batches: list[_Batch]) -> Float64Array:
     """Return each class's size minus its summed probability, shape (num_classes,)."""
     sums = []
-    for features, targets in batches:
+    for features, targets, sample_weight in batches:
         probs = _predict(layers, features)
-        sums.append(torch.bincount(targets, minlength=probs.shape[1]) - probs.sum(dim=0))
+        residuals = F.one_hot(targets, probs.shape[1]) - probs
+        sums.append((sample_weight[:, None] * residuals).sum(dim=0))
     return torch.stack(sums).sum(dim=0).numpy()
 
 
@@ -150,7 +166,7 @@ def _fit_intercepts(public: Float64Array, residuals: Float64Array, stddev: float
 def _train(
     layers: nn.Module,
     optimizer: torch.optim.Optimizer,
-    batches: list[tuple[Tensor, Tensor]],
+    batches: list[_Batch],
     *,
     event: PrivacyEvent,
     max_grad_norm: float,
@@ -227,9 +243,12 @@ def _fit_components(features: Tensor, dim: int) -> tuple[Tensor, Tensor]:
 
 
 def _clipped_sum(
-    wrapped: GradSampleModuleFastGradientClipping, features: Tensor, targets: Tensor
+    wrapped: GradSampleModuleFastGradientClipping,
+    features: Tensor,
+    targets: Tensor,
+    sample_weight: Tensor | None = None,
 ) -> tuple[Tensor, ...]:
-    """Return the sum of the clipped per-sample gradients for each parameter.
+    """Return the weighted sum of the clipped per-sample gradients for each parameter.
 
     Ghost clipping (Li et al., 2022) uses one backward pass for the norms and one for the weighted
     sum. Samples with a non-finite gradient norm cannot be clipped and contribute zero. They are
@@ -244,6 +263,8 @@ def _clipped_sum(
     torch.autograd.backward(F.cross_entropy(logits, targets, reduction="sum"))
     finite = torch.isfinite(wrapped.get_norm_sample())
     weights = torch.where(finite, wrapped.get_clipping_coef(), 0)
+    if sample_weight is not None:
+        weights = weights * F.pad(sample_weight, (0, 1))
     wrapped.disable_hooks()
     # Zero times NaN is still NaN, so the second pass must not see the masked samples.
     logits = wrapped(torch.where(finite[:, None], features, 0).requires_grad_())

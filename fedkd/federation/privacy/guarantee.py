@@ -1,7 +1,7 @@
 """Compose a client's ledger entries into an overall differential privacy guarantee.
 
-The result holds for the weakest privacy unit involved: client-level DP implies record-level DP,
-but not the reverse. A single unprotected release voids the guarantee for the underlying data.
+The result holds for the weakest privacy unit involved: a ledger with person- and record-level
+releases only protects records. A single unprotected release voids the guarantee for the data.
 
 >>> def entry(unit, epsilon):
 ...     cost = {"unit": unit, "delta": 1e-5, "epsilon_spent": epsilon}
@@ -23,7 +23,7 @@ from fedkd.federation.privacy import laplace_threshold
 from fedkd.federation.releases.replies import CodistillationMetrics
 
 UNPROTECTED = "unprotected"
-PRIVACY_UNITS = ("client", "record", "document", UNPROTECTED)  # From strongest to weakest.
+PRIVACY_UNITS = ("client", "person", "record", "document", UNPROTECTED)  # strongest first
 _TRAINING_KINDS = ("train", "codistill")
 # Fields of a training reply that reveal nothing new: the sample count is reported anyway.
 _PUBLIC_FIELDS = CodistillationMetrics.public_fields
@@ -34,7 +34,7 @@ class Guarantee:
     """The (ε, δ)-DP guarantee for everything that a client has released.
 
     Attributes:
-        unit: Privacy unit ("client", "record" or "document"), or None if there is no guarantee.
+        unit: "client", "person", "record" or "document", or None if there is no guarantee.
         delta: The δ at which epsilon holds.
         epsilon: Total epsilon, or 0 if nothing was released.
     """

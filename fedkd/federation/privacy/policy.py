@@ -26,7 +26,7 @@ from fedkd.federation.privacy.config import (
     get_mechanism,
     sends_only_statistics,
 )
-from fedkd.federation.privacy.mechanisms.base import require_epsilon
+from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
 from fedkd.federation.releases import GENERATOR_STATISTICS, TOPIC_STATISTICS
 from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.models import is_trainable
@@ -107,13 +107,14 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
 
     Raises :class:`PolicyError` if their privacy units or mechanisms are incompatible.
     """
-    if client_policy.unit and scenario_policy.unit and client_policy.unit != scenario_policy.unit:
+    units = {client_policy.unit, scenario_policy.unit} - {None}
+    if len(units) > 1 and "client" in units:
         raise PolicyError(
             f"$key is $value, but the client's policy requires {client_policy.unit!r}.",
             key="privacy.unit",
             value=scenario_policy.unit,
         )
-    unit = client_policy.unit or scenario_policy.unit
+    unit = "person" if "person" in units else client_policy.unit or scenario_policy.unit
     requested = scenario_policy.mechanism
     if client_policy.needs_selection and requested.name == "none":
         if sends_only_statistics(scenario_policy):
@@ -136,6 +137,31 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
     merged = parse_policy({key: value for key, value in values.items() if value is not None})
     _check_accepted_statistics(client_policy, merged)  # The mechanism can add class sums.
     return merged
+
+
+def resolve_unit(
+    policy: PrivacyPolicy, own_unit: PrivacyUnit | None, *, has_groups: bool
+) -> PrivacyPolicy:
+    """Protect people instead of records if the client knows who they are.
+
+    Args:
+        policy: The client's policy for a run or job.
+        own_unit: The unit that the data's owner chose. Only the owner can settle for "record".
+        has_groups: Whether the client's data has a group column.
+
+    Raises:
+        PolicyError: If the mechanism has no person-level form.
+    """
+    if policy.protected_unit != "record" or own_unit == "record" or not has_groups:
+        return policy
+    if not get_mechanism(policy).protects_people:
+        raise PolicyError(
+            "The data has a group column, but $key $value protects only single records.",
+            key="mechanism",
+            value=policy.mechanism.name,
+            hint="Use a built-in mechanism, or accept record-level DP with `unit = 'record'`.",
+        )
+    return policy.model_copy(update={"unit": "person"})
 
 
 def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:

@@ -78,7 +78,8 @@ class ClientConfig:
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
         student: Model settings of the student that the client agrees to evaluate, if any.
         pretrain_teacher: Whether the teacher is pretrained on the server's labeled data.
-        declared_samples: Training set size that is reported in place of the exact one.
+        declared_samples: Training set size that is reported in place of the exact one. With
+            person-level DP, it is the number of people.
         teacher_dir: Relative path of the first round's teacher, which deployed jobs can share.
         sampling: How to draw the transfer set, or None if it is among the public files.
     """

@@ -29,7 +29,7 @@ class PrivacyCost:
     Attributes:
         mechanism: Name of the privacy mechanism, or "none".
         parameters: Parameters of the mechanism.
-        unit: Privacy unit: "record", "client" or "document".
+        unit: Privacy unit: "record", "person", "client" or "document".
         delta: The δ at which epsilon is computed.
         event: Serialized privacy event of this reply, or None if it spends no budget.
         epsilon_spent: Cumulative ε, or None if there is no guarantee.
@@ -38,7 +38,7 @@ class PrivacyCost:
     mechanism: Annotated[str, Field(max_length=100)] = "none"
     # Must be flat: deeply nested JSON from a peer would make the ledger unreadable.
     parameters: Mapping[str, JsonScalar | Sequence[JsonScalar]] = field(default_factory=dict)
-    unit: Annotated[str, Field(pattern="^(record|client|document)$")] | None = None
+    unit: Annotated[str, Field(pattern="^(record|person|client|document)$")] | None = None
     delta: NonNegativeFloat | None = None
     event: Mapping[str, Any] | None = None
     epsilon_spent: NonNegativeFloat | None = None

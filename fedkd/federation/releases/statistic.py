@@ -115,6 +115,7 @@ class Statistic(BaseConfig, Declaration):
         """Bound the L2 norm of the change in all arrays when one record is added or removed.
 
         The DP guarantee rests on this bound. It must hold for any data and ``query.parameters``.
+        Clients derive the person-level bound from it, so a statistic need not look at the groups.
         """
 
     @abstractmethod

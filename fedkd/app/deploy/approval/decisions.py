@@ -16,6 +16,7 @@ from fedkd._utils.files import (
 )
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.plan import JobPlan, parse_job
+from fedkd.app.deploy.approval.privacy_unit import client_unit
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, drop_bad_rows, job_schema
 from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
@@ -143,7 +144,7 @@ def check_client(folder: Path) -> list[str]:
         warnings.append(Notice(text, code="no_dp_consent"))
     return [
         f"client {settings.name}, data version {current_version(folder, settings)[0]}",
-        f"privacy: {describe_guarantee(policy)}",
+        f"privacy: {describe_guarantee(client_unit(policy, policy, settings))}",
         budget.describe_budget(folder / STATE_DIR, policy),
         f"jobs to review: {', '.join(pending_jobs(folder)) or 'none'}",
         *warnings,
@@ -154,6 +155,7 @@ def start_new_budget(folder: Path, reason: str) -> str:
     """Start a new privacy budget for the client's current data and describe the outcome."""
     settings = load_settings(folder)
     texts = tuple[str, ...]()
+    groups = tuple[str, ...]()
     approved = [job_id for job_id, yes in _decisions(folder).items() if yes]
     if settings.data.path:
         jobs = approved or _received(folder)
@@ -167,11 +169,12 @@ def start_new_budget(folder: Path, reason: str) -> str:
             if path is not None:
                 samples, _ = setup.read_private(PrivateFile.find(folder, key, path))
                 texts += tuple(samples.inputs.content_keys())
+                groups += samples.group
     is_lost = budget.is_ledger_lost(folder / STATE_DIR)
-    if not budget.start_new_budget(folder / STATE_DIR, settings.name, reason, texts):
+    if not budget.start_new_budget(folder / STATE_DIR, settings.name, reason, texts, groups):
         return Notice(
-            "An earlier privacy budget covered some of these samples, so its spending still "
-            "counts. To allow more, raise epsilon in policy.toml.",
+            "An earlier privacy budget covered some of these samples or people, so its spending "
+            "still counts. To allow more, raise epsilon in policy.toml.",
             code="budget_carried_over",
         )
     if is_lost:

@@ -26,6 +26,7 @@ from fedkd.app.deploy.approval.data_version import (
     current_version,
     load_settings,
 )
+from fedkd.app.deploy.approval.privacy_unit import check_budget_unit, client_unit
 from fedkd.app.deploy.approval.queries import check_augmented, check_query_source
 from fedkd.app.deploy.approval.schema import (
     accept_schema,
@@ -133,7 +134,9 @@ class JobPlan:
         self.requested = privacy.for_client(-1, settings.name)
         self.own_policy = policies.read_client_policy(folder)
         accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
-        self.policy = first.resolve_policy(_with_lifetime_budget(accepted, self.own_policy))
+        accepted = _with_lifetime_budget(accepted, self.own_policy)
+        self.policy = first.resolve_policy(client_unit(accepted, self.own_policy, settings))
+        self._size_key = "num_people" if self.policy.protected_unit == "person" else "num_samples"
         policies.check_dp_consent(self.own_policy, self.policy)
         self._check_policy(secure=privacy.secure_aggregation)
         check_query_source(scenario, self.own_policy.approval.queries)
@@ -150,6 +153,8 @@ class JobPlan:
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
         new = [seed for seed in self.seeds if not seed.is_trained]
+        if new:
+            check_budget_unit(self.own_policy, self.state)
         limits = self.requested.epsilon, self.own_policy.approval.max_job_epsilon
         was_approved = (self.seeds[0].run_dir / CLIENT_CONFIG_FILE).is_file()
         num_enrolled = len(list((self.folder / PEERS_DIR).glob("*.pub")))
@@ -243,13 +248,13 @@ class JobPlan:
 
     def _read_data(self, setup: ClientSetup) -> None:
         data = self.settings.data
-        size = self.settings.data.num_samples
+        size = getattr(data, self._size_key)
         self.private = self.test = Samples.of(Texts())
         if data.path or not is_pretrained(self.settings.teacher.model):
             uses_dp = get_mechanism(self.policy).unit or self.policy.vocabulary_epsilon
             names_needed = not self.scenario.topics and (uses_dp or data.on_bad_rows == "drop")
             names_needed = names_needed and not data.bins
-            for key, needed in (("num_samples", uses_dp), ("class_names", names_needed)):
+            for key, needed in ((self._size_key, uses_dp), ("class_names", names_needed)):
                 if needed and getattr(data, key) is None:
                     message = "Declare $key in client.toml, so that a job cannot probe the data."
                     hint = "The declared value is public. A rounded size is good enough."
@@ -310,7 +315,7 @@ class JobPlan:
         config = replace(
             config,
             adversary=settings.adversary,
-            declared_samples=settings.data.num_samples,
+            declared_samples=getattr(settings.data, self._size_key),
             label_set=public.label_sets.get(settings.name),
             num_augmented=public.num_augmented,
         )
@@ -343,6 +348,8 @@ class JobPlan:
         ]
         if not mechanism.unit:
             inputs.append(self.policy.min_document_frequency)
+        if self.policy.protected_unit == "person":  # Never replay a record-level release as one.
+            inputs.append("person")
         if self.policy.statistics:
             inputs.append(
                 [spec.resolve().model_dump(mode="json") for spec in self.policy.statistics]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import chdir
 
 from fedkd._utils.cache.keys import digest
 from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.errors import Notice
@@ -17,7 +17,6 @@ from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
     describe_collusion,
-    describe_group_privacy,
     describe_guarantee,
     describe_statistics,
     describe_trust,
@@ -75,8 +74,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         text = f"  epsilon including this job's new teachers: {plan.epsilon:.4g}"
         yield Notice(text, code="forecast", epsilon=plan.epsilon)
     yield from _describe_job_budget(plan)
-    if plan.mechanism.unit == "record" and (groups := plan.private.group):
-        yield describe_group_privacy(max(Counter(groups).values()))
+    yield from describe_unit(policy, plan.state, plan.private.group)
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
     yield f"Data version {plan.version[0]}: {sizes}"
     for seed in plan.seeds:

@@ -28,6 +28,8 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         privacy = f"{guarantee.unit}-level differential privacy ({budget})"
         if guarantee.unit == "record":
             privacy += ", which does not cover a person with several records"
+        elif guarantee.unit == "person":
+            privacy += ", which covers all of a person's records at one client"
     worst = max_unmasked_epsilon(
         entry for result in results for entry in read_jsonl(result.folder.root / LEDGER_FILE)
     )

@@ -130,6 +130,15 @@ TEACHERS = Feature(
     "teachers on the other clients",
     keys("privacy.mechanism.name", given=lambda s: not sends_only_statistics(s.privacy)),
 )
+PERSON_LEVEL_DP = Feature(
+    "person-level DP",
+    keys("privacy.unit", where=lambda unit: unit == "person"),
+    remedy="Name the column with each person's ID in `data.group_column`, or remove this key.",
+)
+NO_GROUPS = Feature(  # Deployed clients name their own column.
+    "data without a group column",
+    lambda s: () if s.deployed or s.get("data.group_column") else [Use("", None)],
+)
 BUDGET = Feature("a privacy budget", keys("privacy.epsilon"))
 UNREACHABLE_THRESHOLD = Feature("too few clients for the threshold", finders.unreachable_threshold)
 

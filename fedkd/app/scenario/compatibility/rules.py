@@ -57,6 +57,7 @@ _PRIVACY = (
         "the mechanism does not protect a teacher's mean prediction",
         "Set it to 'tuned'.",
     ),
+    Rule(f.PERSON_LEVEL_DP, f.NO_GROUPS, "nothing says which records belong to one person"),
     Rule(f.CLIENT_SAMPLING, f.SECURE_ROUNDS, "sums over different clients can be subtracted"),
     Rule(f.DECLINED_CODISTILLATION, f.SECURE_ROUNDS, _CANCELS),
     Rule(f.UNTRAINABLE_TEACHER, f.SECURE_ROUNDS, _CANCELS),

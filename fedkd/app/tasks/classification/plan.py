@@ -141,7 +141,12 @@ def plan(scenario: Scenario) -> Plan:
             *_describe_uploads(scenario, byte_counts),
             *_describe_privacy(scenario, federation, resolved),
             *(("", note) for note in signal if note.code != "low_signal"),
-            *(("not claimed", sentence) for sentence in disclaimers(scenario.privacy)),
+            *(
+                ("not claimed", sentence)
+                for sentence in disclaimers(
+                    scenario.privacy, has_groups=bool(scenario.data.group_column)
+                )
+            ),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple(

@@ -16,6 +16,7 @@ from fedkd.app.tasks.classification.communication import (
     instance_weight_bytes,
     prediction_bytes,
 )
+from fedkd.app.tasks.classification.privacy_units import client_policy, public_sizes
 from fedkd.app.tasks.classification.prototypes import statistic_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
@@ -79,8 +80,9 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
     queries = count_queries(scenario, len(federation.transfer))
     num_classes = len(federation.class_names)
     rounds = scenario.effective_rounds
+    sizes = public_sizes(scenario, federation)
     for index, client in enumerate(federation.clients):
-        policy = scenario.privacy.for_client(index, client.name)
+        policy = client_policy(scenario, index, client.name)
         error_scope = partial(scenario_error_paths, scenario.privacy, index, client.name)
         with error_scope():
             calibrated = calibrate_policy(policy, seeds * queries, num_classes)
@@ -103,7 +105,7 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
             event = replace(training, count=training.count * rounds.num_trainings)
         if event is not None and scenario.privacy.secure_aggregation:
             event = replace(event, num_honest=max_noise_shares(policy, len(federation.clients)))
-        size = len(client.train) or setup.model.settings.get("num_train_samples")
+        size = sizes[index] or setup.model.settings.get("num_train_samples")
         try:
             with error_scope():
                 check_policy(policy, size)
@@ -144,10 +146,11 @@ def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
     if scenario.privacy is None:
         return
     refusals = {}
+    sizes = public_sizes(scenario, federation)
     for index, client in enumerate(federation.clients):
         try:
             with scenario_error_paths(scenario.privacy, index, client.name):
-                check_policy(scenario.privacy.for_client(index, client.name), len(client.train))
+                check_policy(scenario.privacy.for_client(index, client.name), sizes[index])
         except PolicyError as error:
             refusals[client.name] = error
     _require_quorum(scenario, refusals)
@@ -251,7 +254,7 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
         if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
     ]
     privacy = scenario.privacy
-    sizes = [len(client.train) for client in data.clients]
+    sizes = public_sizes(scenario, data)
     if privacy is None or len(noises) < len(sizes) or not any(sizes):
         return []
     shared = privacy.secure_aggregation and sends_only_statistics(privacy)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +17,7 @@ from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
+from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings
 from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schema import data_settings, schema_warnings
@@ -39,7 +39,6 @@ from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
-from fedkd.federation.privacy.description import describe_group_privacy
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.run_directory import RANGES_FILE, RunDirectory
@@ -140,7 +139,8 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     federation = augment_transfer_set(federation, test, scenario, seed)
     names = [client.name for client in federation.clients]
     scenario.check_clients(names)
-    federation = _warn_about_group_privacy(scenario, federation)
+    warnings = (*federation.warnings, *group_privacy_warnings(scenario, federation))
+    federation = replace(federation, warnings=warnings)
     label_sets = resolve_label_sets(scenario.labels, federation, names)
     federation = drop_unknown_classes(federation, label_sets)
     teachers = parse_teachers(scenario.teacher, names)
@@ -211,19 +211,6 @@ def _load_federation(scenario: Scenario, seed: int) -> Federation:
         federation = build_unlabeled_federation(scenario, seed)
     federation = replace(federation, warnings=(*federation.warnings, *schema_warnings(scenario)))
     return add_placeholders(federation, scenario) if scenario.sampling else federation
-
-
-def _warn_about_group_privacy(scenario: Scenario, federation: Federation) -> Federation:
-    """Add a warning if a client with record-level DP has several records of one person."""
-    privacy = scenario.privacy
-    sizes = [
-        max(Counter(client.train.group).values(), default=1)
-        for index, client in enumerate(federation.clients)
-        if privacy and get_mechanism(privacy.for_client(index, client.name)).unit == "record"
-    ]
-    if max(sizes, default=1) == 1:
-        return federation
-    return replace(federation, warnings=(*federation.warnings, describe_group_privacy(max(sizes))))
 
 
 def _name_client(name: str, note: str) -> Notice:

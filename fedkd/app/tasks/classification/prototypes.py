@@ -9,6 +9,7 @@ import numpy as np
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import release_bytes
+from fedkd.app.tasks.classification.privacy_units import public_sizes
 from fedkd.app.tasks.classification.synthetic import forecast_generator, total_noise
 from fedkd.data.federation import Federation
 from fedkd.federation.privacy.config import (
@@ -58,7 +59,7 @@ def statistic_bytes(scenario: Scenario, data: Federation) -> int:
     total = 0
     for name, statistic in privacy.released_statistics.items():
         if name == CLASS_SUMS:  # Its shape depends on a projection that is not fitted yet.
-            sizes = [len(client.train) for client in data.clients]
+            sizes = public_sizes(scenario, data)
             dim = projection_dim(expected_snr(scenario, sizes, num_classes))
             num_values = num_classes * (1 + min(dim, count_features(scenario, public)))
         else:

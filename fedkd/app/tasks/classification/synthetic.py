@@ -14,6 +14,7 @@ from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.plan import PlanItem
 from fedkd.app.scenario.compatibility import features, keys_ruling_out, uses_feature
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.privacy_units import public_sizes
 from fedkd.app.tasks.classification.schema import uses_dp
 from fedkd.app.tasks.classification.unlabeled import check_classes, load_server_data
 from fedkd.data.bins import bin_names
@@ -206,7 +207,7 @@ def forecast_generator(
     template = Template.of(data.transfer.inputs, data.drafted_schema)
     num_classes = len(data.class_names)
     has_data = scenario.data.has_source
-    sizes = [len(client.train) if has_data else ASSUMED_CLIENT_SIZE for client in data.clients]
+    sizes = public_sizes(scenario, data) if has_data else [ASSUMED_CLIENT_SIZE] * len(data.clients)
     queries = {}
     vocabulary: Sequence[str] = ()
     if WORDS in privacy.released_statistics:

@@ -55,7 +55,7 @@ from fedkd.federation.releases.base import Protection
 from fedkd.models import Classifier, TrainableModel, is_trainable, parse_model
 from fedkd.models.spec import ModelSpec
 
-PrivacyUnit = Literal["record", "client"]
+PrivacyUnit = Literal["record", "person", "client"]
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,9 @@ class TeacherSetup:
         init_from: Directory of a classifier to warm-start from, or None to train from scratch.
         cache_dir: Directory for cached features, or None to disable caching.
         public_cache_dir: The same for public samples.
-        declared_samples: Public size of the training set, or None if the exact size is public.
+        unit: The privacy unit, or None without DP.
+        declared_samples: Public size of the training set, or None if the exact size is public. It
+            counts people if they are the privacy unit.
         groups: The private ID of each training sample's person, or empty without groups.
         needs_validation: Whether even a small client holds out samples, as co-distillation needs.
         on_start: Charges the :meth:`Mechanism.training_event`. Call it after all checks and before
@@ -88,6 +90,7 @@ class TeacherSetup:
     init_from: Path | None = None
     cache_dir: Path | None = None
     public_cache_dir: Path | None = None
+    unit: PrivacyUnit | None = None
     declared_samples: int | None = None
     groups: Sequence[str] = ()
     needs_validation: bool = False
@@ -121,6 +124,8 @@ class Mechanism(BaseConfig):
 
     Attributes:
         unit: Privacy unit ("record" or "client"), or None if there is no guarantee.
+        protects_people: Whether a record-level mechanism also has a person-level form, which it
+            uses if ``TeacherSetup.unit`` is "person". Otherwise, that unit is refused.
         protection: "noisy-labels", "noisy-sums", "dp-training", "heuristic" or None.
             Each kind of release lists the types that cover it, and is refused under the others.
         description: Ledger phrase that follows "class probabilities for public samples".
@@ -132,6 +137,7 @@ class Mechanism(BaseConfig):
     """
 
     unit: ClassVar[PrivacyUnit | None] = None
+    protects_people: ClassVar[bool] = False
     protection: ClassVar[Protection | None] = None
     description: ClassVar[str] = ""
     rationale: ClassVar[str] = ""
@@ -178,6 +184,12 @@ class Mechanism(BaseConfig):
         if not self.is_calibrated:
             raise PolicyError("$key is not calibrated yet.", key=f"mechanism.{self.noise_setting}")
         return float(getattr(self, self.noise_setting))
+
+    def conflicts_with(self, unit: PrivacyUnit | None) -> bool:
+        """Return whether this is a DP mechanism for other privacy units than the given one."""
+        if unit == "person" and self.unit == "record":
+            return not self.protects_people
+        return unit is not None and self.unit not in (None, unit)
 
     def with_noise(self, noise: float) -> Self:
         """Return a copy with this noise level, unless one is set. Larger is more private."""

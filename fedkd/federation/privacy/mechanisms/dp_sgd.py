@@ -9,6 +9,9 @@ samples and a public, declared dataset size.
 If the classes are large enough, the last n steps are replaced with one noisy sum of the residuals
 onehot(y) − p(x), which corrects the intercepts. A residual has norm at most √2, and the noise is
 √2 σ / √n, so this Gaussian mechanism costs exactly as much as those steps.
+
+At person level, both sums are over people, each of whom adds the mean of their records' clipped
+gradients or residuals. A mean is within the same bounds.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from fedkd.config import PositiveFloat, PositiveInt
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.federation.privacy.mechanisms.base import Mechanism, TeacherSetup, require_epsilon
+from fedkd.federation.privacy.people import person_weights
 from fedkd.models import classifier
 from fedkd.models.base import Classifier, DenseClassifier
 from fedkd.models.determinism import single_thread
@@ -57,6 +61,7 @@ class DPSGD(Mechanism):
     )
 
     unit = "record"
+    protects_people = True
     protection = "dp-training"
     description = "from a teacher trained with DP-SGD"
     rationale = "trains on clipped, noisy gradients; all predictions are post-processing"
@@ -100,6 +105,7 @@ class DPSGD(Mechanism):
         from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # imports Opacus
 
         event = self.training_event(setup)
+        weights = person_weights(setup.groups, len(label)) if setup.unit == "person" else None
 
         def load(cache_dir: Path | None) -> Classifier:
             if setup.init_from is None:
@@ -125,6 +131,7 @@ class DPSGD(Mechanism):
                 learning_rate=self.learning_rate,
                 key=setup.noise_key,
                 declared_samples=setup.declared_samples,
+                sample_weight=weights,
             )
         teacher.save(setup.folder / "teacher", setup.class_names)
         write_json(setup.folder / "teacher" / PRIVACY_COST_FILE, event.to_dict())

@@ -2,7 +2,8 @@
 
 Proof. A statistic's integers have the L2 sensitivity that it declares, and every value gets
 discrete Gaussian noise in proportion to it. Each statistic is therefore one Gaussian event. At
-client level, a client scales all its values to that norm, whatever the statistic declares.
+client level, a client scales all its values to that norm, whatever the statistic declares. At
+person level, :func:`~fedkd.federation.privacy.people.sum_over_people` gives a person that norm.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
 
 
 class Gaussian(Mechanism):
-    """Release only noisy statistics, with record-level DP. Class sums replace the teachers."""
+    """Release only noisy statistics, protecting records or people. Class sums replace teachers."""
 
     name: str = "gaussian"
     noise_multiplier: PositiveFloat | None = Field(
@@ -29,6 +30,7 @@ class Gaussian(Mechanism):
     )
 
     unit: ClassVar[PrivacyUnit | None] = "record"
+    protects_people = True
     protection = "noisy-sums"
     description = "with discrete Gaussian noise"
     rationale = "releases noisy sums, such as class sums of features, once; no teacher is trained"

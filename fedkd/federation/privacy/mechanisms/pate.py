@@ -24,6 +24,7 @@ from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.mechanisms.base import OutputPerturbation, TeacherSetup
+from fedkd.federation.privacy.people import missing_groups_error
 from fedkd.models import classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
@@ -38,6 +39,7 @@ class PATE(OutputPerturbation):
     )
 
     unit = "record"
+    protects_people = True
     protection = "noisy-labels"
     description = "as noisy plurality votes of sub-teachers"
     rationale = "noisy voting by sub-teachers on disjoint shards; each prediction consumes budget"
@@ -68,6 +70,8 @@ class PATE(OutputPerturbation):
             public: Samples of the transfer set.
         """
         model = parse_model(setup.model, "teacher")
+        if setup.unit == "person" and len(setup.groups) != len(label):
+            raise missing_groups_error()
         shard_ids = assign_shards(inputs, self.num_teachers, setup.seed, setup.groups)
         for index in range(self.num_teachers):
             indices = np.flatnonzero(shard_ids == index)

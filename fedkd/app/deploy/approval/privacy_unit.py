@@ -1,0 +1,69 @@
+"""A deployed client's privacy unit, which its own files decide and a job can only strengthen."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from fedkd.errors import BudgetError, Notice
+from fedkd.federation.client_settings import ClientSettings
+from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.description import describe_group_privacy
+from fedkd.federation.privacy.people import missing_groups_error
+from fedkd.federation.privacy.policy import resolve_unit
+
+
+def client_unit(
+    policy: PrivacyPolicy, own: PrivacyPolicy, settings: ClientSettings
+) -> PrivacyPolicy:
+    """Return a job's policy with the privacy unit that applies on this client.
+
+    Args:
+        policy: The stricter of the client's and the job's policy.
+        own: The client's own policy.
+        settings: Its ``client.toml``, which alone says who the people are.
+
+    Raises:
+        PolicyError: If people are to be protected, but the data or the mechanism cannot do that.
+    """
+    has_groups = bool(settings.data.group_column)
+    if policy.unit == "person" and not has_groups:
+        raise missing_groups_error()
+    return resolve_unit(policy, own.unit, has_groups=has_groups)
+
+
+def check_budget_unit(own: PrivacyPolicy, state: Path) -> None:
+    """Raise ``BudgetError`` if a budget that must hold for people has record-level spending."""
+    if own.unit == "person" and own.epsilon is not None and _has_record_level_spending(state):
+        raise BudgetError(
+            "$key is $value, but earlier releases of this data only protected single records.",
+            key="unit",
+            value=own.unit,
+            code="weaker_releases",
+            hint="Remove the key to continue with a total that holds per record, or switch to "
+            "other people's data and run `fedkd deploy new-budget`.",
+        )
+
+
+def describe_unit(policy: PrivacyPolicy, state: Path, groups: Sequence[str]) -> Iterator[Notice]:
+    """Warn if the client's total epsilon after a job will not cover its people.
+
+    Args:
+        policy: The client's policy for the job.
+        state: The client's state directory.
+        groups: The ID of each private sample's person, or ().
+    """
+    if policy.protected_unit == "record" and groups:
+        yield describe_group_privacy(max(Counter(groups).values()))
+    elif policy.protected_unit == "person" and _has_record_level_spending(state):
+        text = (
+            "  This job protects people, but earlier releases did not, so the total epsilon only "
+            "holds for one record."
+        )
+        yield Notice(text, code="mixed_units")
+
+
+def _has_record_level_spending(state: Path) -> bool:
+    return "record" in open_budget(state, "").ledger.units

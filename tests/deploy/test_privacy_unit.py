@@ -1,0 +1,110 @@
+"""A deployed client decides who its people are, and never overstates what protects them."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedkd.app.deploy.approval.data_version import refresh_data
+from fedkd.app.deploy.approval.decisions import check_client, review_job, start_new_budget
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.data.types.storage import fingerprint
+from fedkd.errors import BudgetError, DataError, PolicyError
+from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
+from fedkd.federation.privacy.guarantee import compose_guarantee
+from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.protocol.messages import parse_description, read_refusal
+from tests.deploy.jobs import approve, submit
+from tests.deploy.reviews import WORDS, configure, deploy_reviews, reviews
+from tests.deploy.test_side_channels import FIXED_NOISE, ask, forge
+from tests.errors import codes, raises
+
+DATA = {"path": "private.csv", "class_names": [*WORDS], "num_samples": 50}
+GROUPS = {"group_column": "customer", "num_people": 10}
+
+
+def write_rows(client, seed="a", prefix="c"):
+    rows = (f"{text},{label},{prefix}{i % 9}" for i, (text, label) in enumerate(reviews(40, seed)))
+    (client / "private.csv").write_text("\n".join(["text,label,customer", *rows]))
+
+
+def deploy(root, policy="", **data):
+    client = deploy_reviews(root, FIXED_NOISE + policy)
+    write_rows(client)
+    configure(client, data=DATA | data)
+    return client
+
+
+def release(client, policy=None):
+    """Have a new job approved and predict for it. Return its review."""
+    if policy is not None:
+        (client / "policy.toml").write_text(FIXED_NOISE + policy)
+    approve(client, job := submit(client.parents[1]))
+    review = review_job(client, job.id)
+    public_id = fingerprint(job.public[0].transfer)
+    assert not read_refusal(ask(client, job.runs[0], "query.predict", transfer_id=public_id))
+    return review
+
+
+@pytest.mark.parametrize(
+    ("own", "requested", "expected"),
+    [
+        (None, None, "person"),
+        (None, "record", "person"),
+        ("person", "record", "person"),
+        ("record", None, "record"),
+        ("record", "person", "person"),
+    ],
+)
+def test_job_can_strengthen_the_unit_but_not_weaken_it(tmp_path, own, requested, expected):
+    client = deploy(root := tmp_path / "d", f"unit = '{own}'" if own else "", **GROUPS)
+    job = submit(root, "data.group_column='text'") if requested is None else submit(root)
+    plan = JobPlan(client, forge(job, privacy={"unit": requested} if requested else {}))
+    assert plan.policy.protected_unit == expected
+    assert len(set(plan.private.group)) == 9
+    assert plan.seeds[0].config.declared_samples == (10 if expected == "person" else 50)
+
+
+def test_person_level_dp_needs_a_group_column_and_a_declared_number_of_people(tmp_path):
+    client = deploy(root := tmp_path / "d")
+    with raises(PolicyError, key="data.group_column"):
+        JobPlan(client, forge(submit(root), privacy={"unit": "person"}))
+    (client / "policy.toml").write_text(FIXED_NOISE + "unit = 'person'")
+    with raises(PolicyError, key="data.group_column"):
+        check_client(client)
+    configure(client, data=DATA | {"group_column": "customer"})
+    with raises(DataError, key="data.num_people"):
+        JobPlan(client, submit(root))
+    configure(client, data=DATA | GROUPS)
+    approve(client, job := submit(root))
+    assert parse_description(ask(client, job.runs[0], "query.describe"))["num_samples"] == 10
+
+
+@pytest.mark.parametrize("first", ["record", "person"])
+def test_ledger_with_both_units_counts_both_and_only_claims_records(tmp_path, first):
+    client = deploy(tmp_path / "d", **GROUPS)
+    ledger = client / "state/ledger.jsonl"
+    policies = {"record": "unit = 'record'", "person": ""}
+    release(client, policies.pop(first))
+    assert compose_guarantee(read_ledger(ledger)).unit == first
+    num_entries = len(read_ledger(ledger))
+    review = release(client, *policies.values())
+    assert {"mixed_units", "person_not_covered"} & set(codes(review))
+    entries = read_ledger(ledger)
+    assert {entry["unit"] for entry in entries[num_entries:]} - {None} == {"record"}
+    guarantee = compose_guarantee(entries)
+    assert guarantee.unit == "record"
+    both = compute_epsilon([PrivacyEvent("gaussian", 9.0, 4)], 1e-5)
+    assert guarantee.epsilon == pytest.approx(both)
+    (client / "policy.toml").write_text(FIXED_NOISE + "unit = 'person'\nepsilon = 9")
+    with raises(BudgetError, key="unit"):
+        JobPlan(client, submit(client.parents[1], "seeds=[1]"))
+
+
+@pytest.mark.parametrize(("prefix", "carries_over"), [("c", True), ("other", False)])
+def test_new_records_of_the_same_people_get_no_new_budget(tmp_path, prefix, carries_over):
+    client = deploy(tmp_path / "d", **GROUPS)
+    release(client)
+    write_rows(client, "next year", prefix)
+    refresh_data(client)
+    outcome = start_new_budget(client, "next year")
+    assert (codes([outcome]) == ["budget_carried_over"]) == carries_over
