@@ -231,6 +231,7 @@ class Gate:
             event = self._event(release, mechanism, repeated=False)
             if event and self.budget.run:
                 self._check_budget(event)  # Do not store what can never be sent.
+            if self.budget.run and (event or self._is_prepaid(mechanism)):
                 self._reserve(purpose, stop - start)
             return draw(stream)
 
@@ -293,7 +294,7 @@ class Gate:
         """Return the DP accounting event for outgoing predictions, or None if they cost nothing."""
         if not mechanism.spends_per_release:
             return self._unaccounted_training(mechanism)
-        if repeated:
+        if repeated or self._is_prepaid(mechanism):
             return None
         start, stop = release.row_range
         event = mechanism.event(stop - start, len(self.client.config.class_names))
@@ -310,6 +311,9 @@ class Gate:
         teacher is initialized from the previous one.
         """
         client = self.client.last_trained
+        if mechanism.spends_per_release:
+            is_paid = (client.round_dir / "teacher.json").is_file() or self._is_prepaid(mechanism)
+            return None if is_paid else self._planned_predictions(mechanism)
         cost = None
         while True:
             event = mechanism.training_event(client.teacher_setup)
@@ -319,6 +323,21 @@ class Gate:
             if not client.round:
                 return cost
             client = client.at_round(client.round - 1)
+
+    def _planned_predictions(self, mechanism: Mechanism) -> PrivacyEvent | None:
+        """Return the cost of all approved predictions, if the mechanism trains a teacher for them.
+
+        They are charged when training starts, as DP-SGD is. :meth:`_reserve` allows no more.
+        """
+        forecast = read_json_or_none(self.client.teacher_dir / FORECAST_FILE)
+        if not (mechanism.trains_teacher and forecast and forecast["approved"]):
+            return None
+        return mechanism.event(forecast["approved"], len(self.client.config.class_names))
+
+    def _is_prepaid(self, mechanism: Mechanism) -> bool:
+        """Return whether the teacher's noisy predictions were charged when its training started."""
+        event = self._planned_predictions(mechanism)
+        return event is not None and self.budget.is_accounted(event, _teacher_origin(self.client))
 
     def _check_budget(self, event: PrivacyEvent) -> None:
         policy = self.policy or PrivacyPolicy()
@@ -438,7 +457,7 @@ def _teacher_origin(client: Client) -> str:
     file = client.round_dir / RELEASES_DIR / "origin"
     paid = client.round_dir / TRAINING_FILE
     is_trained = (client.round_dir / "teacher.json").is_file()
-    if not is_trained and get_mechanism(client.policy).protection == "dp-training":
+    if not is_trained and get_mechanism(client.policy).trains_teacher:
         return paid.read_text(encoding="utf-8") if paid.is_file() else secrets.token_hex(16)
     if (
         is_trained and paid.is_file()

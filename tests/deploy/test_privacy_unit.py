@@ -27,8 +27,13 @@ def write_rows(client, seed="a", prefix="c"):
     (client / "private.csv").write_text("\n".join(["text,label,customer", *rows]))
 
 
+def write_policy(client, text):
+    (client / "policy.toml").write_text(f"epsilon = 9\n{FIXED_NOISE}{text}")
+
+
 def deploy(root, policy="", **data):
-    client = deploy_reviews(root, FIXED_NOISE + policy)
+    client = deploy_reviews(root)
+    write_policy(client, policy)
     write_rows(client)
     configure(client, data=DATA | data)
     return client
@@ -37,7 +42,7 @@ def deploy(root, policy="", **data):
 def release(client, policy=None):
     """Have a new job approved and predict for it. Return its review."""
     if policy is not None:
-        (client / "policy.toml").write_text(FIXED_NOISE + policy)
+        write_policy(client, policy)
     approve(client, job := submit(client.parents[1]))
     review = review_job(client, job.id)
     public_id = fingerprint(job.public[0].transfer)
@@ -68,7 +73,7 @@ def test_person_level_dp_needs_a_group_column_and_a_declared_number_of_people(tm
     client = deploy(root := tmp_path / "d")
     with raises(PolicyError, key="data.group_column"):
         JobPlan(client, forge(submit(root), privacy={"unit": "person"}))
-    (client / "policy.toml").write_text(FIXED_NOISE + "unit = 'person'")
+    write_policy(client, "unit = 'person'")
     with raises(PolicyError, key="data.group_column"):
         check_client(client)
     configure(client, data=DATA | {"group_column": "customer"})
@@ -95,7 +100,7 @@ def test_ledger_with_both_units_counts_both_and_only_claims_records(tmp_path, fi
     assert guarantee.unit == "record"
     both = compute_epsilon([PrivacyEvent("gaussian", 9.0, 4)], 1e-5)
     assert guarantee.epsilon == pytest.approx(both)
-    (client / "policy.toml").write_text(FIXED_NOISE + "unit = 'person'\nepsilon = 9")
+    write_policy(client, "unit = 'person'")
     with raises(BudgetError, key="unit"):
         JobPlan(client, submit(client.parents[1], "seeds=[1]"))
 

@@ -17,9 +17,10 @@ from fedkd.federation.privacy import dp_sgd_training
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.mechanisms import pate
 from fedkd.federation.protocol.messages import read_refusal, request_content
 from tests.deploy.jobs import approve, submit
-from tests.deploy.reviews import DP_SGD, configure, deploy_reviews
+from tests.deploy.reviews import DP_SGD, PATE, configure, deploy_reviews
 from tests.deploy.test_side_channels import PUBLIC, ask, forge, offer
 from tests.errors import raises
 
@@ -69,6 +70,26 @@ def test_training_is_charged_at_its_start_and_only_once(tmp_path, monkeypatch):
     entries = read_ledger(client / "state/ledger.jsonl")
     assert sum(bool(entry["event"]) for entry in entries) == 1
     assert entries[-1]["epsilon_spent"] == pytest.approx(1, abs=0.01)
+    next(client.glob("state/teachers/*/teacher.json")).unlink()
+    assert read_refusal(ask(client, run, "train.teacher")).error == "BudgetError"
+
+
+def test_pate_is_charged_for_its_approved_votes_when_training_starts(tmp_path, monkeypatch):
+    client = deploy_reviews(root := tmp_path / "d", PATE + "approval.max_job_epsilon = 1")
+    run, public_id = offer(client, PUBLIC)
+    with monkeypatch.context() as patch:
+        patch.setattr(pate, "assign_shards", None)  # interrupts the training
+        assert read_refusal(ask(client, run, "train.teacher"))
+    assert spent(client) == pytest.approx(1, abs=0.01)
+    approve(client, job := submit(root))  # A new job can resume, although the budget is spent.
+    for name in (job.runs[0], run):
+        assert not read_refusal(ask(client, name, "query.predict", transfer_id=public_id))
+    entries = read_ledger(client / "state/ledger.jsonl")
+    assert [entry["event"]["count"] for entry in entries if entry["event"]] == [len(PUBLIC)]
+    assert entries[-1]["epsilon_spent"] == pytest.approx(1, abs=0.01)
+    approve(client, job := submit(root, "release.encoding='uint8'"))
+    other_chunk = ask(client, job.runs[0], "query.predict", transfer_id=public_id, stop=60)
+    assert read_refusal(other_chunk).error == "BudgetError"  # 50 + 60 votes were not paid for.
     next(client.glob("state/teachers/*/teacher.json")).unlink()
     assert read_refusal(ask(client, run, "train.teacher")).error == "BudgetError"
 

@@ -42,6 +42,16 @@ def test_selected_mechanism_passes_the_check_and_survives_saving(tmp_path, chang
     assert saved.privacy == scenario.privacy
 
 
+@pytest.mark.parametrize("secure", [False, True])
+def test_fine_tuned_backbone_does_not_count_as_frozen_features(secure):
+    privacy = PrivacyConfig(epsilon=3, secure_aggregation=secure)
+    selected = [
+        privacy.select_mechanism({"model": "backbone", "fine_tune": fine_tune}, []).mechanism.name
+        for fine_tune in (False, True)
+    ]
+    assert selected == ["gaussian", "dp-sgd"]
+
+
 def test_budget_of_one_client_selects_dp_sgd_for_it():
     privacy = PrivacyConfig(override=[{"clients": [0], "epsilon": 1}])
     assert [privacy.for_client(i, "a").mechanism.name for i in (0, 1)] == ["dp-sgd", "none"]

@@ -403,7 +403,9 @@ class PrivacyConfig(PrivacyPolicy):
             "privacy.allowed_requests": "train" in (self.allowed_requests or ()),
             "privacy.allowed_mechanisms": "gaussian" not in self.allowed_mechanisms,
         }
-        is_head = teacher["model"] in ("bow", "encoder", "backbone")
+        is_head = teacher["model"] in ("bow", "encoder", "backbone") and not teacher.get(
+            "fine_tune"
+        )
         ruling_out = [*conflicts, *filter(own.get, own)]
         if self.unit == "client":
             name = "client-gaussian"
@@ -420,6 +422,9 @@ class PrivacyConfig(PrivacyPolicy):
         elif ruling_out:
             name = "dp-sgd"
             reason = f"`{ruling_out[0]}` rules out class prototypes"
+        elif teacher["model"] == "sklearn":
+            name = "gaussian"
+            reason = "DP-SGD cannot train an estimator, and noisy class sums beat 'pate'"
         elif self.secure_aggregation and (is_head or teacher["model"] == "mlp"):
             name = "gaussian"
             reason = "secure aggregation lets the clients share its noise"

@@ -29,7 +29,7 @@ from fedkd.federation.privacy.config import (
 from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
 from fedkd.federation.releases import GENERATOR_STATISTICS, TOPIC_STATISTICS
 from fedkd.federation.requests import REQUESTS, RequestKind
-from fedkd.models import is_trainable
+from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
 
 POLICY_FILE = "policy.toml"
@@ -277,12 +277,15 @@ def check_dp_consent(own: ClientPolicy, policy: PrivacyPolicy) -> None:
 def check_teacher(policy: PrivacyPolicy, teacher: ModelSpec) -> None:
     """Raise :class:`PolicyError` if the policy's mechanism must train the teacher but cannot."""
     mechanism = get_mechanism(policy)
-    if mechanism.trains_teacher and not is_trainable(teacher.model):
+    is_supported = is_trainable(teacher.model) or (
+        mechanism.fits_estimators and not is_pretrained(teacher.model)
+    )
+    if mechanism.trains_teacher and not is_supported:
         raise PolicyError(
             f"$key is $value, which cannot train a {teacher.model!r} teacher.",
             key="mechanism",
             value=mechanism.name,
-            hint="Use a trainable teacher.",
+            hint="Use a teacher that fedkd trains. Only 'pate' trains scikit-learn estimators.",
         )
     if mechanism.trains_teacher and teacher.settings.get("loss") == "transport":
         raise PolicyError(

@@ -65,7 +65,10 @@ def frozen_features(
     Raises:
         ModelError: If the model has no frozen features, or too many.
     """
-    model = parse_teacher(teacher, "teacher")
+    # An estimator has no layers, but it encodes a table's rows as an MLP does.
+    model = parse_teacher(
+        ModelSpec(model="mlp") if teacher.model == "sklearn" else teacher, "teacher"
+    )
     with single_thread():
         built = isinstance(model, TrainableModel) and model.build(
             2, seed=0, public_inputs=public, fit_inputs=public, cache_dir=cache_dir

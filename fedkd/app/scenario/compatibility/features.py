@@ -27,6 +27,10 @@ def _is_simulated(settings: Settings) -> bool:
     return not settings.deployed
 
 
+def _has_one_teacher_model(settings: Settings) -> bool:
+    return _is_simulated(settings) and not settings.get("teacher.override")
+
+
 def _has_rounds(settings: Settings) -> bool:
     return settings.rounds is not None
 
@@ -114,6 +118,11 @@ TRAINING_MECHANISM = Feature(
     "a mechanism that trains the teacher",
     mechanisms(lambda mechanism: mechanism.trains_teacher, if_needed=True),
     remedy="Use a trainable teacher, or remove the mechanism.",
+)
+GRADIENT_MECHANISM = Feature(
+    "a mechanism that needs the teacher's gradients",
+    mechanisms(lambda m: m.trains_teacher and not m.fits_estimators, if_needed=True),
+    remedy="Use 'gaussian' or 'pate', or an 'mlp' teacher.",
 )
 ENSEMBLE_MECHANISM = Feature(
     "a mechanism that trains an ensemble",
@@ -275,9 +284,12 @@ UNTRAINABLE_TEACHER = Feature(
     keys(*_TEACHER_MODELS, where=lambda model: not is_trainable(model), given=_is_simulated),
     remedy="Use a trainable teacher.",
 )
-UNTRAINABLE_TEACHERS = Feature(
-    "teachers that are not trained by gradient descent",
-    lambda s: () if s.get("teacher.override") else s.uses(UNTRAINABLE_TEACHER),
+PRETRAINED_TEACHERS = Feature(
+    "pretrained teachers", keys("teacher.model", where=is_pretrained, given=_has_one_teacher_model)
+)
+ESTIMATOR_TEACHERS = Feature(
+    "scikit-learn teachers",
+    keys("teacher.model", where=_is_estimator, given=_has_one_teacher_model),
 )
 PREDICTIONS_FILE = Feature(
     "a predictions file as a teacher",

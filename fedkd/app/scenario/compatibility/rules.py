@@ -61,7 +61,8 @@ _PRIVACY = (
     Rule(f.CLIENT_SAMPLING, f.SECURE_ROUNDS, "sums over different clients can be subtracted"),
     Rule(f.DECLINED_CODISTILLATION, f.SECURE_ROUNDS, _CANCELS),
     Rule(f.UNTRAINABLE_TEACHER, f.SECURE_ROUNDS, _CANCELS),
-    Rule(f.TRAINING_MECHANISM, f.UNTRAINABLE_TEACHERS, "it has no training to make private"),
+    Rule(f.TRAINING_MECHANISM, f.PRETRAINED_TEACHERS, "it has no training to make private"),
+    Rule(f.GRADIENT_MECHANISM, f.ESTIMATOR_TEACHERS, "an estimator has none"),
     Rule(
         f.UNLISTED_MECHANISM,
         f.STATISTICS,

@@ -243,12 +243,17 @@ def _check_models(
                 continue
             is_dense = _smoke_test(model, longest, num_classes, cache_dir)
         if model in private and not is_dense:
-            raise ModelError(
-                f"The {private[model]!r} mechanism cannot train $key = $value.",
-                key="teacher.model",
-                value=model.model,
-                hint="Use 'bow', 'encoder', 'cnn' or 'mlp'.",
-            )
+            raise _needs_frozen_features(model, private[model])
+
+
+def _needs_frozen_features(model: TrainableModel, mechanism: str) -> ModelError:
+    message = f"The {mechanism!r} mechanism needs frozen features, but $key is $value."
+    other = "or set `privacy.mechanism` to 'pate', which trains any model"
+    if model.model_dump().get("fine_tune"):
+        hint = f"Set it to false, {other}."
+        return ModelError(message, key="teacher.fine_tune", value=True, hint=hint)
+    hint = f"Use 'bow', 'encoder', 'cnn' or 'mlp', {other}."
+    return ModelError(message, key="teacher.model", value=model.model, hint=hint)
 
 
 def _check_last_layers(

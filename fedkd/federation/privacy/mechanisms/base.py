@@ -75,8 +75,9 @@ class TeacherSetup:
             counts people if they are the privacy unit.
         groups: The private ID of each training sample's person, or empty without groups.
         needs_validation: Whether even a small client holds out samples, as co-distillation needs.
-        on_start: Charges the :meth:`Mechanism.training_event`. Call it after all checks and before
-            reading a private sample. Otherwise, the first release is charged.
+        on_start: Charges the :meth:`Mechanism.training_event`, or else the teacher's planned noisy
+            predictions. Call it after all checks and before reading a private sample. Otherwise,
+            the releases are charged.
     """
 
     folder: Path
@@ -134,6 +135,7 @@ class Mechanism(BaseConfig):
         stricter_if_larger: Other settings for which a larger value is more private.
         stricter_if_smaller: Settings for which a smaller value is more private.
         needs_linear_layers: Whether the teacher must be a ``DenseClassifier``.
+        fits_estimators: Whether :meth:`fit_teacher` also trains scikit-learn estimators.
     """
 
     unit: ClassVar[PrivacyUnit | None] = None
@@ -145,6 +147,7 @@ class Mechanism(BaseConfig):
     stricter_if_larger: ClassVar[tuple[str, ...]] = ()
     stricter_if_smaller: ClassVar[tuple[str, ...]] = ()
     needs_linear_layers: ClassVar[bool] = False
+    fits_estimators: ClassVar[bool] = False
 
     name: str
 

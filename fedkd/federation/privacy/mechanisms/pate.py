@@ -1,45 +1,59 @@
 """PATE within a client: noisy voting by sub-teachers (Papernot et al., ICLR 2017 and 2018).
 
 Proof. Samples are assigned to sub-teachers by a hash of their group, or else of their content, so
-adding or removing one record (the privacy unit) changes one sub-teacher and at most one vote per
+adding or removing one record, or one person, changes one sub-teacher and at most one vote per
 query. The vote counts have L2 sensitivity √2: a vote moves between classes, or an abstaining
 sub-teacher starts to vote. GNMax adds Gaussian noise with standard deviation σ to each count and
 releases the argmax, which is post-processing. Each query is therefore one Gaussian event with noise
 multiplier σ/√2.
+
+This holds for any learning algorithm that sees only its own shard and public samples. A failure is
+one more outcome of that algorithm: the sub-teacher abstains, and only the local log says so.
 """
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import math
-from collections.abc import Sequence
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import numpy as np
 from pydantic import Field
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.files import write_text
+from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.mechanisms.base import OutputPerturbation, TeacherSetup
 from fedkd.federation.privacy.people import missing_groups_error
-from fedkd.models import classifier, parse_model
+from fedkd.models import Classifier, classifier, is_trainable, parse_model, parse_teacher
+from fedkd.models.base import EstimatorModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
+
+ABSTAINS_FILE = "abstains"  # in the directory of a sub-teacher, instead of a model
+MAX_TEACHERS = 1000  # Vote fractions are cached in float16, which must keep the counts exact.
 
 
 class PATE(OutputPerturbation):
     """Release the noisy plurality vote of sub-teachers trained on disjoint shards (GNMax)."""
 
     name: Literal["pate"] = "pate"
-    num_teachers: Annotated[int, Field(ge=2)] = Field(
+    num_teachers: Annotated[int, Field(ge=2, le=MAX_TEACHERS)] = Field(
         50, description="Number of sub-teachers, each trained on one shard of the client's data."
     )
 
     unit = "record"
     protects_people = True
+    fits_estimators = True
     protection = "noisy-labels"
     description = "as noisy plurality votes of sub-teachers"
     rationale = "noisy voting by sub-teachers on disjoint shards; each prediction consumes budget"
@@ -61,38 +75,47 @@ class PATE(OutputPerturbation):
     def fit_teacher(
         self, setup: TeacherSetup, inputs: Sequence[Any], label: Int64Array, public: Sequence[str]
     ) -> bool:
-        """Train and save one PATE teacher per data shard. Those without data stay untrained.
+        """Train and save one sub-teacher per shard. One without data, or that fails, abstains.
 
         Args:
             setup: Model settings, privacy budget and output directory.
             inputs: The client's private samples.
             label: Their class indices, shape (num_samples,).
             public: Samples of the transfer set.
+
+        Raises:
+            PolicyError: If people are the privacy unit, but the samples have no IDs.
+            ModelError: If the model does not work even on public samples.
         """
-        model = parse_model(setup.model, "teacher")
         if setup.unit == "person" and len(setup.groups) != len(label):
             raise missing_groups_error()
+        model = parse_teacher(setup.model, "teacher")
+        # Invalid settings must fail here, where it reveals nothing, and not make all abstain.
+        if isinstance(model, EstimatorModel):
+            model.check_files()
+        else:
+            setup.build(public, fit_inputs=public[:1])
+        setup.on_start()
+        samples = Samples.of(to_inputs(inputs), label, setup.groups)
         shard_ids = assign_shards(inputs, self.num_teachers, setup.seed, setup.groups)
         for index in range(self.num_teachers):
-            indices = np.flatnonzero(shard_ids == index)
-            shard = to_inputs(inputs)[indices] or public[:1]
-            with single_thread():
-                teacher = setup.build(public, fit_inputs=shard)
-                if len(indices):
-                    loss = trainer.hard_label_loss(label[indices])
-                    trainer.fit(
-                        teacher,
-                        shard,
-                        loss,
-                        model,
-                        seed=setup.seed,
-                        groups=_shard_groups(setup, indices),
-                    )
-            teacher.save(setup.folder / "teacher" / f"{index:04d}", setup.class_names)
+            folder = setup.folder / "teacher" / f"{index:04d}"
+            shutil.rmtree(folder, ignore_errors=True)
+            shard = samples.select(np.flatnonzero(shard_ids == index))
+            teacher = None
+            if len(shard):
+                with _abstaining_on_error(folder), single_thread():
+                    teacher = _fit_shard(setup, shard, public)
+            if teacher is None:
+                write_text(folder / ABSTAINS_FILE, "")
+            else:
+                teacher.save(folder, setup.class_names)
         return True
 
     def validation_indices(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Int64Array:
         """Return the indices of the validation samples of all sub-teachers."""
+        if not is_trainable(setup.model.model):
+            return np.empty(0, np.int64)
         model = parse_model(setup.model, "teacher")
         shard_ids = assign_shards(inputs, self.num_teachers, setup.seed, setup.groups)
         shards = [np.flatnonzero(shard_ids == index) for index in range(self.num_teachers)]
@@ -118,11 +141,38 @@ class PATE(OutputPerturbation):
             )
         votes = np.zeros((len(inputs), len(setup.class_names)))
         for folder in folders:
-            teacher = classifier.load_classifier(folder, cache_dir=setup.cache_dir)
-            probs = trainer.predict_proba(teacher, inputs)
-            decided = np.flatnonzero(np.ptp(probs, axis=1))  # A uniform prediction abstains.
-            votes[decided, probs[decided].argmax(axis=1)] += 1
+            if (folder / ABSTAINS_FILE).is_file():
+                continue
+            with _abstaining_on_error(folder):
+                teacher = classifier.load_classifier(folder, cache_dir=setup.cache_dir)
+                probs = trainer.predict_proba(teacher, inputs)
+                decided = np.flatnonzero(np.ptp(probs, axis=1) > 0)  # neither uniform nor NaN
+                votes[decided, probs[decided].argmax(axis=1)] += 1
         return votes / self.num_teachers
+
+
+def _fit_shard(setup: TeacherSetup, shard: Samples, public: Sequence[Any]) -> Classifier:
+    """Train a sub-teacher, with preprocessing from the public samples or from its own shard."""
+    model = parse_teacher(setup.model, "teacher")
+    if isinstance(model, EstimatorModel):
+        num_classes = len(setup.class_names)
+        return model.fit(shard.inputs, shard.label, num_classes, public=public, seed=setup.seed)
+    teacher = setup.build(public, fit_inputs=shard.inputs)
+    loss = trainer.hard_label_loss(shard.label)
+    settings = parse_model(setup.model, "teacher")
+    trainer.fit(teacher, shard.inputs, loss, settings, seed=setup.seed, groups=shard.group)
+    return teacher
+
+
+@contextmanager
+def _abstaining_on_error(folder: Path) -> Iterator[None]:
+    """Swallow a sub-teacher's error, since a refusal would describe its shard without noise."""
+    try:
+        yield
+    except OSError:  # A full disk does not depend on the shard, and a retry can succeed.
+        raise
+    except Exception as error:  # Estimators and plugins raise any type.
+        logging.getLogger(__name__).warning("Sub-teacher %s abstains: %s", folder.name, error)
 
 
 def _shard_groups(setup: TeacherSetup, indices: Int64Array) -> list[str]:
