@@ -62,8 +62,9 @@ def release(client, policy=None):
 )
 def test_job_can_strengthen_the_unit_but_not_weaken_it(tmp_path, own, requested, expected):
     client = deploy(root := tmp_path / "d", f"unit = '{own}'" if own else "", **GROUPS)
-    job = submit(root, "data.group_column='text'") if requested is None else submit(root)
-    plan = JobPlan(client, forge(job, privacy={"unit": requested} if requested else {}))
+    job = submit(root)
+    data = job.scenario["data"] | {"group_column": "label"}  # Only client.toml names the people.
+    plan = JobPlan(client, forge(job, data=data, privacy={"unit": requested} if requested else {}))
     assert plan.policy.protected_unit == expected
     assert len(set(plan.private.group)) == 9
     assert plan.seeds[0].config.declared_samples == (10 if expected == "person" else 50)
