@@ -2,13 +2,14 @@
 
 import tomllib
 
+import numpy as np
 import pytest
 
 from fedkd.app.report.results import load_results, seed_guarantee
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.scenario.load import dump_scenario, parse_scenario
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.errors import PolicyError
+from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.forecast import describe_signal
 from fedkd.federation.privacy.policy import check_policy, merge_policies
@@ -50,6 +51,20 @@ def test_fine_tuned_backbone_does_not_count_as_frozen_features(secure):
         for fine_tune in (False, True)
     ]
     assert selected == ["gaussian", "dp-sgd"]
+
+
+@pytest.mark.slow
+def test_check_names_fine_tuning_as_the_obstacle_to_dp(tmp_path):
+    from tests.models.test_backbone import PIXELS, Y_TRUE, save_checkpoint
+
+    save_checkpoint(tmp_path / "resnet")
+    np.savez(tmp_path / "images.npz", x=PIXELS, y=Y_TRUE)
+    backbone = {"model": "backbone", "name": str(tmp_path / "resnet")}
+    values = {"name": "a", "clients": {"count": 2}, "method": [{"name": "cross-entropy"}]}
+    values["data"] = {"source": str(tmp_path / "images.npz"), "transfer": {"max_samples": 4}}
+    values |= {"teacher": backbone | {"fine_tune": True}, "student": backbone}
+    with raises(ModelError, key="teacher.fine_tune"):
+        make_plan(parse_scenario(values | {"privacy": {"epsilon": 3}}))
 
 
 def test_budget_of_one_client_selects_dp_sgd_for_it():
