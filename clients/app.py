@@ -19,13 +19,15 @@ from flwr.clientapp import ClientApp
 
 from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.runtime import use_runtime
+from fedkd.app.deploy.approval.ledger_entries import record_request_refusal
 from fedkd.app.scenario.load import run_dir_from_run_config
-from fedkd.errors import PolicyError, ReleaseError, rescope_error_key
+from fedkd.errors import LedgerError, PolicyError, ReleaseError, rescope_error_key
 from fedkd.federation.privacy.policy import check_requests
 from fedkd.federation.protocol.client_config import check_agreement
 from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY, Fields
 from fedkd.federation.protocol.messages import (
     ROUND,
+    Failure,
     description_content,
     metrics_content,
     parse_request,
@@ -94,10 +96,22 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
         except ClientCrashError:
             raise
         except Exception as error:  # Flower would send the raw exception text to the server.
-            content = refusal_content(refusal_message(client, error))
+            failure = refusal_message(client, error)
+            if not isinstance(error, LedgerError):  # Leave a damaged ledger as it was found.
+                _record_refusal(context, message, failure)
+            content = refusal_content(failure)
         return Message(content, reply_to=message)
 
     return handle
+
+
+def _record_refusal(context: Context, message: Message, failure: Failure) -> None:
+    """Enter a refusal in a deployed client's ledger. A simulation has it in ``events.jsonl``."""
+    state = context.node_config.get("data-dir")
+    if state is not None:
+        run_folder = str(context.run_config.get("run-folder"))
+        message_type = message.metadata.message_type
+        record_request_refusal(Path(str(state)).parent, run_folder, message_type, failure.reason)
 
 
 def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:

@@ -11,9 +11,9 @@ import logging
 import traceback
 
 from fedkd._utils.files import append_jsonl, read_jsonl
-from fedkd.errors import DeployError, FedkdError, LedgerError, PolicyError, ReleaseError
+from fedkd.errors import FedkdError, PolicyError
 from fedkd.federation.protocol.client_config import REFUSALS_FILE
-from fedkd.federation.protocol.messages import Failure
+from fedkd.federation.protocol.messages import DISCLOSED_ERRORS, Failure
 
 from .client import Client
 
@@ -22,7 +22,6 @@ logger = logging.getLogger(__name__)
 ERROR_LOG_FILE = "errors.log"
 MAX_REDACTED_REFUSALS = 100
 REDACTED_MESSAGE = f"DataError: The request failed. See {ERROR_LOG_FILE} on the client."
-_DISCLOSED_ERRORS = (PolicyError, ReleaseError, LedgerError, DeployError)
 
 
 def check_refusals(client: Client) -> None:
@@ -44,7 +43,7 @@ def check_refusals(client: Client) -> None:
 def refusal_message(client: Client | None, error: Exception) -> Failure:
     """Return the part of an error that is safe to send to the server, and log the rest locally."""
     deployed = client is not None and client.config.deployed
-    if isinstance(error, FedkdError) and (not deployed or isinstance(error, _DISCLOSED_ERRORS)):
+    if isinstance(error, FedkdError) and (not deployed or isinstance(error, DISCLOSED_ERRORS)):
         return Failure.from_error(error)
     name = type(error).__name__
     if client is None:

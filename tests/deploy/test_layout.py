@@ -265,7 +265,7 @@ def test_new_budget_command_records_reason_in_ledger(deployment: Path) -> None:
     approve(client)
     command = ["deploy", "new-budget", str(client), "--reason", "other patients"]
     assert CliRunner().invoke(app, command).exit_code == 0
-    (entry,) = read_ledger(client / "state" / "ledger.jsonl")
+    _approval, entry = read_ledger(client / "state" / "ledger.jsonl")
     assert (entry["client"], entry["processing"]) == ("food", "other patients")
 
 

@@ -286,7 +286,7 @@ def ledger(
         typer.Option(metavar="KEYS", help="Verify signatures with roster.json or KEYS/NAME.pub."),
     ] = None,
 ) -> None:
-    """Print each client's releases and privacy cost. Fail if client and server ledgers differ."""
+    """Print each client's releases, privacy cost and approvals. Fail if the ledgers differ."""
     from fedkd.app.experiment.integrity import report_corruption
     from fedkd.app.experiment.results import find_ledger_dirs
     from fedkd.app.report.terminal.ledger import print_ledger

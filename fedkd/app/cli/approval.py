@@ -12,6 +12,8 @@ import typer
 app = typer.Typer()
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Client directory.")]
 JobId = Annotated[str, typer.Argument(metavar="JOB", help="Job ID, as shown by `review`.")]
+By = Annotated[str, typer.Option(help="Who decided. The ledger also records your user account.")]
+Reason = Annotated[str, typer.Option(help="Comment to record in the client's ledger.")]
 
 
 @app.command()
@@ -31,19 +33,19 @@ def review(
 
 
 @app.command()
-def approve(folder: Folder, job: JobId) -> None:
+def approve(folder: Folder, job: JobId, by: By = "", reason: Reason = "") -> None:
     """Let this client serve a job until its policy or data version changes."""
     from fedkd.app.deploy.approval.decisions import approve_job
 
-    _print([*approve_job(folder, job), f"Approved job {job}."])
+    _print([*approve_job(folder, job, by=by, reason=reason), f"Approved job {job}."])
 
 
 @app.command()
-def reject(folder: Folder, job: JobId) -> None:
+def reject(folder: Folder, job: JobId, by: By = "", reason: Reason = "") -> None:
     """Refuse a job or withdraw its approval."""
     from fedkd.app.deploy.approval.decisions import reject_job
 
-    reject_job(folder, job)
+    reject_job(folder, job, by=by, reason=reason)
     typer.echo(f"Rejected job {job}.")
 
 

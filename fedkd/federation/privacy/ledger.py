@@ -2,7 +2,7 @@
 
 The client writes an entry before sending, and the server writes a matching entry on receipt. Each
 entry includes the hash of its predecessor, so editing, deleting or reordering lines breaks the
-chain at an identifiable position.
+chain at an identifiable position. A deployed client also records its approvals and refusals.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, NotRequired, cast
+from typing import Annotated, Any, Literal, NotRequired, cast
 
 from annotated_types import Len
 from pydantic import AfterValidator, Field, TypeAdapter
@@ -33,6 +33,7 @@ from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 LEDGER_FILE = "ledger.jsonl"
 CHAIN_KEYS = ("number", VERSION_KEY, "time", "previous", "hash", RECEIPT)
 TRAINING_KIND = "dp_training"
+DECISION_KIND = "decision"
 _GENESIS_HASH = "0" * 64
 INCOMPATIBLE_HINT = (
     "Read it with `fedkd ledger` from the version that wrote it. Its privacy budget is still "
@@ -54,6 +55,30 @@ class Totals(TypedDict):
     bytes: int
 
 
+class Decision(TypedDict):
+    """A deployed client's decision on a job or request.
+
+    Attributes:
+        outcome: "rejected" is the operator's answer to a job, and "refused" the policy's.
+        job: ID of the job, or "" if it is unknown or the decision concerns all jobs.
+        by: "policy", or the name that the operator gave, which is not verified.
+        user: The operating system's account that ran the operator's command, or "".
+        reason: The operator's comment, or why the policy refused.
+        job_sha256: Hash of the whole job, which its ID abbreviates.
+        policy_sha256: Hash of the ``policy.toml`` under which the job was approved.
+        message_type: Type of the refused request.
+    """
+
+    outcome: Literal["approved", "rejected", "refused", "revoked"]
+    job: str
+    by: str
+    user: str
+    reason: str
+    job_sha256: NotRequired[str]
+    policy_sha256: NotRequired[str]
+    message_type: NotRequired[str]
+
+
 class LedgerEntry(TypedDict):
     """The record of one client reply, stored as one line of a ledger file.
 
@@ -73,6 +98,7 @@ class LedgerEntry(TypedDict):
         run: Configuration and seed. Set by deployed clients, whose runs share one ledger.
         origin: Identifier of the noise in the release or in the teacher that produced it.
         opening_totals: Usage carried over. Present only in an entry that starts a new budget.
+        decision: Present only in a deployed client's entry for an approval or refusal.
         time: UTC time in ISO 8601. Omitted in simulations, whose ledgers are reproducible.
         receipt: A deployed client's signature. It covers ``hash`` and is not itself hashed.
     """
@@ -98,6 +124,7 @@ class LedgerEntry(TypedDict):
     run: NotRequired[str]
     origin: NotRequired[str]
     opening_totals: NotRequired[Totals]
+    decision: NotRequired[Decision]
     number: NotRequired[int]
     time: NotRequired[str]
     format_version: NotRequired[int]
@@ -219,6 +246,7 @@ class Ledger:
         units: Privacy units of the entries; see :mod:`fedkd.federation.privacy.guarantee`.
         budget_start: Number of the entry that started the current budget.
         accounted: Pairs of privacy event (with ``count=1``) and noise origin already charged.
+        decisions: The entries for approvals and refusals, oldest first.
     """
 
     path: Path
@@ -232,6 +260,7 @@ class Ledger:
     units: set[str | None] = field(default_factory=set)
     budget_start: int = 0
     accounted: set[tuple[PrivacyEvent, str | None]] = field(default_factory=set)
+    decisions: list[LedgerEntry] = field(default_factory=list)
     _entries: dict[Hashable, LedgerEntry] = field(default_factory=dict)
     _releases: set[Hashable] = field(default_factory=set)
     _offset: int = 0
@@ -311,6 +340,8 @@ class Ledger:
     def _add(self, entry: LedgerEntry) -> None:
         self._entries[_identity(entry)] = entry
         self.hashes[entry["number"]] = entry["hash"]
+        if "decision" in entry:
+            self.decisions.append(entry)
         if "opening_totals" in entry:
             self.budget_start, totals = entry["number"], entry["opening_totals"]
             self.spent = count_events(map(PrivacyEvent.from_dict, totals["events"]))

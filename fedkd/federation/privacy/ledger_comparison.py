@@ -67,6 +67,7 @@ class LedgerComparison:
         absent: Clients whose own ledger is unavailable.
         lost: Number of replies that the server lacks due to a logged failure or an unfinished run.
         differences: One message per unexplained mismatch.
+        decisions: Deployed clients' entries for approvals and refusals, which the server lacks.
     """
 
     sides: tuple[str, ...]
@@ -75,6 +76,7 @@ class LedgerComparison:
     absent: tuple[str, ...]
     lost: int
     differences: tuple[str, ...]
+    decisions: tuple[LedgerEntry, ...] = ()
 
 
 def compare_ledgers(run: Path, extra_paths: Sequence[Path] = ()) -> LedgerComparison:
@@ -94,9 +96,15 @@ def compare_ledgers(run: Path, extra_paths: Sequence[Path] = ()) -> LedgerCompar
     name = run_name(run)
     lines = [line for file in files for line in read_ledger(file)]
     lines += [line for path in extra_paths for line in _read_extra_ledger(path)]
-    clients = [line for line in lines if all_runs or line.get("run", name) == name]
+    replies = [line for line in lines if "decision" not in line]
+    clients = [line for line in replies if all_runs or line.get("run", name) == name]
+    decisions = tuple(
+        line
+        for line in lines
+        if "decision" in line and (all_runs or line["decision"]["job"] == name.partition("/")[0])
+    )
     server = [] if is_client else read_ledger(run / LEDGER_FILE)
-    sides = (("server", server), ("clients", clients))
+    sides = (("server", server), ("clients", clients if server else [*clients, *decisions]))
     names = tuple(name for name, entries in sides if entries)
     if not names:
         raise LedgerError(
@@ -114,10 +122,10 @@ def compare_ledgers(run: Path, extra_paths: Sequence[Path] = ()) -> LedgerCompar
     by_client: dict[str, list[LedgerEntry]] = {e["client"]: [] for e in (*clients, *server)}
     for entry in entries:
         by_client[entry["client"]].append(entry)
-    guarantees = guarantees_by_client([*lines, *server_only] or server)  # Includes other runs.
+    guarantees = guarantees_by_client([*replies, *server_only] or server)  # Includes other runs.
     totals = tuple(_total(c, own, guarantees.get(c, Guarantee())) for c, own in by_client.items())
     absent = tuple(dict.fromkeys(entry["client"] for entry in server_only))
-    return LedgerComparison(names, totals, tuple(entries), absent, lost, differences)
+    return LedgerComparison(names, totals, tuple(entries), absent, lost, differences, decisions)
 
 
 def _read_extra_ledger(path: Path) -> list[LedgerEntry]:

@@ -15,7 +15,7 @@ import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from pydantic import TypeAdapter
 
-from fedkd.errors import FedkdError, ReleaseError
+from fedkd.errors import DeployError, FedkdError, LedgerError, PolicyError, ReleaseError
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.release import (
     PrivacyCost,
@@ -28,6 +28,8 @@ Metrics = dict[str, float]
 MAX_ID_LENGTH = 512
 REQUEST = "request"
 REFUSAL = "refusal"
+# Errors of these types never describe private data, so their text may leave a client.
+DISCLOSED_ERRORS = (PolicyError, ReleaseError, LedgerError, DeployError)
 METRICS = "metrics"
 ROUND = "round_number"  # request field, omitted in the first round
 DESCRIPTION = "description"

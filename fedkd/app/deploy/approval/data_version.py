@@ -19,13 +19,14 @@ from fedkd._utils.files import (
     write_json,
 )
 from fedkd._utils.registry import load_plugins
+from fedkd.app.deploy.approval.ledger_entries import operator_identity, record_revocation
 from fedkd.app.deploy.settings import STATE_DIR, read_client_settings
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.budget import LOCK_FILE
-from fedkd.federation.privacy.ledger import LEDGER_FILE
+from fedkd.federation.privacy.ledger import DECISION_KIND, LEDGER_FILE, iter_entries
 from fedkd.federation.protocol.client_config import AGREEMENT_FILE
 from fedkd.models import is_pretrained, parse_teacher
 from fedkd.models.spec import ModelSpec
@@ -60,7 +61,7 @@ def current_version(folder: Path, settings: ClientSettings) -> tuple[int, str]:
     """
     number, recorded = read_json_or_none(folder / STATE_DIR / VERSION_FILE) or (0, "")
     actual = _hash_inputs(folder, settings)
-    if number and actual != recorded and (folder / STATE_DIR / LEDGER_FILE).is_file():
+    if number and actual != recorded and _has_replied(folder):
         raise DataError(
             "The private data or pretrained teacher differs from data version $value.",
             value=number,
@@ -78,12 +79,20 @@ def refresh_data(folder: Path) -> int:
     state = folder / STATE_DIR
     actual = _hash_inputs(folder, load_settings(folder))
     with file_lock(state / LOCK_FILE):
+        had_approvals = (state / AGREEMENT_FILE).is_file()
         (state / AGREEMENT_FILE).unlink(missing_ok=True)
         number: int = (read_json_or_none(state / VERSION_FILE) or (0,))[0] + 1
         write_json(state / VERSION_FILE, (number, actual))
         for name in (DATA_DIR, TEACHERS_DIR, "cache"):
             shutil.rmtree(state / name, ignore_errors=True)
+        if had_approvals:
+            record_revocation(folder, f"Data version {number} started.", operator_identity())
     return number
+
+
+def _has_replied(folder: Path) -> bool:
+    ledger = folder / STATE_DIR / LEDGER_FILE
+    return ledger.is_file() and any(e["kind"] != DECISION_KIND for e in iter_entries(ledger))
 
 
 def _hash_inputs(folder: Path, settings: ClientSettings) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from datetime import UTC, datetime
 from pathlib import Path
@@ -15,6 +16,14 @@ from fedkd._utils.files import (
     write_text,
 )
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
+from fedkd.app.deploy.approval.ledger_entries import (
+    BY_OPERATOR,
+    BY_POLICY,
+    operator_identity,
+    record_decision,
+    record_job_refusal,
+    record_revocation,
+)
 from fedkd.app.deploy.approval.plan import JobPlan, parse_job
 from fedkd.app.deploy.approval.privacy_unit import client_unit
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
@@ -27,8 +36,10 @@ from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy import budget
 from fedkd.federation.privacy.description import describe_guarantee
+from fedkd.federation.privacy.ledger import Decision
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.federation.protocol.client_config import (
+    AGREEMENT_FILE,
     REFUSALS_FILE,
     approved_runs,
     is_approved,
@@ -39,6 +50,7 @@ from fedkd.models import is_pretrained, parse_teacher
 
 logger = logging.getLogger(__name__)
 
+# What later approvals depend on. Unlike the ledger, `new-budget` never archives it.
 DECISIONS_FILE = "approvals.jsonl"
 # Per job, over all seeds and rounds.
 MAX_ROUTINE_EPOCHS = 1000
@@ -53,7 +65,11 @@ def receive_job(folder: Path, data: bytes) -> bool:
     Raises:
         DeployError: If the job is malformed.
     """
-    job = Job.from_bytes(data)
+    try:
+        job = Job.from_bytes(data)
+    except DeployError as error:
+        record_job_refusal(folder, "", error)
+        raise
     state = folder / STATE_DIR
     file = state / job.id / JOB_FILE
     if not file.is_file():  # Never replace what the operator may have reviewed.
@@ -91,38 +107,66 @@ def review_job(folder: Path, job_id: str) -> list[str]:
         return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
 
 
-def approve_job(folder: Path, job_id: str, *, automatic: bool = False) -> list[str]:
+def approve_job(
+    folder: Path, job_id: str, *, automatic: bool = False, by: str = "", reason: str = ""
+) -> list[str]:
     """Let the client serve a job until its policy or data version changes; describe the job.
+
+    The ledger records the approval, or why the job was refused.
+
+    Args:
+        folder: The client's directory.
+        job_id: ID of a job that the client has received.
+        automatic: Whether the standing policy decides. It approves only routine jobs.
+        by: The operator's name, which is recorded with the operating system's user.
+        reason: The operator's comment, such as a ticket number.
 
     Raises:
         FedkdError: If the job is unknown, the policy forbids it or the private data is unusable.
     """
     job = _read_job(folder, job_id)
     state = folder / STATE_DIR
-    with file_lock(state / budget.LOCK_FILE):
-        schema = job_schema(job)
-        if automatic and schema and not read_client_settings(folder).data.schema_:
-            check_routine_schema(schema, state)  # before the private data is compared with it
-        plan = JobPlan(folder, job)
-        if automatic:
-            _check_routine(plan)
-        plan.write()
-        by = "policy" if automatic else "operator"
-        _log_decision(folder, job_id, approved=True, by=by, models=plan.models)
-        runs = {*approved_runs(state, plan.policy_text), *(f"{job_id}/{s}" for s in job.public)}
-        write_agreement(state, plan.policy_text, sorted(runs))
+    name, user = (BY_POLICY, "") if automatic else operator_identity(by)
+    decision = Decision(outcome="approved", job=job_id, by=name, user=user, reason=reason)
+    try:
+        with file_lock(state / budget.LOCK_FILE):
+            plan = _prepare_job(folder, job, automatic=automatic)
+            policy = plan.policy_text
+            _record_policy_change(folder, policy)
+            decision["policy_sha256"] = hashlib.sha256((policy or "").encode()).hexdigest()
+            record_decision(folder, decision)
+            role = BY_POLICY if automatic else BY_OPERATOR
+            _log_decision(folder, job_id, approved=True, by=role, models=plan.models)
+            runs = {*approved_runs(state, policy), *(f"{job_id}/{seed}" for seed in job.public)}
+            write_agreement(state, policy, sorted(runs))
+    except Exception as error:
+        record_job_refusal(folder, job_id, error)
+        raise
     return [] if automatic else list(describe_plan(plan))
 
 
-def reject_job(folder: Path, job_id: str) -> None:
-    """Refuse a job, or withdraw its approval. The standing policy does not override this."""
+def reject_job(folder: Path, job_id: str, *, by: str = "", reason: str = "") -> None:
+    """Refuse a job, or withdraw its approval. The standing policy does not override this.
+
+    Args:
+        folder: The client's directory.
+        job_id: ID of a job that the client has received.
+        by: The operator's name, which the ledger records with the operating system's user.
+        reason: The operator's comment, for the ledger.
+    """
     _read_job(folder, job_id)
     state = folder / STATE_DIR
     policy = read_text_or_none(folder / POLICY_FILE)
     with file_lock(state / budget.LOCK_FILE):
-        _log_decision(folder, job_id, approved=False, by="operator")
+        name, user = operator_identity(by)
+        decision = Decision(outcome="rejected", job=job_id, by=name, user=user, reason=reason)
+        if is_approved(state, job_id):
+            decision["outcome"] = "revoked"
+        _record_policy_change(folder, policy)
+        _log_decision(folder, job_id, approved=False, by=BY_OPERATOR)
         runs = [run for run in approved_runs(state, policy) if not run.startswith(job_id)]
         write_agreement(state, policy, runs)
+        record_decision(folder, decision)
 
 
 def check_client(folder: Path) -> list[str]:
@@ -184,6 +228,25 @@ def start_new_budget(folder: Path, reason: str) -> str:
             code="ledger_lost",
         )
     return Notice("Started a new privacy budget with nothing spent.", code="budget_started")
+
+
+def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> JobPlan:
+    """Check a job and write its directories, which are not served yet. Hold the client's lock."""
+    schema = job_schema(job)
+    if automatic and schema and not read_client_settings(folder).data.schema_:
+        check_routine_schema(schema, folder / STATE_DIR)  # before any comparison with private data
+    plan = JobPlan(folder, job)
+    if automatic:
+        _check_routine(plan)
+    plan.write()
+    return plan
+
+
+def _record_policy_change(folder: Path, policy: str | None) -> None:
+    """Record that an edit withdrew the approvals. Restoring the file can then no longer undo it."""
+    agreement = read_json_or_none(folder / STATE_DIR / AGREEMENT_FILE)
+    if agreement and agreement["runs"] and agreement["policy"] != policy:
+        record_revocation(folder, f"{POLICY_FILE} has changed.", (BY_POLICY, ""))
 
 
 def _check_routine(plan: JobPlan) -> None:

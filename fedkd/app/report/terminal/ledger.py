@@ -8,10 +8,16 @@ from fedkd.app.report.terminal.table import print_notes, print_table, print_text
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, LedgerComparison
 
 _HEADER = ("", "replies", "releases", "samples", "bytes", "mechanism", "epsilon", "delta", "unit")
+_MAX_DECISIONS = 20
 
 
 def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None:
-    """Print each client's privacy ledger totals and optionally all entries."""
+    """Print each client's privacy ledger totals and latest decisions, or all entries."""
+    decisions = comparison.decisions if entries else comparison.decisions[-_MAX_DECISIONS:]
+    if num_hidden := len(comparison.decisions) - len(decisions):
+        print_text(f"{num_hidden} earlier approvals and refusals; --entries shows them")
+    for entry in decisions:
+        print_text(f"{entry.get('time', '')}  {entry['client']}  {entry['description']}")
     if entries:
         for entry in comparison.entries:
             parts = [entry["client"], entry["request"], f"{entry['wire_bytes']} bytes"]
