@@ -26,12 +26,13 @@ from fedkd.federation.privacy.accountant import (
 from fedkd.federation.privacy.budget import (
     LOCK_FILE,
     Budget,
+    check_protected,
     check_unmasked_epsilon,
     open_budget,
     word_release_cost,
 )
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
-from fedkd.federation.privacy.guarantee import UNPROTECTED, weakest_unit
+from fedkd.federation.privacy.guarantee import weakest_unit
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import (
     LedgerEntry,
@@ -347,12 +348,7 @@ class Gate:
 
     def _check_epsilon(self, event: PrivacyEvent, epsilon: float, delta: float) -> None:
         ledger = self.budget.ledger
-        if UNPROTECTED in ledger.units:
-            raise BudgetError(
-                f"Epsilon {epsilon:g} cannot be guaranteed after earlier non-DP releases.",
-                code="unprotected_releases",
-                hint="Switch to new data and run `fedkd deploy new-budget`, or unset `epsilon`.",
-            )
+        check_protected(ledger, epsilon)
         before = compute_epsilon(ledger.events, delta)
         after = compute_epsilon((*ledger.events, event), delta)
         if after > epsilon:

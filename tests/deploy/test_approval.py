@@ -14,10 +14,12 @@ from fedkd.app.report.results import load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import make_plan
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DataError, DeployError, ModelError, ScenarioError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.protocol.messages import read_refusal
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import (
@@ -29,7 +31,8 @@ from tests.deploy.reviews import (
     reviews,
     write_csv,
 )
-from tests.errors import codes, events, raises, run_cli
+from tests.deploy.test_side_channels import ask
+from tests.errors import assert_refused, codes, events, raises, run_cli
 
 
 @pytest.fixture
@@ -179,3 +182,19 @@ def test_check_refuses_a_teacher_for_another_input_type(root):
     configure(client, data={"path": "table.csv", "input_type": "table"})
     with raises(ModelError, key="teacher.model", code="wrong_input_type"):
         check_client(client)
+
+
+def test_no_epsilon_is_forecast_after_a_release_without_dp(root):
+    client = deploy_reviews(root)
+    approve(client, early := submit(root, "privacy={epsilon=3, mechanism.name='dp-sgd'}"))
+    approve(client, exact := submit(root))
+    transfer_id = fingerprint(exact.public[0].transfer)
+    assert not read_refusal(ask(client, exact.runs[0], "query.predict", transfer_id=transfer_id))
+    reply = ask(client, early.runs[0], "train.teacher")
+    assert_refused(reply, BudgetError, code="unprotected_releases")
+    assert "forecast" not in codes(review_job(client, early.id))
+    with raises(BudgetError, code="unprotected_releases"):
+        approve(client, submit(root, "privacy.epsilon=3"))
+    lines = approve(client, submit(root, "privacy.mechanism={name='dp-sgd', noise_multiplier=9}"))
+    assert "unprotected_releases" in codes(lines) and "forecast" not in codes(lines)
+    assert spent(client) == 0

@@ -15,8 +15,7 @@ from fedkd.federation.privacy.guarantee import compose_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_side_channels import ask
-from tests.errors import assert_refused, raises
+from tests.errors import raises
 
 JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
 
@@ -45,6 +44,5 @@ def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism):
 def test_old_unprotected_release_still_voids_the_guarantee(tmp_path):
     client = upgraded_client(root := tmp_path / "d", "temperature", "epsilon = 3")
     assert compose_guarantee(read_ledger(client / "state/ledger.jsonl")).unit is None
-    approve(client, job := submit(root, "privacy.mechanism.name='dp-sgd'"))
-    reply = ask(client, job.runs[0], "train.teacher")
-    assert_refused(reply, BudgetError, code="unprotected_releases")
+    with raises(BudgetError, code="unprotected_releases"):
+        approve(client, submit(root, "privacy.mechanism.name='dp-sgd'"))

@@ -166,6 +166,16 @@ def open_budget(root: Path, run: str | None) -> Budget:
     return budget
 
 
+def check_protected(ledger: Ledger, epsilon: float) -> None:
+    """Raise :class:`BudgetError` if a release without DP has voided a budget of ``epsilon``."""
+    if UNPROTECTED in ledger.units:
+        raise BudgetError(
+            f"Epsilon {epsilon:g} cannot be guaranteed after earlier non-DP releases.",
+            code="unprotected_releases",
+            hint="Switch to new data and run `fedkd deploy new-budget`, or unset `epsilon`.",
+        )
+
+
 def check_unmasked_epsilon(events: Sequence[PrivacyEvent], policy: PrivacyPolicy) -> None:
     """Raise :class:`BudgetError` if collusion could raise epsilon above the policy's limit.
 

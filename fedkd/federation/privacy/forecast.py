@@ -17,8 +17,9 @@ from fedkd.federation.privacy.accountant import (
     compute_epsilon,
     compute_unmasked_epsilon,
 )
-from fedkd.federation.privacy.budget import check_unmasked_epsilon
+from fedkd.federation.privacy.budget import check_protected, check_unmasked_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.guarantee import UNPROTECTED
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.ledger import Ledger
 from fedkd.federation.privacy.mechanisms.base import Mechanism, require_epsilon
@@ -138,13 +139,18 @@ def plan_spending(
             client adds all of it.
 
     Raises:
-        BudgetError: If the remaining budget or ``job_epsilon`` does not cover the work, or if
-            the total could exceed ``max_unmasked_epsilon``.
+        BudgetError: If the remaining budget or ``job_epsilon`` does not cover the work, if the
+            total could exceed ``max_unmasked_epsilon``, or if an earlier release had no DP.
     """
     mechanism = get_mechanism(policy)
     spent = compute_epsilon(ledger.events, policy.delta)
     if not (mechanism.spends_per_release or isinstance(mechanism, DPSGD)):
         return Spending(mechanism)
+    if num_trainings and policy.epsilon is not None:
+        check_protected(ledger, policy.epsilon)
+    is_void = UNPROTECTED in ledger.units  # No total epsilon holds, whatever the new noise.
+    if not num_trainings and is_void:
+        return Spending(mechanism, 0.0)
     if not num_trainings:
         return Spending(mechanism, 0.0, spent, _unmasked_epsilon(ledger.events, policy.delta))
 
@@ -185,6 +191,8 @@ def plan_spending(
         )
     events = (*ledger.events, replace(event(noise), num_honest=num_honest))
     check_unmasked_epsilon(events, policy)
+    if is_void:
+        return Spending(mechanism.with_noise(noise), cost)
     unmasked = _unmasked_epsilon(events, policy.delta)
     return Spending(mechanism.with_noise(noise), cost, total, unmasked)
 

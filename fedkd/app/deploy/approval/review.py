@@ -95,6 +95,9 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
 
 def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
     """Say how much of the budget the job spends, and what other clients could do to it."""
+    if plan.job_epsilon is not None and plan.epsilon is None:
+        text = "  No epsilon holds for this data, because earlier releases had no DP."
+        yield Notice(text, code="unprotected_releases")
     if plan.unmasked_epsilon is not None:
         yield describe_collusion(plan.unmasked_epsilon)
     if not plan.job_epsilon or plan.epsilon is None:
