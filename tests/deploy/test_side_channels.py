@@ -32,7 +32,7 @@ from fedkd.methods.subclass.query import encode_membership
 from fedkd.models import classifier
 from tests.clients.secagg import inbox, make_terms, signatures
 from tests.deploy.jobs import approve, deployed_client_app, submit
-from tests.deploy.reviews import DP_SGD, deploy_reviews, reviews, write_csv
+from tests.deploy.reviews import DP_SGD, configure, deploy_reviews, reviews, write_csv
 from tests.errors import raises
 
 MEMBER, OUTSIDER = reviews(40, "a")[0], reviews(1, "outsider")[0]
@@ -119,6 +119,8 @@ def neighbors(tmp_path: Path, policy: str, names: str = "a") -> list[Path]:
     clients = [deploy_reviews(tmp_path / root, policy, names) for root in "xy"]
     # The extra record is public, and is the only one of its class.
     common = reviews(80, "a")[1::2]
+    for client in clients:
+        configure(client, min_reply_seconds=0)
     write_csv(clients[0] / "private.csv", common)
     write_csv(clients[1] / "private.csv", [*common, MEMBER])
     write_csv(tmp_path / "x/server/public.csv", [MEMBER, *PUBLIC])

@@ -9,6 +9,7 @@ import pytest
 import torch
 from opacus.grad_sample import GradSampleModuleFastGradientClipping
 
+from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.worker import handle_requests
 from fedkd.app.engines.inline import InlineGrid
@@ -18,6 +19,7 @@ from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.mechanisms import pate
+from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.messages import read_refusal, request_content
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import DP_SGD, PATE, configure, deploy_reviews
@@ -124,3 +126,26 @@ def test_worker_delays_even_refusals_under_dp_only(tmp_path, monkeypatch, policy
     handle_requests(SimpleNamespace(recv=receive, send=replies.append), str(client / "state"))
     assert read_refusal(replies[0].content)
     assert delays == [pytest.approx(100, abs=20)] * num_delays
+
+
+@pytest.mark.parametrize(
+    ("policy", "override", "is_allowed"),
+    [
+        ("epsilon = 1\n", "privacy.epsilon=1", True),
+        (DP_SGD, "labels.keep=['good', 'other']", False),
+        ("", "student.epochs=1", True),
+    ],
+)
+def test_automatic_approval_takes_effect_after_a_delay_under_dp(
+    tmp_path, monkeypatch, policy, override, is_allowed
+):
+    client = deploy_reviews(root := tmp_path / "d", f"{policy}approval.automatic = true")
+    configure(client, min_reply_seconds=100)
+    job, waits = submit(root, override), []
+
+    def sleep(seconds):
+        waits.append((seconds, is_approved(client / "state", job.id)))
+
+    monkeypatch.setattr("time.sleep", sleep)
+    assert receive_job(client, job.to_bytes()) == is_allowed
+    assert waits == [(pytest.approx(50, abs=50), False)] * bool(policy)

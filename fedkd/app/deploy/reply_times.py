@@ -1,4 +1,4 @@
-"""Delay a deployed client's replies under DP, since epsilon does not cover how long they take."""
+"""Delay a deployed client's replies and automatic approvals, whose time epsilon does not cover."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from pathlib import Path
 
 from fedkd.app.deploy.settings import read_client_settings
 from fedkd.errors import FedkdError
-from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.privacy.policy import read_policy
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.policy import read_client_policy, read_policy
 from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.requests import REQUESTS
 
@@ -57,8 +57,22 @@ def coarse_reply_time(state: Path, run_folder: str, message_type: str) -> Iterat
         run_folder: The run that the request names, which is untrusted.
         message_type: The request's Flower message type.
     """
-    start = time.monotonic()
     minimum = 0.0 if message_type in _PUBLIC_MESSAGES else _min_reply_seconds(state, run_folder)
+    with _coarse_time(minimum):
+        yield
+
+
+@contextmanager
+def coarse_approval_time(folder: Path) -> Iterator[None]:
+    """Wait after the block if a client's own policy uses DP, since approving reads its records."""
+    uses_dp = _uses_dp(read_client_policy(folder))
+    with _coarse_time(read_client_settings(folder).min_reply_seconds if uses_dp else 0.0):
+        yield
+
+
+@contextmanager
+def _coarse_time(minimum: float) -> Iterator[None]:
+    start = time.monotonic()
     try:
         yield
     finally:
@@ -74,6 +88,10 @@ def _min_reply_seconds(state: Path, run_folder: str) -> float:
     run = "/".join(run_folder.split("/")[-2:])
     with suppress(FedkdError):  # The handler then refuses the request without reading any data.
         policy = read_policy(state / run) if is_approved(state, run) else None
-        if policy is None or not (get_mechanism(policy).unit or policy.vocabulary_epsilon):
+        if policy is None or not _uses_dp(policy):
             return 0.0
     return read_client_settings(state.parent).min_reply_seconds
+
+
+def _uses_dp(policy: PrivacyPolicy) -> bool:
+    return bool(policy.epsilon or get_mechanism(policy).unit or policy.vocabulary_epsilon)

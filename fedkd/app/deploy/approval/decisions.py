@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from fedkd.app.deploy.approval.plan import JobPlan, parse_job
 from fedkd.app.deploy.approval.privacy_unit import client_unit
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, drop_bad_rows, job_schema
+from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.schema import DataSchema
@@ -232,13 +234,15 @@ def start_new_budget(folder: Path, reason: str) -> str:
 
 def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> JobPlan:
     """Check a job and write its directories, which are not served yet. Hold the client's lock."""
-    schema = job_schema(job)
-    if automatic and schema and not read_client_settings(folder).data.schema_:
-        check_routine_schema(schema, folder / STATE_DIR)  # before any comparison with private data
-    plan = JobPlan(folder, job)
-    if automatic:
-        _check_routine(plan)
-    plan.write()
+    # Waiting any later would not help: the server can poll the job, or time the lock.
+    with coarse_approval_time(folder) if automatic else nullcontext():
+        schema = job_schema(job)
+        if automatic and schema and not read_client_settings(folder).data.schema_:
+            check_routine_schema(schema, folder / STATE_DIR)  # before it meets the private data
+        plan = JobPlan(folder, job)
+        if automatic:
+            _check_routine(plan)
+        plan.write()
     return plan
 
 
