@@ -135,17 +135,25 @@ def collect(
 def planned_noise(context: RunContext, clients: Iterable[str]) -> float:
     """Return the noise multiplier to plan a query for: the median that the clients report.
 
-    It is 0 if any of them adds no noise, because that client accepts no other plan.
+    It is 0 if the job lets a client send exact values and that client does, because it accepts no
+    other plan. Where the job requires noise, a client that reports none is ignored.
     """
-    reported = [context.dispatcher.noise_multipliers[client] for client in clients]
-    return median(reported) if all(reported) else 0.0
+    reported = {client: context.dispatcher.noise_multipliers[client] for client in clients}
+    exact = (client for client, noise in reported.items() if not noise)
+    if any(_privacy_unit(context, client) is None for client in exact):
+        return 0.0
+    return median([noise for noise in reported.values() if noise] or [0.0])
+
+
+def _privacy_unit(context: RunContext, client: str) -> str | None:
+    """Return the unit of the DP that the job requires of a client, or None if it requires none."""
+    privacy = context.scenario.privacy or PrivacyConfig()
+    return get_mechanism(privacy.for_client(context.clients.index(client), client)).unit
 
 
 def _num_units(context: RunContext, client: str, num_samples: int) -> int:
     """Return how many privacy units, each within the sensitivity, a client's values sum over."""
-    privacy = context.scenario.privacy or PrivacyConfig()
-    policy = privacy.for_client(context.clients.index(client), client)
-    return 1 if get_mechanism(policy).unit == "client" else num_samples
+    return 1 if _privacy_unit(context, client) == "client" else num_samples
 
 
 def _drop_noisy_clients(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
@@ -13,9 +14,11 @@ from clients.secure_aggregation import SecureAggregationClient
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.load import read_scenario
 from fedkd.errors import BudgetError
+from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.ledger import read_ledger
 from server.requests import RequestDispatcher
 from server.run import run_seed
+from server.statistics import planned_noise
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, deployed_client_app, run_job, server_run, submit
 from tests.deploy.reviews import configure, deploy_reviews
@@ -144,3 +147,16 @@ def test_jobs_spend_their_own_epsilon_until_the_budget_is_exhausted(tmp_path):
     assert 2.85 < get_epsilon_gaussian(combined, 1e-5) <= 3
     with raises(BudgetError, key="epsilon"):
         approve(client, submit(root, *settings, "seeds=[2]"))
+
+
+@pytest.mark.parametrize(("exact_clients", "expected"), [([], 3.0), ([1], 3.0), ([0], 0.0)])
+def test_zero_noise_changes_the_plan_only_if_the_job_allows_it(exact_clients, expected):
+    overrides = [{"clients": [index], "mechanism": {"name": "none"}} for index in exact_clients]
+    privacy = PrivacyConfig(epsilon=1, mechanism={"name": "gaussian"}, override=overrides)
+    reported = {"a": 0.0, "b": 2.0, "c": 3.0, "d": 9.0}
+    context = SimpleNamespace(
+        scenario=SimpleNamespace(privacy=privacy),
+        clients=list(reported),
+        dispatcher=SimpleNamespace(noise_multipliers=reported),
+    )
+    assert planned_noise(context, reported) == expected
