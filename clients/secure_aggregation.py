@@ -120,7 +120,7 @@ class SecureAggregationClient:
         if set(committee.neighbors(self._name, listed)).difference(self._shared_keys["mask"]):
             raise ReleaseError("$key has clients whose keys were withheld.", key=step)
         if step == "survivors" and not self._adds_noise:
-            self.pin("members", names, per_job=True)
+            self.pin(self._members_key, names, per_job=True)
         self.pin(step, names)
         digest = self.terms.list_digest(step, names)
         return {"signature": masking.sign_list(self._secrets["confirm"], digest)}
@@ -196,6 +196,17 @@ class SecureAggregationClient:
         Otherwise all sums of a job must have the same survivors, and only these can vouch for that.
         """
         return get_mechanism(self.client.policy).protection == "noisy-sums"
+
+    @property
+    def _members_key(self) -> str:
+        """Name of the survivors that this sum must share with others: by default, the whole job.
+
+        If all teachers have DP, each seed and round has new noise, so only its own sums must agree.
+        """
+        config = self.client.config
+        if not config.sum_weighting.allows_absentees:
+            return "members"
+        return f"members-{config.seed}-{self.terms.session.partition('-round-')[2] or 0}"
 
     @cached_property
     def _peers_dir(self) -> Path:

@@ -81,6 +81,7 @@ class SecureAggregationServer:
         num_spare: How many clients the sum must still be able to lose when the upload starts.
         is_noisy: Whether the clients require distributed noise. Such a sum may have other clients
             than the job's other sums, since subtracting them exposes nobody.
+        allows_absentees: Whether it may also, because every teacher has its own new DP noise.
     """
 
     dispatcher: RequestDispatcher
@@ -93,6 +94,7 @@ class SecureAggregationServer:
     statistic: str = ""
     num_spare: int = 0
     is_noisy: bool = False
+    allows_absentees: bool = False
 
     @property
     def terms(self) -> Terms:
@@ -124,7 +126,8 @@ class SecureAggregationServer:
     @cached_property
     def _requires_all(self) -> bool:
         """Whether every member must survive, because the job has already unmasked another sum."""
-        return not self.is_noisy and bool(unmasked_sums(self.dispatcher.folder))
+        may_differ = self.is_noisy or self.allows_absentees
+        return not may_differ and bool(unmasked_sums(self.dispatcher.folder))
 
     @cached_property
     def _num_spare(self) -> int:

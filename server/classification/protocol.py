@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import log
 from typing import Self
@@ -148,11 +148,17 @@ def run_protocol(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> C
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics=teachers)
 
 
-def train_clients(dispatcher: RequestDispatcher, settings: ProtocolSettings) -> dict[str, int]:
-    """Discover the clients, train a quorum and return its dataset sizes."""
-    sizes = discover_clients(
-        dispatcher, settings.clients, settings.quorum, fingerprint(settings.class_names)
-    )
+def train_clients(
+    dispatcher: RequestDispatcher,
+    settings: ProtocolSettings,
+    select: Callable[[dict[str, int]], dict[str, int]] = dict,
+) -> dict[str, int]:
+    """Discover the clients, train a quorum and return its dataset sizes.
+
+    ``select`` may leave clients out or stop the run, before any training spends a privacy budget.
+    """
+    label_id = fingerprint(settings.class_names)
+    sizes = select(discover_clients(dispatcher, settings.clients, settings.quorum, label_id))
     present = [client for client in sizes if client not in settings.absent]
     clients = [client for client in present if client not in settings.trained]
     requests = [Request(c, "train.teacher", f"train/{c}", settings.generator) for c in clients]

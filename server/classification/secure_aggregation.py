@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -65,14 +66,15 @@ def run_secure_protocol(
     if first is not None and settings.consensus is not None:
         trained = frozenset(read_json(first / "opened.json")["clients"])
         settings = replace(settings, trained=trained, absent=frozenset(settings.clients) - trained)
-    sizes = train_clients(dispatcher, settings)
+    session = session_name("transfer", settings.transfer.id, folder.round or 0)
+    is_unmasked = folder.root / "secure" / session in unmasked_sums(folder)
+    select = partial(eligible_members, folder, allows_absentees=weighting.allows_absentees)
+    sizes = train_clients(dispatcher, settings, dict if is_unmasked else select)
     if AGGREGATE_NAME in sizes:
         message = "Secure aggregation reserves the client name $value. Rename that client."
         raise ReleaseError(message, key="client", value=AGGREGATE_NAME)
     known = _remember_sizes(folder, sizes)
-    session = session_name("transfer", settings.transfer.id, folder.round or 0)
-    is_unmasked = folder.root / "secure" / session in unmasked_sums(folder)
-    members = eligible_members(folder, known if is_unmasked else sizes)
+    members = select(known if is_unmasked else sizes)
     inputs = size_settings(weighting, members, server_size or 0)
     if first is not None:  # Another total would reweight the capped clients, which they refuse.
         earlier = read_json(first / "terms.json")["settings"]
@@ -91,6 +93,7 @@ def run_secure_protocol(
             {"weights": scheme, **inputs},
             plan.policy,
             settings.quorum,
+            allows_absentees=weighting.allows_absentees and store.public.name == "transfer",
         )
         total, survivors = server.run(store.label_id, store.num_classes + 1)
         # Undo the clients' smoothing, since it is applied again when predictions are read.
@@ -148,27 +151,30 @@ def weigh_server_teacher(
     )
 
 
-def eligible_members(folder: RunDirectory, sizes: Mapping[str, int]) -> dict[str, int]:
+def eligible_members(
+    folder: RunDirectory, sizes: Mapping[str, int], *, allows_absentees: bool = False
+) -> dict[str, int]:
     """Return the dataset sizes of the clients that may take part in secure aggregation.
 
     All exact statistics and rounds, and in a deployment all seeds, must sum the same clients.
-    Otherwise, the difference between two aggregates would reveal individual predictions.
+    Otherwise, the difference between two aggregates would reveal individual predictions. If DP
+    protects these, the job ``allows_absentees``. Nobody can join later, as the weights are fixed.
 
     Raises:
-        QuorumError: If a member of the first aggregate is missing.
+        QuorumError: If a member of the first aggregate is missing and the job needs it.
     """
     first = _first_sum(folder) or _first_statistic(folder)
     members = list(sizes) if first is None else read_json(first / "opened.json")["clients"]
     missing = sorted(set(members) - set(sizes))
-    if missing:
+    if missing and not allows_absentees:
         raise QuorumError(
-            "Secure aggregation needs the same clients in every round and seed, but $value are "
-            "missing.",
+            "$value are missing, but were in this job's first secure sum. A sum without them could "
+            "be subtracted from it, which would reveal their contribution.",
             code="secagg_members_missing",
             value=missing,
-            hint="Start them or use a new configuration.",
+            hint="Start them to resume, or submit a new job without them.",
         )
-    return {client: sizes[client] for client in members}
+    return {client: sizes[client] for client in members if client in sizes}
 
 
 def _first_sum(folder: RunDirectory) -> Path | None:

@@ -13,18 +13,20 @@ from clients.faults import ClientCrashError
 from clients.secure_aggregation import SecureAggregationClient
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.load import read_scenario
-from fedkd.errors import BudgetError
+from fedkd.errors import BudgetError, QuorumError
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.ledger import read_ledger
+from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from server.requests import RequestDispatcher
 from server.run import run_seed
 from server.statistics import planned_noise
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, deployed_client_app, run_job, server_run, submit
-from tests.deploy.reviews import configure, deploy_reviews
+from tests.deploy.reviews import DP_SGD, configure, deploy_reviews
 from tests.errors import events, raises
 
 JOB = "teacher.num_features=64", "privacy={epsilon=3, secure_aggregation=true}", "run.max_retries=0"
+DP_TEACHERS = "privacy.mechanism={name='dp-sgd', steps=2}"
 SIGMA = get_sigma_gaussian(3, 1e-5)
 
 
@@ -160,3 +162,60 @@ def test_zero_noise_changes_the_plan_only_if_the_job_allows_it(exact_clients, ex
         dispatcher=SimpleNamespace(noise_multipliers=reported),
     )
     assert planned_noise(context, reported) == expected
+
+
+def run_without(root, job, absent, seed):
+    names = [name for name in job.clients if name != absent]
+    run = server_run(root, job, seed)
+    config = {"seed": seed, "run-folder": str(run.root)}
+    grid = InlineGrid(deployed_client_app(root, names), len(names), config)
+    run_seed(grid, read_scenario(run.scenario), seed, run)
+    return run
+
+
+@pytest.mark.slow
+def test_job_with_dp_teachers_finishes_without_a_client_that_leaves_between_sums(
+    tmp_path, monkeypatch
+):
+    policy = "epsilon = 3\nallow_codistillation = true"
+    deploy(root := tmp_path / "d", "abcd", policy)
+
+    def upload(client, fields):
+        if (client.config.name, client.round) == ("b", 1):
+            raise ClientCrashError
+        return release_masked(client, fields)
+
+    monkeypatch.setattr("clients.app.release_masked", upload)
+    monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
+    rounds = "rounds={count=2, digest_epochs=1}"
+    job = submit(root, *JOB, DP_TEACHERS, rounds, "seeds=[0, 1]")
+    runs = [run_job(root, job), run_without(root, job, "b", seed=1)]
+    sums = ["".join(e["clients"]) for run in runs for e in events(run, event="secure aggregation")]
+    assert sums == ["abcd", "acd", "acd", "acd"] and all(run.done for run in runs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "privacy", [["privacy={secure_aggregation=true}"], [DP_TEACHERS, "privacy.epsilon=1000"]]
+)
+def test_sums_that_could_be_subtracted_stop_before_anyone_pays_for_the_next(
+    tmp_path, monkeypatch, privacy
+):
+    client = deploy(root := tmp_path / "d", "abcd", "")
+    (client / "policy.toml").write_text(DP_SGD)  # Its own DP does not protect the others.
+    monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
+    run_job(root, job := submit(root, *JOB, *privacy, "seeds=[0, 1]"))
+    with raises(QuorumError, code="secagg_members_missing", value=["b"]):
+        run_without(root, job, "b", seed=1)
+    assert len(noise_levels(client)) == 1
+    with monkeypatch.context() as hostile, raises(QuorumError):
+        hostile.setattr("server.classification.secure_aggregation._first_sum", lambda _: None)
+        hostile.setattr("server.secure_aggregation.unmasked_sums", lambda _: {})
+        hostile.setattr("server.classification.secure_aggregation.size_settings", first_sizes)
+        run_without(root, job, "b", seed=1)
+    refusals = events(server_run(root, job, 1), key="members")
+    assert {event["client"] for event in refusals} == set("acd")
+
+
+def first_sizes(weighting, *_):
+    return size_settings(weighting, dict.fromkeys("abcd", 50))

@@ -30,12 +30,14 @@ class SumWeighting:
         prior_strength: Strength of the client's class prior correction, from 0 to 1.
         max_client_weight: Cap on a size-based weight.
         has_server_teacher: Whether the server adds a teacher, whose size counts in the total.
+        allows_absentees: Whether later seeds and rounds may lack a member of the first sum.
     """
 
     weights: WeightingScheme = "size"
     prior_strength: float = 0.0
     max_client_weight: float = 1.0
     has_server_teacher: bool = False
+    allows_absentees: bool = False
 
     def size_weight(self, num_samples: int, total_samples: float) -> float:
         """Return a teacher's size-based weight, given the :meth:`total_samples` of the sum.

@@ -10,6 +10,9 @@ from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.methods.base import Method
 
+# The coordinator chooses the job's epsilon, and a huge one would make its sums as good as exact.
+MAX_EPSILON_WITH_ABSENTEES = 10.0
+
 
 @dataclass(frozen=True)
 class SecureAggregationPlan:
@@ -50,8 +53,19 @@ def plan_secure_aggregation(
     # A lower cap means equal weights.
     cap = max(table.max_client_weight, 1 / (num_clients + server_teacher))
     strength = client_prior_strength(table, privacy)
-    weighting = SumWeighting(methods[0].weights, strength, cap, server_teacher)
+    allows_absentees = _protects_every_teacher(privacy)
+    weighting = SumWeighting(methods[0].weights, strength, cap, server_teacher, allows_absentees)
     return SecureAggregationPlan(privacy, weighting)
+
+
+def _protects_every_teacher(privacy: PrivacyConfig) -> bool:
+    """Return whether DP would still protect a client that two sums were subtracted to isolate.
+
+    The job must require it of everyone, since the server can declare any client absent.
+    """
+    epsilon = privacy.epsilon
+    has_dp = privacy.mechanism.resolve().unit is not None and not privacy.override
+    return has_dp and epsilon is not None and epsilon <= MAX_EPSILON_WITH_ABSENTEES
 
 
 def client_prior_strength(config: AggregationConfig, privacy: PrivacyConfig) -> float:
