@@ -9,12 +9,13 @@ from fedkd.calibration.decisions import (
 )
 from fedkd.calibration.intercepts import match_prior
 from fedkd.calibration.scaling import Calibration, fit_to_labels
-from fedkd.calibration.temperature import temperature_from_spread
+from fedkd.calibration.temperature import ensemble_temperature, temperature_from_spread
 
 __all__ = [
     "Calibration",
     "DecisionRule",
     "balanced_decisions",
+    "ensemble_temperature",
     "fit_class_weights",
     "fit_to_labels",
     "match_prior",

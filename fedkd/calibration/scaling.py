@@ -18,7 +18,7 @@ from fedkd.calibration.intercepts import INTERCEPT_STD
 from fedkd.errors import ModelError
 
 PriorSource = Literal["class-counts", "estimated", "labels", "none"]
-TemperatureSource = Literal["logit-spread", "labels", "none"]
+TemperatureSource = Literal["logit-spread", "ensemble", "labels", "none"]
 
 CALIBRATION_FILE = "calibration.json"
 MIN_TEMPERATURE = 0.05  # with many classes, correct predictions can have a confidence of 0.1
@@ -35,6 +35,8 @@ PRIOR_DESCRIPTIONS: dict[PriorSource, str] = {
 }
 TEMPERATURE_DESCRIPTIONS: dict[TemperatureSource, str] = {
     "logit-spread": "The temperature was estimated without labels, so it is approximate.",
+    "ensemble": "The confidence lost by averaging the teachers was restored without labels, so it "
+    "is approximate.",
     "labels": "",
     "none": "Confidence is that of the teachers, and was not checked against labels.",
 }
@@ -51,7 +53,8 @@ class Calibration:
         intercepts: One offset per class, or () for none.
         prior_source: What the intercepts were fitted to: released "class-counts", frequencies
             "estimated" from the teachers, "labels", or "none".
-        temperature_source: Likewise: the student's "logit-spread", "labels", or "none".
+        temperature_source: Likewise: the student's "logit-spread", the confidence of the teachers
+            in the "ensemble", "labels", or "none".
 
     Example:
         >>> Calibration(1.0, (np.log(3), 0.0)).apply(np.array([[0.5, 0.5]])).round(2)

@@ -1,13 +1,15 @@
-"""A rule of thumb for the temperature of a classifier whose confidence means nothing.
+"""Rules of thumb for the temperature of a classifier, which is not identifiable without labels.
 
-Without labels, the temperature is not identifiable, so fedkd normally keeps the teachers'. But
-clipping and noise set the scale of a differentially private model's logits: with 77 classes, it can
-be right 67% of the time at a confidence of 8%. This module replaces that scale.
+They address two known causes of underconfidence. Clipping and noise set the scale of a
+differentially private model's logits: with 77 classes, it can be right 67% of the time at a
+confidence of 8%. And the mean of several teachers is more accurate than they are, but less
+confident (Rahaman and Thiery, NeurIPS 2021).
 """
 
 from __future__ import annotations
 
 import numpy as np
+import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, softmax
 from fedkd.calibration.scaling import MAX_TEMPERATURE, MIN_TEMPERATURE, TINY
@@ -18,6 +20,10 @@ SYNTHETIC_LOGIT_STD = 2.0  # the same on Gaussian embeddings from noisy class me
 MIXTURE_DISCOUNT = 0.7  # Similar classes give real logits heavier tails than Gaussians have.
 MIN_CLASSES = 3  # With fewer, the logits of wrong classes have no spread to measure.
 NUM_EM_STEPS = 30
+# Uncertainty coefficients of overlapping and of separated classes, chosen on validation data.
+OVERLAPPING = 0.2
+SEPARATED = 0.35
+CONFIDENCE_TOLERANCE = 1e-3  # A smaller loss of confidence is not worth restoring.
 
 
 def temperature_from_spread(probs: FloatArray, logit_std: float = LOGIT_STD) -> float:
@@ -45,6 +51,46 @@ def temperature_from_spread(probs: FloatArray, logit_std: float = LOGIT_STD) -> 
         return 1.0
     scale = min(logit_std / logits.std(), MIXTURE_DISCOUNT * _mixture_scale(deviations))
     return 1 / float(np.clip(scale, 1 / MAX_TEMPERATURE, 1 / MIN_TEMPERATURE))
+
+
+def ensemble_temperature(probs: FloatArray, lost_confidence: float) -> float:
+    """Estimate the temperature that restores the confidence lost by averaging, without labels.
+
+    This is the milder of two estimates: :func:`temperature_from_spread`, and the temperature that
+    raises the mean confidence by ``lost_confidence``. It fades to 1 if the classes overlap, since
+    the teachers' disagreement then reflects real uncertainty.
+
+    Args:
+        probs: The student's predictions on unlabeled samples, shape (num_samples, num_classes).
+        lost_confidence: How much the individual teachers' highest probability exceeds that of
+            their mean, on average over these samples.
+
+    Returns:
+        The divisor of the logits, at most 1. It is 1 for two classes or teachers that agree.
+
+    Example:
+        >>> round(ensemble_temperature(softmax(4 * np.eye(20)), lost_confidence=0.15), 2)
+        0.79
+    """
+    logits = np.log(np.maximum(probs, TINY, dtype=np.float64))
+    target = float(probs.max(axis=1).mean()) + lost_confidence
+
+    def excess_confidence(temperature: float) -> float:
+        return float(softmax(logits / temperature).max(axis=1).mean()) - target
+
+    temperature = temperature_from_spread(probs)
+    if temperature >= 1 or lost_confidence < CONFIDENCE_TOLERANCE:
+        return 1.0
+    if excess_confidence(temperature) > 0:
+        temperature = scipy.optimize.brentq(excess_confidence, temperature, 1)
+    strength = np.interp(_uncertainty_coefficient(probs), [OVERLAPPING, SEPARATED], [0, 1])
+    return float(temperature**strength)
+
+
+def _uncertainty_coefficient(probs: FloatArray) -> float:
+    """Return the fraction of the classes' entropy that the predictions remove (Theil's U)."""
+    remaining = scipy.special.entr(probs).sum(axis=1).mean()
+    return float(1 - remaining / max(scipy.special.entr(probs.mean(axis=0)).sum(), TINY))
 
 
 def _mixture_scale(logits: Float64Array) -> float:

@@ -148,7 +148,8 @@ class Method(BaseConfig):
         description="Calibration of the student, without labels or further releases. `intercepts` "
         "matches the pooled class frequencies. `full` also estimates a temperature, assuming well-"
         "separated classes. `auto` is `full` if DP noise distorts the confidence in 10 or more "
-        "classes, and otherwise `intercepts`.",
+        "classes. For texts, it restores the confidence lost by averaging the teachers. Otherwise, "
+        "it is `intercepts`.",
     )
     display_name: str | None = Field(
         None, description="Name of this method in results. By default, derived from its settings."

@@ -8,14 +8,15 @@ from functools import cached_property
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import fit_instance_weights, reported_priors
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.calibration.decisions import is_uniform_cost
 from fedkd.calibration.intercepts import match_prior
-from fedkd.calibration.scaling import Calibration, PriorSource
-from fedkd.calibration.temperature import LOGIT_STD, temperature_from_spread
+from fedkd.calibration.scaling import Calibration, PriorSource, TemperatureSource
+from fedkd.calibration.temperature import LOGIT_STD, ensemble_temperature, temperature_from_spread
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -45,10 +46,20 @@ class Population:
     Attributes:
         predictions: The ensemble, with its aggregation settings applied.
         rows: The transfer samples that stand in for the clients' data, shape (count,).
+        is_text: Whether the samples are texts or their embeddings.
     """
 
     predictions: Ensemble
     rows: Int64Array
+    is_text: bool = False
+
+    @property
+    def lost_confidence(self) -> float:
+        """The teachers' mean highest probability minus that of their mean, averaged over rows."""
+        chunks = iter_chunks(self.predictions, "size")
+        own = np.concatenate([(weights * p.max(axis=2)).sum(axis=0) for p, weights in chunks])
+        pooled = mixture(self.predictions).max(axis=1)
+        return float((own - pooled)[self.rows].mean(dtype=np.float64))
 
     @cached_property
     def weights(self) -> Float64Array | None:
@@ -133,16 +144,9 @@ def fit_calibration(
         keep_temperature: Whether to fit only intercepts, whatever ``method`` asks for.
     """
     predictions = population.predictions
-    is_distorted = predictions.logit_std is not None and predictions.num_classes >= MANY_CLASSES
-    # A ground cost says that classes overlap, as the bins of a continuous target do.
-    is_needed = method.calibration == "auto" and is_distorted and is_uniform_cost(space.cost)
-    scaling = Calibration()
-    if (is_needed or method.calibration == "full") and not keep_temperature:
-        temperature = temperature_from_spread(probs, predictions.logit_std or LOGIT_STD)
-        if predictions.logit_std is None:  # Averaging and regularization only lower confidence.
-            temperature = min(temperature, 1.0)
-        if temperature != 1:
-            scaling = Calibration(temperature, temperature_source="logit-spread")
+    scaling = (
+        Calibration() if keep_temperature else _fit_temperature(probs, population, method, space)
+    )
     if method.requirements.predictions == "individual":
         # Such a loss departs from the teachers' mean on purpose, for example to outvote a biased
         # teacher. The student only gets the shift that the mean would need.
@@ -152,3 +156,26 @@ def fit_calibration(
         scaling.apply(probs), prior.frequencies, population.weights, prior.variance
     )
     return replace(scaling, intercepts=tuple(intercepts.tolist()), prior_source=prior.source)
+
+
+def _fit_temperature(
+    probs: Float64Array, population: Population, method: Method, space: LabelSpace
+) -> Calibration:
+    """Apply the rule of thumb that fits the teachers, if any; see :func:`fit_calibration`."""
+    predictions = population.predictions
+    is_noisy = predictions.logit_std is not None
+    # A ground cost says that classes overlap, as the bins of a continuous target do.
+    is_auto = method.calibration == "auto" and is_uniform_cost(space.cost)
+    is_distorted = is_noisy and predictions.num_classes >= MANY_CLASSES
+    temperature = 1.0
+    source: TemperatureSource = "logit-spread"
+    if method.calibration == "full" or (is_auto and is_distorted):
+        temperature = temperature_from_spread(probs, predictions.logit_std or LOGIT_STD)
+        if not is_noisy:  # Averaging and regularization only lower confidence.
+            temperature = min(temperature, 1.0)
+    elif is_auto and population.is_text and not is_noisy:
+        temperature = ensemble_temperature(probs, population.lost_confidence)
+        source = "ensemble"
+    if temperature == 1:
+        return Calibration()
+    return Calibration(temperature, temperature_source=source)

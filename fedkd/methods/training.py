@@ -21,6 +21,7 @@ from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration, fit_to_labels
 from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.types.embedded import Embedded
 from fedkd.errors import ModelError, Notice
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.calibration import Population, fit_calibration
@@ -103,6 +104,13 @@ class StudentSetup:
             return model
         epochs = max(model.epochs, min_epochs(len(self.transfer), model.batch_size))
         return model.model_copy(update={"epochs": epochs})
+
+    @property
+    def is_text(self) -> bool:
+        """Whether the transfer set has single texts, or synthetic embeddings of them."""
+        if isinstance(self.transfer, Embedded):
+            return self.transfer.source_type == "text"
+        return isinstance(self.transfer[0], str)
 
     def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
@@ -233,7 +241,7 @@ def _calibrate(
     """Calibrate a student in place, if wanted and possible, and fit its decision rules."""
     student = trained.classifier
     rows = setup.samples.representative(predictions)
-    population = Population(predictions, rows)
+    population = Population(predictions, rows, setup.is_text)
     probs = predict_proba(student, setup.transfer_inputs(student, rows))
     calibration = Calibration()
     if trained.method.calibration != "none":

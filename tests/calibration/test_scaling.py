@@ -5,7 +5,13 @@ import pytest
 from sklearn.linear_model import LogisticRegression
 
 from fedkd._utils.arrays import softmax
-from fedkd.calibration import Calibration, fit_to_labels, match_prior, temperature_from_spread
+from fedkd.calibration import (
+    Calibration,
+    ensemble_temperature,
+    fit_to_labels,
+    match_prior,
+    temperature_from_spread,
+)
 
 
 def sample(prior, size, margin=1.5):
@@ -73,6 +79,21 @@ def test_temperature_from_spread_restores_the_confidence_of_separated_classes(di
     accuracy = np.mean(truth.argmax(axis=1) == labels)
     assert after.max(axis=1).mean() == pytest.approx(accuracy, abs=0.2)
     np.testing.assert_allclose(after, Calibration(temperature_from_spread(truth)).apply(truth))
+
+
+def test_ensemble_temperature_restores_the_lost_confidence_and_no_more():
+    probs = softmax(4 * np.eye(20))
+    temperature = ensemble_temperature(probs, lost_confidence=0.9 - probs.max())
+    assert temperature == pytest.approx(4 / np.log(19 * 0.9 / 0.1))
+    assert ensemble_temperature(probs, lost_confidence=0) == 1
+    # Teachers with hard labels are certain, but the student's logits only get a spread of 2.5.
+    assert ensemble_temperature(probs, 1 - probs.max()) == pytest.approx(4 * np.eye(20).std() / 2.5)
+
+
+@pytest.mark.parametrize(("num_classes", "margin"), [(2, 3.0), (5, 0.7), (30, 1.0)])
+def test_ensemble_temperature_leaves_two_or_overlapping_classes_alone(num_classes, margin):
+    truth, _ = sample([1 / num_classes] * num_classes, 2000, margin)
+    assert ensemble_temperature(Calibration(1.5).apply(truth), lost_confidence=0.3) == 1
 
 
 def test_temperature_from_spread_does_not_make_noise_confident():

@@ -63,6 +63,22 @@ def test_class_counts_override_a_biased_teacher_and_are_saved(counts, tmp_path):
     assert calibration.describe() in (tmp_path / "README.md").read_text()
 
 
+@pytest.mark.parametrize("kind", ["texts", "rows"])
+def test_text_student_is_as_confident_as_teachers_that_err_independently(kind):
+    label = np.arange(300) % 5
+    words = np.array(["apple", "river", "stone", "cloud", "tiger"])
+    votes = np.tile(label, (5, 1))
+    votes[np.arange(300) // 60, np.arange(300)] = (label + 1 + np.arange(300) // 5 % 4) % 5
+    teachers = list(0.01 + 0.95 * np.eye(5)[votes])  # Their mean gives the true class 0.77.
+    inputs = words[label].tolist() if kind == "texts" else np.eye(5, dtype=np.float32)[label]
+    result = fedkd.distill(teachers, inputs, method="cross-entropy", num_augmented=0)
+    if kind == "rows":
+        assert result.calibration.temperature == 1
+    else:
+        assert result.calibration.temperature_source == "ensemble"
+        assert result.predict_proba(inputs).max(axis=1).mean() == pytest.approx(0.96, abs=0.03)
+
+
 @pytest.mark.parametrize("prior", [[1, 2, 3], [0, 0], [-1, 2]])
 def test_invalid_class_prior_is_refused(prior):
     with raises(ArgumentError, key="class_prior"):
