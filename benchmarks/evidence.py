@@ -8,6 +8,7 @@ import os
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,16 @@ def write_results(file: Path, results: Sequence[Record]) -> None:
 def find_result(file: Path, key: Mapping[str, Any]) -> Record | None:
     """Return the stored record that has all the fields of ``key``, if there is one."""
     return next((record for record in read_results(file) if key.items() <= record.items()), None)
+
+
+def grid(**fields: Iterable[Any]) -> list[Record]:
+    """Return every combination of the fields' values. The last field changes fastest.
+
+    Example:
+        >>> grid(seed=[0, 1], case=["adult"])
+        [{'seed': 0, 'case': 'adult'}, {'seed': 1, 'case': 'adult'}]
+    """
+    return [dict(zip(fields, values, strict=True)) for values in product(*fields.values())]
 
 
 def measure_missing(
@@ -81,6 +92,12 @@ def measure_missing(
                 write_results(file, sorted(results, key=lambda r: [r[name] for name in key]))
             print(f"{title}: {record['cpu_seconds']} CPU seconds", flush=True)
     return failed
+
+
+def measure_or_exit(file: Path, keys: Iterable[Record], measure: Callable[..., Record]) -> None:
+    """Call :func:`measure_missing`, and afterward exit with an error if any measurement failed."""
+    if failed := measure_missing(file, keys, measure):
+        raise SystemExit(f"These measurements failed: {failed}")
 
 
 def _lock_file(file: Path, name: str) -> Path:

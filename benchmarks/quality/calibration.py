@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 import fedkd
-from benchmarks.evidence import command_line, read_results, write_results
+from benchmarks.evidence import command_line, grid, measure_or_exit, read_results
 from fedkd._utils.files import read_json, read_rows
 from fedkd.app.report.formatting import format_interval
 from fedkd.app.scenario.load import parse_scenario
@@ -65,13 +65,10 @@ def run(name: str, seed: int, *, calibrate: bool) -> dict[str, float]:
     return {"accuracy": scores["accuracy"], "confidence": confidence, "nll": scores["nll"]}
 
 
-def measure(name: str, seed: int) -> dict[str, Any]:
+def measure(data: str, seed: int) -> dict[str, Any]:
     """Return the metrics before and after calibration for one dataset and seed."""
-    before, after = (run(name, seed, calibrate=enabled) for enabled in (False, True))
-    return {
-        **{"data": name, "seed": seed, **before},
-        **{f"{key}_calibrated": after[key] for key in ("confidence", "nll")},
-    }
+    before, after = (run(data, seed, calibrate=enabled) for enabled in (False, True))
+    return before | {f"{key}_calibrated": after[key] for key in ("confidence", "nll")}
 
 
 def table(results: Sequence[dict[str, Any]]) -> Iterator[str]:
@@ -93,16 +90,10 @@ def table(results: Sequence[dict[str, Any]]) -> Iterator[str]:
 
 def main() -> None:
     arguments = command_line(__doc__, "table").parse_args()
-    results = read_results(arguments.file)
     if arguments.command == "table":
-        print(*table(results), sep="\n")
-        return
-    done = {(run["data"], run["seed"]) for run in results}
-    for seed in range(arguments.seeds):
-        for name in CASES:
-            if (name, seed) not in done:
-                results.append(measure(name, seed))
-                write_results(arguments.file, results)
+        print(*table(read_results(arguments.file)), sep="\n")
+    else:
+        measure_or_exit(arguments.file, grid(seed=range(arguments.seeds), data=CASES), measure)
 
 
 if __name__ == "__main__":

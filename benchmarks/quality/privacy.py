@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import fedkd
-from benchmarks.evidence import read_results, write_results
+from benchmarks.evidence import grid, measure_or_exit
 
 RESULTS = Path(__file__).parents[1] / "results" / "privacy.json"
 DATASETS = ("banking77", "clinc150", "ag_news", "sst2")
@@ -58,16 +58,17 @@ def scenarios() -> Iterator[tuple[str, dict[str, Any]]]:
             yield f"{dataset}/{setting}/{epsilon}/{partition}/{seed}", scenario
 
 
+def measure(run: str) -> dict[str, float]:
+    """Return the test accuracy and ECE of one of :func:`scenarios`."""
+    results = fedkd.run(dict(scenarios())[run])
+    scores = results.metrics.loc["cross-entropy", ["accuracy", "ece"]]
+    shutil.rmtree(results.folder)
+    return scores.astype(float).round(4).to_dict()
+
+
 def main(patterns: list[str]) -> None:
-    records = {record["run"]: record for record in read_results(RESULTS)}
-    for key, scenario in scenarios():
-        if key not in records and any(fnmatch(key, pattern) for pattern in patterns):
-            results = fedkd.run(scenario)
-            scores = results.metrics.loc["cross-entropy", ["accuracy", "ece"]]
-            records[key] = {"run": key, **scores.astype(float).round(4).to_dict()}
-            write_results(RESULTS, [records[name] for name in sorted(records)])
-            shutil.rmtree(results.folder)
-            print(records[key], flush=True)
+    runs = [run for run, _ in scenarios() if any(fnmatch(run, pattern) for pattern in patterns)]
+    measure_or_exit(RESULTS, grid(run=runs), measure)
 
 
 if __name__ == "__main__":

@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import argparse
 import string
-from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
 
 import numpy as np
 from sklearn.metrics import roc_auc_score
 
 import fedkd
-from benchmarks.evidence import read_results, write_results
+from benchmarks.evidence import grid, measure_or_exit
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
 from fedkd.data.samples import Samples
@@ -31,7 +29,7 @@ from fedkd.models.training.rare_features import drop_rare_features
 RESULTS = Path(__file__).parents[1] / "results" / "rare_words.json"
 DATASETS = ("ag_news", "banking77")
 FREQUENCIES = (1, 2, 3)
-KEYS = ("dataset", "min_document_frequency", "seed")
+
 NUM_PRIVATE = 800
 NUM_PROBES = 1000
 NUM_PLANTED = 100
@@ -81,22 +79,21 @@ def probe_aucs(train: Samples, frequency: int, seed: int) -> dict[str, float]:
     }
 
 
+def measure(dataset: str, min_document_frequency: int, seed: int) -> dict[str, float]:
+    """Return the probes' AUCs and the student's accuracies."""
+    splits = load_corpus(DataConfig(source=dataset), LabelsConfig(), seed, "validation").splits
+    scores = probe_aucs(splits["train"], min_document_frequency, seed)
+    scores |= accuracies(dataset, min_document_frequency, seed, splits["validation"])
+    return {name: round(value, 4) for name, value in scores.items()}
+
+
 def main() -> None:
     """Measure the missing runs."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=2)
     seeds = range(parser.parse_args().seeds)
-    results = read_results(RESULTS)
-    done = {tuple(result[key] for key in KEYS) for result in results}
-    for seed, dataset, frequency in product(seeds, DATASETS, FREQUENCIES):
-        if (dataset, frequency, seed) in done:
-            continue
-        splits = load_corpus(DataConfig(source=dataset), LabelsConfig(), seed, "validation").splits
-        scores = probe_aucs(splits["train"], frequency, seed)
-        scores |= accuracies(dataset, frequency, seed, splits["validation"])
-        result: dict[str, Any] = dict(zip(KEYS, (dataset, frequency, seed), strict=True))
-        results.append(result | {name: round(value, 4) for name, value in scores.items()})
-        write_results(RESULTS, results)
+    keys = grid(seed=seeds, dataset=DATASETS, min_document_frequency=FREQUENCIES)
+    measure_or_exit(RESULTS, keys, measure)
 
 
 if __name__ == "__main__":

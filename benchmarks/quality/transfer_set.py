@@ -7,13 +7,12 @@ python -m benchmarks.quality.transfer_set table benchmarks/results/transfer_set.
 from __future__ import annotations
 
 import tempfile
-from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 
-from benchmarks.evidence import command_line, read_results, write_results
+from benchmarks.evidence import command_line, grid, measure_or_exit, read_results
 from fedkd.app.experiment.runner import open_engine, run_seed
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import parse_scenario
@@ -72,18 +71,14 @@ def main() -> None:
     parser.add_argument("--data", nargs="+", default=["banking77"])
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--partitions", nargs="+", choices=PARTITIONS, default=list(PARTITIONS))
-    args, keys = parser.parse_args(), ["data", "case", "partition", "seed"]
-    results = read_results(args.file)
+    args = parser.parse_args()
+    runs = {"data": args.data, "case": args.cases, "partition": args.partitions}
     if args.command == "table":
         columns = {"seed": "count", "queries": "mean", "student": "mean", "ensemble": "mean"}
-        print(pd.DataFrame(results).groupby(keys[:3]).agg(columns).round(3).to_string())
-        return
-    done = {tuple(result[key] for key in keys) for result in results}
-    for run in product(args.data, args.cases, args.partitions, range(args.seeds)):
-        if run not in done:
-            results.append(dict(zip(keys, run, strict=True)) | measure(*run))
-            write_results(args.file, results)
-            print(results[-1], flush=True)
+        results = pd.DataFrame(read_results(args.file))
+        print(results.groupby(list(runs)).agg(columns).round(3).to_string())
+    else:
+        measure_or_exit(args.file, grid(**runs, seed=range(args.seeds)), measure)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.evidence import Record, find_result, measure_missing
+from benchmarks.evidence import Record, find_result, measure_or_exit
 from benchmarks.quality.suite import distillation, supervised
 from benchmarks.quality.suite.cases import CASES, SEEDS, STAGES, TUNED_PER_SEED, planned_runs
 from benchmarks.quality.suite.records import RESULTS
@@ -73,9 +73,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     ]
     if not keys:
         parser.error(f"No run matches all of these options. The cases are: {', '.join(CASES)}")
-    failed = measure_missing(options.results, keys, partial(measure, options.results))
-    if failed:
-        parser.exit(1, f"{len(failed)} of {len(keys)} runs failed: {failed}\n")
+    measure_or_exit(options.results, keys, partial(measure, options.results))
 
 
 if __name__ == "__main__":

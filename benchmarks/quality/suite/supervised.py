@@ -27,7 +27,7 @@ from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
 
-FINE_TUNING_ROUNDS = 20  # instead of FedAvg's default of 50, for its cost
+NUM_ROUNDS = {"transformer": 20}  # by model, where the default of 50 would cost too much
 
 
 @dataclass(frozen=True)
@@ -109,8 +109,8 @@ def train_pooled(data: PooledData) -> Record:
 def average_weights(data: PooledData, name: str, hyperparameters: Record) -> Record:
     """Run "fedavg" or "fedprox", tuning the learning rate unless ``hyperparameters`` has one."""
     config = BaselineConfig(name=name, **hyperparameters)
-    if data.scenario.student.model == "transformer":
-        config = config.model_copy(update={"num_rounds": FINE_TUNING_ROUNDS})
+    num_rounds = NUM_ROUNDS.get(data.scenario.student.model, config.num_rounds)
+    config = config.model_copy(update={"num_rounds": num_rounds})
     averaging = FedAvgTrainer(*data.build_student(), data.train, data.seed)
     probs, history = averaging.fit(config, data.test.inputs, data.test.label)
     rounds = history["rounds"]
