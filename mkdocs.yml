@@ -22,7 +22,9 @@ theme:
 nav:
   - Quickstart: index.md
   - Installation: installation.md
+  - Which entry point?: entry-points.md
   - Tutorials:
+      - Four hospitals, no public data: heart-disease.md
       - Training on your own data: own-data.md
       - Training with differential privacy: private-run.md
       - Deployment: deploy.md

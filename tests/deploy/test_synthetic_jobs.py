@@ -27,7 +27,6 @@ from tests.deploy.reviews import configure
 from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, raises
 from tests.patients import PATIENT_SCHEMA, patients
-from tests.system.deployment import Deployment, free_ports, running
 
 NAMES = ("a", "b", "c", "d")
 CONSENT = "allow_exact_statistics = true\nallow_student_evaluation = true\n"
@@ -46,11 +45,11 @@ transfer.max_samples = 400
 """
 
 
-def deploy(root, policy=CONSENT, port=8443):
+def deploy(root, policy=CONSENT):
     file = root / "hospitals.toml"
     file.write_text(SCENARIO)
     root = root / "deployment"
-    init_deployment(root, NAMES, "localhost", port, file)
+    init_deployment(root, NAMES, "localhost", 8443, file)
     (root / "server/schema.json").write_text(json.dumps(PATIENT_SCHEMA))
     data = {"path": "train.csv", "test": "test.csv", "input_type": "table", "num_samples": 200}
     data |= {"label_column": "outcome", "class_names": ["ill", "well"]}
@@ -204,12 +203,10 @@ def test_other_jobs_without_rows(tmp_path, setting):
 
 
 @pytest.mark.slow
-def test_no_row_of_a_patient_reaches_a_running_server(tmp_path):
-    root = deploy(tmp_path, f"{CONSENT}[approval]\nautomatic = true\n", *free_ports(1))
-    clients = [root / "clients" / name for name in NAMES]
-    with running(Deployment(root / "server", clients)) as deployment:
-        scenario = read_scenario(root / "server/scenario.toml")
-        run = deployment.finish(deployment.queue.submit(scenario).id)
+def test_no_row_of_a_patient_reaches_the_server(tmp_path):
+    """tests/system/test_heart_disease.py runs a job without rows over the network."""
+    root = deploy(tmp_path)
+    run = run_job(root, submit(root))
     assert accuracy(run) > 0.85
     stored = {file.name for file in (root / "server").rglob("*.inputs")}
     assert stored == {"template.inputs", "test.inputs", "transfer.inputs"}

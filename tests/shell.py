@@ -1,0 +1,70 @@
+"""Execution of a tutorial's shell script, with its ``fedkd`` commands served by this process."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from typer.testing import CliRunner
+
+from fedkd.app.cli.app import app
+
+_BLOCK = re.compile(r'^```(\w*)(?: title="(Append to )?([^"]+)")?\n(.*?)^```', re.S | re.M)
+# `fedkd` sends its arguments on descriptor 3, then waits for this process to save the output.
+# `sleep` ends a polling loop that would never finish.
+_PRELUDE = r"""
+exec 3>&1 4<&0 1>&2 0</dev/null
+fedkd() { (IFS=$'\t'; echo "$*" >&3); read -r <&4; cat "$FEDKD_OUTPUT"; }
+sleep() { test $SECONDS -lt 1200; command sleep 0.2; }
+"""
+
+
+def shell_script(page: str) -> str:
+    """Join a page's shell blocks. A block with a title is written or appended to that file."""
+    parts = []
+    for language, appends, file, text in _BLOCK.findall(page):
+        if file:
+            parts.append(f"cat {'>>' if appends else '>'} {file} <<'END'\n{text}END\n")
+        elif not language:
+            parts.append(text)
+    return "".join(parts)
+
+
+def run_script(script: str, adapt: Callable[[list[str]], list[str]] = list) -> dict[str, str]:
+    """Run a script in Bash without starting Python for each command, which would take seconds.
+
+    Args:
+        script: Shell commands, to run in the working directory. All must succeed.
+        adapt: Changes the arguments of each ``fedkd`` command before it runs.
+
+    Returns:
+        The output of each ``fedkd`` command, keyed by its original arguments.
+    """
+    outputs = {}
+    umask = os.umask(0o022)  # `fedkd deploy` changes it
+    try:
+        with (
+            TemporaryDirectory() as folder,
+            subprocess.Popen(
+                ["bash", "-euc", _PRELUDE + script],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                env=os.environ | {"FEDKD_OUTPUT": f"{folder}/output"},
+                text=True,
+            ) as shell,
+        ):
+            for line in shell.stdout:
+                arguments = line.rstrip("\n").split("\t")
+                result = CliRunner().invoke(app, adapt(arguments), catch_exceptions=False)
+                assert result.exit_code == 0, f"{arguments}\n{result.output}"
+                outputs[" ".join(arguments)] = result.output
+                Path(folder, "output").write_text(result.stdout, encoding="utf-8")
+                print(file=shell.stdin, flush=True)
+    finally:
+        os.umask(umask)
+    assert shell.returncode == 0
+    return outputs
