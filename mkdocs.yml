@@ -88,6 +88,7 @@ nav:
       - Without public data: evidence/synthetic.md
       - Byzantine robustness: evidence/adversaries.md
       - Privacy-utility trade-off: evidence/privacy.md
+      - Leakage against accuracy: evidence/leakage.md
       - Attacks on statistics: evidence/statistics.md
       - The topic paper's experiment: evidence/topic-paper.md
       - Performance: performance.md

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from benchmarks.quality import __main__ as command
-from benchmarks.quality import federated_topics, methods, synthetic, topic_paper
+from benchmarks.quality import federated_topics, leakage, methods, synthetic, topic_paper
 from benchmarks.quality.suite import comparison, plots, tables
 from benchmarks.quality.suite.papers import paper_runs
 from benchmarks.quality.suite.runs import RESULTS, load_records
@@ -62,6 +62,10 @@ def test_page_without_public_data_matches_the_committed_results():
 def test_method_pages_and_plots_match_the_committed_results(page):
     assert methods.page_file(page).read_text("utf-8") == methods.render(page)
     assert methods.plotted_hash(page) in (methods.DOCS / f"assets/{page}.svg").read_text("utf-8")
+
+
+def test_leakage_page_matches_the_committed_results():
+    assert leakage.PAGE.read_text("utf-8") == leakage.render()
 
 
 def test_topic_page_matches_the_committed_results():

@@ -138,11 +138,11 @@ def test_deployment_guide_redoes_only_what_changed(installed, tmp_path):
     jobs = read_status(root / "server").jobs
     assert [len(job.clients) for job in jobs] == [3, 3, 4, 3]
     on_server = b"".join(f.read_bytes() for f in (root / "server").rglob("*") if f.is_file())
-    for name, num_teachers in {"north": 1, "south": 2, "east": 1, "west": 1}.items():
+    for name, trained_in in {"north": [0], "south": [0, 2], "east": [0], "west": [2]}.items():
         ledger = list(read_jsonl(root / name / "state" / "ledger.jsonl"))
-        assert len({entry["sha256"] for entry in ledger if entry["row_range"]}) == num_teachers
+        assert len({entry["sha256"] for entry in ledger if entry["row_range"]}) == len(trained_in)
         charged = {entry["run"] for entry in ledger if entry["event"]}
-        assert charged == ({f"{jobs[0].id}/0"} if name == "north" else set())
+        assert charged == {f"{jobs[index].id}/0" for index in trained_in}
         secrets = re.findall(rb"visit \d+", (root / f"{name}.csv").read_bytes())
         secrets += (root / name / "node.key").read_bytes().splitlines()[5:-2]
         assert not [secret for secret in secrets if secret in on_server]

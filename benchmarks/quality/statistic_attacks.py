@@ -26,6 +26,7 @@ from sklearn import datasets
 from sklearn.metrics import roc_auc_score
 
 from fedkd._utils.files import write_json
+from fedkd.app.audit.attacks.statistics import cells_of, features_of
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.schema import draft_schema
 from fedkd.data.types.table import TableRows
@@ -76,23 +77,6 @@ SETTINGS = {
     "client of 12, epsilon 1": Setting(12, None, 1, NOISE_MULTIPLIER),
     "masked sum of 10 clients, epsilon 1": Setting(None, None, 10, NOISE_MULTIPLIER),
 }
-
-
-def features_of(kind: GeneratorKind, inputs: Any) -> np.ndarray:
-    """Return the vectors whose moments the kind releases, shape (num_samples, num_features)."""
-    if isinstance(kind, TableKind):
-        pairs = zip(kind.features, kind.encode(inputs).T, strict=True)
-        return np.hstack([table[cells] for table, cells in pairs]) / FEATURE_SCALE
-    return kind.encode(inputs).toarray() if isinstance(kind, TextKind) else normalize(inputs)
-
-
-def cells_of(kind: GeneratorKind, inputs: Any) -> np.ndarray:
-    """Return the vectors whose class sums the kind releases, shape (num_samples, num_values)."""
-    if not isinstance(kind, TableKind):
-        return features_of(kind, inputs)
-    cells = np.zeros((len(inputs), kind.spans[-1].stop))
-    np.put_along_axis(cells, kind.encode(inputs) + [span.start for span in kind.spans], 1, axis=1)
-    return cells
 
 
 class View:

@@ -12,27 +12,31 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.config import get_mechanism
-from fedkd.federation.protocol.encoding import value_dtype
+from fedkd.federation.protocol.encoding import encode_top_k, quantize_sqrt, value_dtype
 from fedkd.losses.subclass.assignment import SubclassConfig, project_embeddings
+from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.embeddings import embed, head_weights
 
 from ..client import load_latest_client
 from .client import ClassifierClient
+from .follow_up import compute_follow_up
 from .open_set import has_open_set, open_set_odds
 from .pretrained import few_shot_examples, get_pretrained_teacher
 
 
 def probe(folder: Path, inputs: Sequence[Any]) -> GenericArray:
-    """Return the probabilities that a client would release, shape (num_samples, num_classes)."""
+    """Return the encoded probabilities that a client would release, with one row per sample."""
     client = load_latest_client(folder)
     mechanism = get_mechanism(client.policy)
     dtype = value_dtype(client.config.encoding)
     probs = ClassifierClient(client).predict(inputs).astype(dtype)
-    if not mechanism.perturbs_predictions:
-        return probs
-    stream = client.noise_key.stream("audit", mechanism.name)
-    return mechanism.apply(probs.astype(np.float64), stream).astype(dtype)
+    if mechanism.perturbs_predictions:
+        stream = client.noise_key.stream("audit", mechanism.name)
+        probs = mechanism.apply(probs.astype(np.float64), stream).astype(dtype)
+    if client.config.encoding == "top-k":
+        return encode_top_k(probs, min(client.config.top_k, probs.shape[1]))
+    return quantize_sqrt(probs) if client.config.encoding == "uint8" else probs
 
 
 def probe_odds(folder: Path, inputs: Sequence[Any]) -> Float64Array:
@@ -65,3 +69,23 @@ def probe_embeddings(folder: Path, inputs: Sequence[Any], split: SubclassConfig)
     with single_thread():
         teacher = ClassifierClient(load_latest_client(folder)).teacher()
         return project_embeddings(embed(teacher, inputs), head_weights(teacher), split)
+
+
+def probe_follow_up(
+    folder: Path, inputs: Sequence[Any], kind: FollowUpKind, split: SubclassConfig
+) -> Float64Array:
+    """Return the embeddings or subclass probabilities that a client would release.
+
+    Args:
+        folder: The client's directory.
+        inputs: The transfer set.
+        kind: Which of the two to return.
+        split: The query's settings. The teacher's own predictions serve as the consensus.
+
+    Returns:
+        Shape (num_samples, embedding_dim) or (num_samples, num_classes, num_subclasses).
+    """
+    client = ClassifierClient(load_latest_client(folder))
+    query = FollowUpQuery(kind, split, client.predict(inputs).astype(np.float16))
+    with single_thread():
+        return compute_follow_up(client.teacher(), inputs, query, client.client.config)

@@ -26,6 +26,8 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, raises
 from tests.system.small import small
 
+ATTACKS = {"confidence", "cooperative-lira", "distilled-lira", "open-set"}
+REFERENCE_ATTACKS = {"chosen-queries", "reference-model", "combined", "word-probes"}
 MEMBERSHIP_KEYS = {
     "auc",
     "low",
@@ -70,11 +72,12 @@ def test_audit_reports_metrics_for_every_client_and_attack(audited):
     for metrics in actual["label_inference"].values():
         assert {"tv", "kl", "uniform_tv", "constant_tv"} <= set(metrics)
     for attacks in actual["membership"].values():
-        assert set(attacks) == {"confidence", "cooperative-lira", "distilled-lira", "open-set"}
+        assert set(attacks) in (ATTACKS, ATTACKS | REFERENCE_ATTACKS)  # Small clients lack some.
         for metrics in attacks.values():
             assert set(metrics) >= MEMBERSHIP_KEYS
             assert metrics["low"] <= metrics["auc"] <= metrics["high"]
             assert metrics["epsilon_upper"] is None
+    assert set(actual["membership_pooled"]) == ATTACKS | REFERENCE_ATTACKS
     assert actual["violations"] == []
     for word in ("cooperative-lira", *clients):
         assert word in output

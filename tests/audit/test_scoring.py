@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 import pytest
-from scipy.stats import binomtest
+from scipy.stats import binomtest, norm
 
 from fedkd.app.audit.attacks.scoring import (
     auc,
@@ -77,14 +77,14 @@ def test_clopper_pearson_matches_scipy(hits, trials):
     assert (low[0], high[0]) == pytest.approx((exact.low, exact.high), abs=1e-9)
 
 
-def test_tpr_is_omitted_if_fpr_allows_fewer_than_ten_false_positives():
-    result = evaluate_attack(*sample_scores(1, 999), delta=DELTA, seed=0)
+def test_tpr_is_omitted_if_fpr_allows_fewer_than_three_false_positives():
+    result = evaluate_attack(*sample_scores(1, 299), delta=DELTA, seed=0)
     assert result.tpr == {"1pct": None, "0.1pct": None}
-    assert result.tpr_at_min_fpr.fpr == pytest.approx(10 / 999)
+    assert result.tpr_at_min_fpr.fpr == pytest.approx(3 / 299)
     values = result.to_dict()
-    assert values["tpr_at_1pct"] is None and values["n"] == 999
-    assert evaluate_attack(*sample_scores(1, 1000), delta=DELTA, seed=0).tpr["1pct"] is not None
-    assert evaluate_attack(*sample_scores(1, 8), delta=DELTA, seed=0).tpr_at_min_fpr is None
+    assert values["tpr_at_1pct"] is None and values["n"] == 299
+    assert evaluate_attack(*sample_scores(1, 300), delta=DELTA, seed=0).tpr["1pct"] is not None
+    assert evaluate_attack(*sample_scores(1, 3), delta=DELTA, seed=0).tpr_at_min_fpr is None
 
 
 def test_tpr_at_fpr_threshold_respects_target_fpr():
@@ -122,3 +122,10 @@ def test_evaluate_attack_rejects_empty_or_non_finite_scores():
         evaluate_attack(np.empty(0), np.zeros(3), delta=DELTA, seed=0)
     with raises(ValueError, code="non_finite_scores"):
         evaluate_attack(np.array([np.nan]), np.zeros(3), delta=DELTA, seed=0)
+
+
+def test_tpr_interval_covers_the_true_rate_with_few_false_positives():
+    rng = np.random.default_rng(0)
+    true_rate = norm.sf(norm.isf(0.01) - 2)
+    levels = [tpr_at_fpr(rng.normal(2, 1, 400), rng.normal(0, 1, 400), 0.01) for _ in range(200)]
+    assert np.mean([level.low <= true_rate <= level.high for level in levels]) >= 0.95

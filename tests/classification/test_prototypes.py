@@ -47,7 +47,8 @@ def test_each_client_spends_its_budget_on_one_release(tmp_path):
 def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypatch, name):
     privacy = {"epsilon": 1, "mechanism": {"name": name}}
     run = complete(tiny(tmp_path, {"privacy": privacy, "run.baselines": False}))
-    (bounds,) = audit_seed(run).epsilon.values()
+    result = audit_seed(run)
+    (bounds,) = (result.epsilon[c] for c, found in result.membership.items() if "canary" in found)
     assert 0.2 < bounds.lower < bounds.upper
     stddev = NoiseShare.stddev.fget
     monkeypatch.setattr(NoiseShare, "stddev", property(lambda share: stddev(share) / 3))

@@ -74,7 +74,7 @@ def releases(run, client):
 
 def review_codes(client, job):
     receive_job(client, job.to_bytes())
-    lines = review_job(client, job.id)
+    lines = review_job(client, job.id, attack=False)
     return {getattr(line, "details", {}).get("kind") or getattr(line, "code", "") for line in lines}
 
 

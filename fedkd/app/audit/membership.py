@@ -12,6 +12,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.audit.attacks.membership import confidence_scores, lira_scores
 from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
+from fedkd.app.audit.trials import Scores
 
 ClientResults = dict[str, dict[str, AttackResult]]
 
@@ -56,6 +57,7 @@ def run_membership_attacks(
     seed: int,
     claimed: Mapping[str, float] = MappingProxyType({}),
     num_seeds: int = 1,
+    rehearsed: Mapping[str, Scores] = MappingProxyType({}),
 ) -> tuple[ClientResults, dict[str, AttackResult]]:
     """Run and evaluate all applicable membership inference attacks on each client.
 
@@ -65,6 +67,7 @@ def run_membership_attacks(
         seed: Seed of the run.
         claimed: The δ of each client's privacy guarantee, which overrides ``delta``.
         num_seeds: Number of runs audited together, for the Bonferroni correction.
+        rehearsed: The scores of further attacks, by client.
 
     Returns:
         Results by client and attack, and results by attack pooled over clients.
@@ -77,6 +80,7 @@ def run_membership_attacks(
         if 0 < data.num_members < len(data.label)
         for attack, scores in data.scores()
     ]
+    attacks += [(client, *item) for client, scores in rehearsed.items() for item in scores.items()]
     for client, attack, sides in attacks:
         by_client.setdefault(client, {})[attack] = evaluate_attack(
             *sides,
@@ -84,7 +88,7 @@ def run_membership_attacks(
             seed=derive_seed(seed, client, 0, attack),
             num_attacks=num_seeds * len(attacks),
         )
-        if inputs[client].pooled:
+        if client not in inputs or inputs[client].pooled:
             pools.setdefault(attack, []).append(sides)
     pooled = {}
     for attack, pool in pools.items():

@@ -3,12 +3,13 @@
 Evaluating membership inference requires ground truth, so it is only available for simulations.
 Each teacher is queried on private and held-out samples through the normal release path, as if the
 server had planted them in the transfer set. These predictions are saved under ``audit/`` in the run
-directory and are never sent to the server.
+directory and are never sent to the server. The attacks of ``fedkd deploy review``, which train
+further models, are added by :mod:`fedkd.app.audit.retraining`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -31,12 +32,14 @@ from fedkd.app.audit.probes import (
     ReceivedPredictions,
     collect_attack_inputs,
 )
+from fedkd.app.audit.retraining import attack_clients
+from fedkd.app.audit.trials import Scores
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import AuditError, DataError, Notice
-from fedkd.federation.privacy.config import sends_only_statistics, uses_prototypes
+from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.protocol.encoding import decode, prediction_mask
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
@@ -160,73 +163,109 @@ def audit_seed(
     scenario = load_scenario(folder.scenario)
     seed = int(read_json(folder.result)["seed"])
     guarantees = guarantees_by_client(entries)
-    privacy = scenario.privacy
-    if privacy and uses_prototypes(privacy):
-        results = audit_class_sums(entries, seed, num_seeds)
-        if not results:
-            message = "$value released class sums without noise, so it has no guarantee to audit."
-            raise DataError(message, key="run", value=str(folder.root), code="exact_statistics")
-        bounds = compare_epsilons(results, guarantees)
-        secure = privacy.secure_aggregation
-        return AuditResult(seed, secure, {}, {}, results, {}, bounds, (CANARY_NOTE,))
-    _check_auditable(scenario, folder)
+    privacy = scenario.privacy or PrivacyConfig()
+    has_teachers = not sends_only_statistics(privacy)
+    canaries = {} if has_teachers else audit_class_sums(entries, seed, num_seeds)
+    notes: list[str] = [CANARY_NOTE] if canaries else []
+    if not (canaries or scenario.data.has_test_set):
+        message = "An audit needs private data and a labeled test set, but $value has no test set."
+        hint = "`fedkd ledger` shows what the clients sent."
+        raise DataError(message, key="run", value=str(folder.root), code="no_test_set", hint=hint)
     manifest = read_json(folder.manifest)
-    counts = {
-        client: np.asarray(info["label_counts"], np.float64)
-        for client, info in manifest["clients"].items()
-        if info.get("label_counts")
-    }
     clients = list(manifest["clients"])
-    num_classes = len(manifest["class_names"])
-    predictions, aggregated = read_predictions(folder, clients, num_classes)
-    notes = [Notice(_AGGREGATE_NOTE, code="aggregate_only")] if aggregated else []
-    if not predictions:
-        notes.append(Notice("The run has no client predictions to attack.", code="no_predictions"))
-    if any("class_prior" in entry["arrays"] for entry in entries):
-        message = "Clients with instance weights also sent their exact class distribution."
-        notes.append(Notice(message, code="class_prior_released"))
+    predictions: dict[str, ReceivedPredictions] = {}
+    aggregated = privacy.secure_aggregation
+    if has_teachers:
+        predictions, aggregated = read_predictions(folder, clients, len(manifest["class_names"]))
+        notes += _describe_predictions(entries, predictions)
+    if aggregated:
+        notes.append(Notice(_AGGREGATE_NOTE, code="aggregate_only"))
     inputs: dict[str, AttackInputs] = {}
+    rehearsed: dict[str, Scores] = {}
     embeddings = {}
     client_dirs = {client: folder.client(index) for index, client in enumerate(clients)}
     if all((path / "private.jsonl").is_file() for path in client_dirs.values()):
-        few_shot = {
-            client: import_app_module(PROBE_MODULE).few_shot_indices(client_dirs[client])
-            for client, info in manifest["clients"].items()
-            if is_pretrained(info["teacher"])
+        if has_teachers and not scenario.sampling:  # Otherwise, no candidate can be queried.
+            inputs, found = _query_teachers(
+                folder, scenario, predictions, max_samples, aggregated=aggregated
+            )
+            notes += found
+            methods = parse_methods(scenario.method)
+            splits = [split for method in methods for _, split in method.requirements.follow_ups]
+            embeddings = attack_embeddings(folder, clients, splits, seed)
+        senders = {entry["client"] for entry in entries if entry["row_range"] is not None}
+        trainable = {
+            client: path
+            for client, path in client_dirs.items()
+            if client in senders and not is_pretrained(manifest["clients"][client]["teacher"])
         }
-        notes += [_describe_members(client, len(indices)) for client, indices in few_shot.items()]
-        inputs = collect_attack_inputs(
-            folder,
-            {p: path for p, path in client_dirs.items() if p not in few_shot or len(few_shot[p])},
-            predictions,
-            parse_model(scenario.student, "student"),
-            few_shot=few_shot,
-            max_samples=max_samples,
-            seed=seed,
-            num_classes=num_classes,
-            secure_aggregation=aggregated,
-        )
-        methods = parse_methods(scenario.method)
-        splits = [split for method in methods for _, split in method.requirements.follow_ups]
-        embeddings = attack_embeddings(folder, clients, splits, seed)
+        rehearsed, found = attack_clients(folder, scenario, trainable, max_samples)
+        notes += found
     else:
         message = "Membership inference was skipped because the client directories are missing."
         notes.append(Notice(message, code="no_client_directories"))
     deltas = {client: g.delta for client, g in guarantees.items() if g.delta}
     membership, pooled = run_membership_attacks(
-        inputs, delta=DELTA, seed=seed, claimed=deltas, num_seeds=num_seeds
+        inputs, delta=DELTA, seed=seed, claimed=deltas, num_seeds=num_seeds, rehearsed=rehearsed
     )
+    for client, results in canaries.items():
+        membership.setdefault(client, {}).update(results)
+    counts = {
+        client: np.asarray(info["label_counts"], np.float64)
+        for client, info in manifest["clients"].items()
+        if info.get("label_counts")
+    }
     probs = {client: received.probs for client, received in predictions.items() if client in counts}
     return AuditResult(
         seed=seed,
         secure_aggregation=aggregated,
-        label_inference=infer_label_distributions(probs, counts),
+        label_inference=infer_label_distributions(probs, counts) if has_teachers else {},
         embeddings=embeddings,
         membership=membership,
         pooled=pooled,
         epsilon=compare_epsilons(membership, guarantees),
         notes=tuple(notes),
     )
+
+
+def _describe_predictions(
+    entries: Sequence[Mapping[str, Any]], predictions: Mapping[str, ReceivedPredictions]
+) -> Iterator[Notice]:
+    if not predictions:
+        yield Notice("The run has no client predictions to attack.", code="no_predictions")
+    if any("class_prior" in entry["arrays"] for entry in entries):
+        message = "Clients with instance weights also sent their exact class distribution."
+        yield Notice(message, code="class_prior_released")
+
+
+def _query_teachers(
+    folder: RunDirectory,
+    scenario: Scenario,
+    predictions: Mapping[str, ReceivedPredictions],
+    max_samples: int,
+    *,
+    aggregated: bool,
+) -> tuple[dict[str, AttackInputs], list[Notice]]:
+    """Return the trained teachers' answers for members and non-members, and any caveats."""
+    manifest = read_json(folder.manifest)
+    client_dirs = {name: folder.client(index) for index, name in enumerate(manifest["clients"])}
+    few_shot = {
+        client: import_app_module(PROBE_MODULE).few_shot_indices(client_dirs[client])
+        for client, info in manifest["clients"].items()
+        if is_pretrained(info["teacher"])
+    }
+    inputs = collect_attack_inputs(
+        folder,
+        {p: path for p, path in client_dirs.items() if p not in few_shot or len(few_shot[p])},
+        predictions,
+        parse_model(scenario.student, "student"),
+        few_shot=few_shot,
+        max_samples=max_samples,
+        seed=int(read_json(folder.result)["seed"]),
+        num_classes=len(manifest["class_names"]),
+        secure_aggregation=aggregated,
+    )
+    return inputs, [_describe_members(client, len(rows)) for client, rows in few_shot.items()]
 
 
 def _describe_members(client: str, num_shots: int) -> Notice:
@@ -300,17 +339,3 @@ def _embed(client: Path, part: str, split: SubclassConfig) -> Float64Array:
         return np.empty((0, 1))
     vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs, split)
     return vectors
-
-
-def _check_auditable(scenario: Scenario, folder: RunDirectory) -> None:
-    """Raise :class:`DataError` if a run lacks what the attacks on predictions need."""
-    if sends_only_statistics(scenario.privacy) or (scenario.sampling and scenario.sampling.encoder):
-        message = "$value has no predictions for texts, rows or images, which an audit attacks."
-        hint = "`fedkd ledger` shows what the clients sent."
-        raise DataError(
-            message, key="run", value=str(folder.root), code="no_predictions", hint=hint
-        )
-    if not scenario.data.has_test_set:
-        message = "An audit needs private data and a labeled test set, but $value has no test set."
-        hint = "`fedkd ledger` shows what the clients sent."
-        raise DataError(message, key="run", value=str(folder.root), code="no_test_set", hint=hint)

@@ -6,12 +6,13 @@ They never see the private samples, so they serve as reference models for member
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 import torch
 from torch.nn import functional
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.models import TrainableModel
 from fedkd.models.determinism import single_thread
@@ -47,21 +48,45 @@ def shadow_predictions(
     for index in range(NUM_SHADOW_MODELS):
         rng = make_rng(seed, client, index, "half of a shadow")
         half = np.sort(rng.permutation(len(transfer))[: max(1, len(transfer) // 2)])
-        targets = torch.from_numpy(released[half].astype(np.float32))
-
-        def loss(
-            logits: torch.Tensor, indices: torch.Tensor, targets: torch.Tensor = targets
-        ) -> torch.Tensor:
-            return functional.cross_entropy(logits, targets[indices].to(logits.device))
-
         model_seed = derive_seed(seed, client, index, "shadow")
-        with single_thread():
-            shadow = model.build(
-                released.shape[1], seed=model_seed, public_inputs=transfer, fit_inputs=transfer
-            )
-            inputs = Subset(shadow.featurize(transfer), half)
-            trainer.fit(
-                shadow, inputs, trainer.TargetLoss(loss, released[half]), model, seed=model_seed
-            )
-            predictions.append(trainer.predict_proba(shadow, texts))
+        predictions.append(
+            distilled_predictions(model, transfer, released, texts, seed=model_seed, rows=half)
+        )
     return np.stack(predictions)
+
+
+def distilled_predictions(
+    model: TrainableModel,
+    transfer: Sequence[Any],
+    released: Float64Array,
+    candidates: Sequence[Any],
+    *,
+    seed: int,
+    rows: Int64Array | None = None,
+) -> Float64Array:
+    """Distill one model from released predictions, and query it on the candidates.
+
+    Args:
+        model: Configuration of the model.
+        transfer: The samples for which the client released predictions.
+        released: Those predictions, shape (num_transfer, num_classes).
+        candidates: The samples to predict.
+        seed: Seed for initialization and training.
+        rows: Indices of the transfer samples to train on. By default, all of them.
+
+    Returns:
+        Class probabilities, shape (num_candidates, num_classes).
+    """
+    rows = np.arange(len(transfer)) if rows is None else rows
+    targets = torch.from_numpy(released[rows].astype(np.float32))
+
+    def loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
+        return functional.cross_entropy(logits, targets[indices].to(logits.device))
+
+    with single_thread():
+        shadow = model.build(
+            released.shape[1], seed=seed, public_inputs=transfer, fit_inputs=transfer
+        )
+        inputs = Subset(shadow.featurize(transfer), rows)
+        trainer.fit(shadow, inputs, trainer.TargetLoss(loss, released[rows]), model, seed=seed)
+        return trainer.predict_proba(shadow, candidates)

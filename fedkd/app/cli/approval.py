@@ -20,13 +20,17 @@ Reason = Annotated[str, typer.Option(help="Comment to record in the client's led
 def review(
     folder: Folder,
     job: Annotated[str, typer.Argument(help="Job ID. Defaults to all waiting jobs.")] = "",
+    *,
+    attack: Annotated[
+        bool, typer.Option(help="Train teachers to measure the leakage of a job without DP.")
+    ] = True,
 ) -> None:
     """Show what a job asks of this client and what changed since the last approval."""
     from fedkd.app.deploy.approval.decisions import pending_jobs, review_job
 
     jobs = [job] if job else pending_jobs(folder)
     for job_id in jobs:
-        _print([*review_job(folder, job_id), ""])
+        _print([*review_job(folder, job_id, attack=attack), ""])
     typer.echo(
         "Next: `fedkd deploy approve DIR JOB` or `reject`." if jobs else "No job is waiting."
     )

@@ -12,7 +12,7 @@ import tomli_w
 from fedkd._utils.files import count_rows, read_json, read_rows, write_text
 from fedkd._utils.progress import LogFunction
 from fedkd.app.deploy import daemon, enrollment
-from fedkd.app.deploy.approval.decisions import approve_job, receive_job
+from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import CLIENT_FILE, read_client_settings
 from fedkd.app.deploy.submit import JobClient
@@ -143,7 +143,9 @@ def run_demo(
         results = (server / job.runs[0]).parent
         for folder in clients:
             receive_job(folder, (results / JOB_FILE).read_bytes())
-            log("\n".join([f"{folder.name} approves:", *approve_job(folder, job.id)]))
+            log("\n".join([f"{folder.name} reviews:", *review_job(folder, job.id)]))
+            approve_job(folder, job.id)
+            log(f"{folder.name} approves.")
         queue.wait(job.id, log)
     finally:
         for folder in (*clients, server):

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 from scipy.optimize import brentq
-from scipy.stats import beta, norm, rankdata
+from scipy.stats import beta, binom, norm, rankdata
 from sklearn.metrics import roc_curve
 
 from fedkd._utils.arrays import Float64Array, Int64Array
@@ -18,8 +18,8 @@ from fedkd.errors import ArgumentError
 
 CONFIDENCE = 0.95
 FPR_LEVELS = {"1pct": 0.01, "0.1pct": 0.001}
-# A false-positive rate estimated from fewer false positives is unreliable.
-MIN_FALSE_POSITIVES = 10
+# With fewer, even the highest non-member's score may be too low a threshold (the rule of three).
+MIN_FALSE_POSITIVES = 3
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class AttackResult:
         low: Lower end of the AUC's 95% confidence interval.
         high: Upper end of that interval.
         tpr: True-positive rates at :data:`FPR_LEVELS`, or None below the smallest measurable
-            false-positive rate, 10 / ``num_nonmembers``.
+            false-positive rate, 3 / ``num_nonmembers``.
         tpr_at_min_fpr: True-positive rate at that smallest false-positive rate.
         roc: Logarithmically spaced false-positive rates, and the true-positive rate at each.
         epsilon_lower: Lower confidence bound on epsilon at ``delta``.
@@ -179,16 +179,22 @@ def clopper_pearson(
 def tpr_at_fpr(members: Float64Array, nonmembers: Float64Array, fpr: float) -> TprAtFpr:
     """Return the highest true-positive rate whose false-positive rate is at most ``fpr``.
 
+    The threshold is itself estimated from a few false positives. Each end of the Clopper–Pearson
+    interval therefore uses the order statistic that bounds the true threshold on its side.
+
     Args:
         members: Attack scores of training samples, shape (num_members,).
         nonmembers: Attack scores of other samples, shape (num_nonmembers,).
         fpr: Largest allowed false-positive rate, from 0 to 1.
     """
-    allowed = min(math.floor(fpr * len(nonmembers) + 1e-9), len(nonmembers) - 1)
-    threshold = np.sort(nonmembers)[::-1][allowed]
-    hits = int((members > threshold).sum())
+    count = len(nonmembers)
+    allowed = math.floor(fpr * count + 1e-9)
+    fewest, most = (int(binom.ppf(q, count, fpr)) for q in (1 - CONFIDENCE, CONFIDENCE))
+    ranks = np.clip([allowed, min(fewest - 1, allowed), max(most, allowed)], 0, count - 1)
+    thresholds = np.sort(nonmembers)[::-1][ranks]
+    hits = (members[:, None] > thresholds).sum(axis=0)
     low, high = clopper_pearson(hits, len(members))
-    return TprAtFpr(fpr, hits / len(members), float(low[0]), float(high[0]))
+    return TprAtFpr(fpr, int(hits[0]) / len(members), float(low[1]), float(high[2]))
 
 
 def epsilon_lower_bound(

@@ -17,6 +17,7 @@ from fedkd._utils.files import (
     write_text,
 )
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
+from fedkd.app.deploy.approval.exposure import check_exposure, describe_exposure, measure_exposure
 from fedkd.app.deploy.approval.ledger_entries import (
     BY_OPERATOR,
     BY_POLICY,
@@ -95,18 +96,27 @@ def pending_jobs(folder: Path) -> list[str]:
     return [j for j in jobs if decided.get(j, True) and not is_approved(folder / STATE_DIR, j)]
 
 
-def review_job(folder: Path, job_id: str) -> list[str]:
-    """Describe a job's releases, cost and changes, or why it is refused. Nothing is changed."""
+def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
+    """Describe a job's releases, cost and changes, or why it is refused. Nothing is changed.
+
+    With ``attack``, a job without DP is also tried out and attacked on the client's own data.
+    """
     job = _read_job(folder, job_id)
     earlier = [other for other, yes in _decisions(folder).items() if yes and other != job_id]
     lines = [f"Job {job_id}, submitted {job.submitted}"]
     lines += [f"  Its public data is in {STATE_DIR}/{job_id}/{JOB_FILE}."]
     lines += describe_changes(job, _read_job(folder, earlier[-1]) if earlier else None)
     try:
-        return [*lines, *describe_plan(JobPlan(folder, job))]
+        plan = JobPlan(folder, job)
+        lines += describe_plan(plan)
+        if attack:
+            exposure = measure_exposure(plan)
+            lines += describe_exposure(plan, exposure)
+            check_exposure(plan, exposure)
     except Exception as error:  # A crafted job must not hide the others.
         key = getattr(error, "key", None)
         return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
+    return lines
 
 
 def approve_job(
@@ -242,6 +252,8 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> JobPlan:
         plan = JobPlan(folder, job)
         if automatic:
             _check_routine(plan)
+        if plan.own_policy.approval.max_membership_auc:
+            check_exposure(plan, measure_exposure(plan), automatic=automatic)
         plan.write()
     return plan
 

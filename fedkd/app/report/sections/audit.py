@@ -26,6 +26,7 @@ _ATTACKS = {
     "distilled-lira": ("purple", "distilled LiRA"),
     "open-set": ("grey", "open-set odds"),
 }
+_OTHER_STYLE = ("red", "strongest other attack")
 _ESTIMATORS = {
     "tv": ("blue", "attack"),
     "constant_tv": ("grey", "best constant guess"),
@@ -170,6 +171,10 @@ def _draw_membership(audits: Sequence[Audit]) -> StripChart:
         for attack, style in _ATTACKS.items():
             if runs := [seed[client][attack] for seed in seeds if attack in seed.get(client, {})]:
                 yield _mark([run["auc"] for run in runs], *style, (runs[0]["low"], runs[0]["high"]))
+        others = [_strongest_other(seed.get(client, {})) for seed in seeds]
+        if runs := [metrics for other in others for metrics in other.values()]:
+            bounds = runs[0]["low"], runs[0]["high"]
+            yield _mark([run["auc"] for run in runs], *_OTHER_STYLE, bounds)
 
     cells = {client: tuple(marks(client)) for client in _clients(seeds)}
     rows = tuple(StripRow(client, (cell,)) for client, cell in cells.items() if cell)
@@ -179,13 +184,21 @@ def _draw_membership(audits: Sequence[Audit]) -> StripChart:
         "AUC is the probability that the attack ranks a training sample above a non-member of the "
         "same class; the dashed line is chance.",
         reference_lines=(0.5,),
-        legend=_legend(_ATTACKS, rows),
+        legend=_legend({**_ATTACKS, "other": _OTHER_STYLE}, rows),
     )
+
+
+def _strongest_other(attacks: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the best attack without a style of its own, if any. The table lists all of them."""
+    others = sorted(attacks.keys() - _ATTACKS.keys(), key=lambda name: (attacks[name]["auc"], name))
+    return {name: attacks[name] for name in others[-1:]}
 
 
 def _draw_roc(audit: Audit) -> SvgFigure | None:
     """Plot the pooled attacks' ROC curves on logarithmic axes (Carlini et al., S&P 2022)."""
-    curves = {name: m["roc"] for name, m in (audit.get("membership_pooled") or {}).items()}
+    pooled = audit.get("membership_pooled") or {}
+    shown = {name: pooled[name] for name in _ATTACKS if name in pooled} | _strongest_other(pooled)
+    curves = {name: metrics["roc"] for name, metrics in shown.items()}
     if not curves:
         return None
 
@@ -193,7 +206,8 @@ def _draw_roc(audit: Audit) -> SvgFigure | None:
         ax = figure.subplots()
         limits = (min(0.1, *(fpr[0] for fpr, _ in curves.values())), 1)
         for name, (fpr, tpr) in curves.items():
-            ax.loglog(fpr, tpr, color=f"tab:{_ATTACKS[name][0]}", label=_ATTACKS[name][1])
+            color, label = _ATTACKS.get(name, (_OTHER_STYLE[0], name))
+            ax.loglog(fpr, tpr, color=f"tab:{color}", label=label)
         ax.plot(limits, limits, ls="--", lw=1, color=TEXT_COLOR, label="chance")
         ax.set(xlabel="false positive rate", ylabel="true positive rate", xlim=limits, ylim=limits)
         ax.xaxis.set_major_formatter("{x:g}")

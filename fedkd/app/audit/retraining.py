@@ -1,0 +1,96 @@
+"""Run the attacks of ``fedkd deploy review`` on the clients of a simulation."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+import numpy as np
+
+from fedkd._utils.files import count_rows
+from fedkd._utils.progress import Progress
+from fedkd.app.audit.rehearsal import Rehearsal
+from fedkd.app.audit.trials import MIN_CANDIDATES, Scores, simulated_trials
+from fedkd.app.scenario.config import Scenario
+from fedkd.data.samples import Samples
+from fedkd.data.types.storage import load_dataset
+from fedkd.errors import Notice
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, sends_only_statistics
+from fedkd.federation.privacy.policy import read_policy
+from fedkd.federation.protocol.client_config import read_client_config
+from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods import parse_methods
+
+MAX_CLIENTS = 5  # Each one needs a reference model.
+
+
+def attack_clients(
+    folder: RunDirectory, scenario: Scenario, client_dirs: Mapping[str, Path], max_samples: int
+) -> tuple[dict[str, Scores], list[Notice]]:
+    """Attack the releases of up to five clients, from the smallest to the largest.
+
+    Args:
+        folder: Run directory of one seed.
+        scenario: Its scenario.
+        client_dirs: Directories of the clients that took part, by name.
+        max_samples: Maximum number of members per client.
+
+    Returns:
+        The scores by client, and notes on what was not attacked.
+    """
+    trials = {
+        name: simulated_trials(_load(path, "private"), _load(path, "test"), max_samples)
+        for name, path in client_dirs.items()
+    }
+    names = [name for name in client_dirs if trials[name]]
+    names.sort(key=lambda name: count_rows(client_dirs[name] / "private.jsonl"))
+    positions = np.linspace(0, len(names) - 1, min(len(names), MAX_CLIENTS)).round().astype(int)
+    scores = {}
+    gaps: list[str] = []
+    with Progress("training reference models", len(positions), stage=True) as progress:
+        for name in (names[position] for position in positions):
+            rehearsal = _rehearsal(folder, scenario, name, client_dirs)
+            policy = rehearsal.policy
+            # Only the canary audit bounds the contribution of a whole client or person.
+            if (
+                get_mechanism(policy).protection != "noisy-sums"
+                or policy.protected_unit == "record"
+            ):
+                scores[name] = rehearsal.attack(trials[name], folder.root)
+            gaps += rehearsal.gaps
+            progress.advance(postfix=name)
+    notes = []
+    if len(scores) < len(client_dirs):
+        text = (
+            f"The attacks with a reference model cover {len(scores)} of {len(client_dirs)} "
+            f"clients: at most {MAX_CLIENTS}, each with {MIN_CANDIDATES} or more members and "
+            "held-out samples."
+        )
+        notes.append(Notice(text, code="reference_clients", count=len(scores)))
+    if gaps:
+        text = f"The attacks with a reference model leave out {'; '.join(dict.fromkeys(gaps))}."
+        notes.append(Notice(text, code="not_attacked"))
+    return scores, notes
+
+
+def _load(client: Path, part: str) -> Samples:
+    return Samples.of(**load_dataset(client / f"{part}.jsonl", missing_ok=True))
+
+
+def _rehearsal(
+    folder: RunDirectory, scenario: Scenario, name: str, client_dirs: Mapping[str, Path]
+) -> Rehearsal:
+    path = client_dirs[name]
+    is_secure = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    methods = parse_methods(scenario.method)
+    return Rehearsal(
+        read_client_config(path),
+        read_policy(path) or PrivacyPolicy(),
+        Template.read(folder.public) if scenario.sampling else folder.public_inputs("transfer"),
+        predicts=not sends_only_statistics(scenario.privacy),
+        follow_ups=[query for method in methods for query in method.requirements.follow_ups],
+        cache_dir=folder.cache.root,
+        trained=path,
+        peers=[peer for peer in client_dirs.values() if is_secure and peer != path],
+    )

@@ -1,0 +1,182 @@
+"""Attack a job on the client's own data before approval, and enforce the operator's limit.
+
+Jobs with DP are never attacked: the coordinator sees the decision, which ε would not cover.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import chdir
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.errors import Notice, PolicyError
+from fedkd.federation.privacy.config import sends_only_statistics
+from fedkd.federation.protocol.sampling import Template
+from fedkd.methods import parse_methods
+
+if TYPE_CHECKING:
+    from fedkd.app.audit.attacks.scoring import AttackResult
+    from fedkd.app.audit.trials import Scores
+
+LIMIT_KEY = "approval.max_membership_auc"
+
+
+@dataclass(frozen=True)
+class Exposure:
+    """The outcome of attacking one job.
+
+    Attributes:
+        results: The metrics of each attack. Empty if none could be run.
+        reason: Why none could be run.
+        gaps: The releases from the training set that were not attacked, as noun phrases.
+    """
+
+    results: dict[str, AttackResult] = field(default_factory=dict)
+    reason: str = ""
+    gaps: tuple[str, ...] = ()
+
+    @property
+    def strongest(self) -> str:
+        """Name of the attack with the highest AUC."""
+        return max(self.results, key=lambda attack: self.results[attack].auc)
+
+
+def measure_exposure(plan: JobPlan) -> Exposure | None:
+    """Train on part of the private data and attack the releases. Return None for a job with DP."""
+    if plan.mechanism.unit:
+        return None
+    # These import scikit-learn, which no other step of an approval needs.
+    from fedkd.app.audit.attacks.scoring import evaluate_attack  # noqa: PLC0415
+
+    try:
+        with chdir(plan.folder):
+            scores, gaps = _attack(plan)
+        results = {
+            attack: evaluate_attack(*sides, delta=plan.policy.delta, seed=0)
+            for attack, sides in scores.items()
+        }
+    except Exception as error:  # The job's data is untrusted, and the teacher not yet validated.
+        return Exposure(reason=f"the trial run failed ({error})")
+    reason = "this client has too few samples, or sends nothing that fedkd can attack"
+    return Exposure(results, "" if results else reason, tuple(gaps))
+
+
+def check_exposure(plan: JobPlan, exposure: Exposure | None, *, automatic: bool = False) -> None:
+    """Raise :class:`PolicyError` unless a job is shown to be within the policy's limit, if any.
+
+    The error is recorded in the ledger, so it contains no measurement.
+
+    Args:
+        plan: The job.
+        exposure: The result of :func:`measure_exposure`.
+        automatic: Whether no operator will read which releases were not attacked.
+    """
+    limit = plan.own_policy.approval.max_membership_auc
+    if limit is None:
+        return
+    if exposure is None:
+        epsilon = math.inf if plan.epsilon is None else plan.epsilon
+        # No test beats randomized response (Kairouz et al., ICML 2015).
+        highest = min(1.0, 1 / (1 + math.exp(-epsilon)) + plan.policy.delta)
+        finding = f"The job's epsilon of {epsilon:.3g} permits a membership AUC of {highest:.2f}"
+    elif exposure.results:
+        highest = max(result.high for result in exposure.results.values())
+        finding = "The attacks in `fedkd deploy review` may reach a higher membership AUC"
+    else:
+        message = "$key is $value, but the job cannot be measured. `fedkd deploy review` says why."
+        hint = "Use `epsilon` instead of the limit, or remove it."
+        raise PolicyError(message, key=LIMIT_KEY, value=limit, code="unmeasured", hint=hint)
+    if highest > limit:
+        hint = "Ask for a job that reveals less, or replace the limit with a budget in `epsilon`."
+        message = f"$key is $value. {finding}."
+        raise PolicyError(message, key=LIMIT_KEY, value=limit, code="exposed", hint=hint)
+    if automatic and exposure and exposure.gaps:
+        message = f"$key does not cover {', '.join(exposure.gaps)}, so an operator must approve."
+        raise PolicyError(message, key=LIMIT_KEY, value=limit, code="partly_measured")
+
+
+def describe_exposure(plan: JobPlan, exposure: Exposure | None) -> Iterator[str]:
+    """Say in plain words what the attacks found, and what they did not try."""
+    if exposure is None:
+        return
+    yield "Membership inference: could the coordinator tell whether a record is in your data?"
+    if exposure.results:
+        yield from _describe_results(exposure)
+    else:
+        text = f"  Not estimable: {exposure.reason}. Assume that it can."
+        yield Notice(text, code="membership_not_estimable")
+    if exposure.results and plan.seeds[0].config.secure_aggregation:
+        text = (
+            "  This assumes that the coordinator can subtract the other clients from the secure "
+            "sum, whose data this client lacks. Otherwise, the attacks are weaker."
+        )
+        yield Notice(text, code="membership_without_peers")
+    untried = [*exposure.gaps, "metrics on the test set", "several jobs or seeds combined"]
+    if plan.scenario.sampling and plan.scenario.sampling.statistic:
+        untried.append("a forged generator")
+    yield Notice(f"  Not attacked: {'; '.join(untried)}.", code="not_attacked", gaps=exposure.gaps)
+
+
+def _describe_results(exposure: Exposure) -> Iterator[str]:
+    best = exposure.results[exposure.strongest]
+    yield Notice(
+        f"  Given one of your records and a similar outsider, the best attack "
+        f"({exposure.strongest}) picks yours {best.auc:.0%} of the time; guessing gives 50%. "
+        f"That is an AUC of {best.auc:.2f} (95% interval {best.low:.2f} to {best.high:.2f}).",
+        code="membership_auc",
+        auc=best.auc,
+        low=best.low,
+        high=best.high,
+        attacks=sorted(exposure.results),
+    )
+    rates = [rate for result in exposure.results.values() if (rate := result.tpr["1pct"])]
+    if rates:
+        rate = max(rates, key=lambda rate: rate.tpr)
+        yield Notice(
+            f"  An attack that wrongly flags 1% of outsiders finds {rate.tpr:.0%} of your records "
+            f"(TPR at 1% FPR, {rate.low:.0%} to {rate.high:.0%}).",
+            code="membership_tpr",
+            tpr=rate.tpr,
+        )
+    else:
+        text = f"  The TPR at 1% FPR is not estimable from {best.num_nonmembers} held-out records."
+        yield Notice(text, code="tpr_not_estimable")
+    yield (
+        f"  These are lower bounds: better attacks may exist. fedkd tried "
+        f"{', '.join(exposure.results)} on {best.num_members} records and as many held-out ones, "
+        "as an attacker who has the candidates and knows two thirds of the training set."
+    )
+
+
+def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
+    """Return the attacks' scores, and the releases that they leave out."""
+    from fedkd.app.audit.rehearsal import Rehearsal  # noqa: PLC0415
+    from fedkd.app.audit.topics import attack_word_counts  # noqa: PLC0415
+    from fedkd.app.audit.trials import holdout_trials  # noqa: PLC0415
+
+    scenario = plan.scenario
+    trials = holdout_trials(plan.private)
+    if scenario.topics:
+        scores = attack_word_counts(trials, scenario.topics, plan.policy.min_document_frequency)
+        return scores, ["the topic model's outputs, apart from the word counts that they reveal"]
+    config = plan.seeds[0].config
+    transfer = plan.job.public[config.seed].transfer
+    methods = parse_methods(scenario.method)
+    rehearsal = Rehearsal(
+        config,
+        plan.policy,
+        Template.of(transfer) if config.sampling else transfer,
+        predicts=not (
+            sends_only_statistics(scenario.privacy) or sends_only_statistics(plan.policy)
+        ),
+        follow_ups=[
+            query
+            for method in methods
+            for query in method.requirements.follow_ups
+            if "follow_up" in plan.policy.effective_requests
+        ],
+    )
+    return rehearsal.attack(trials, plan.state), rehearsal.gaps
