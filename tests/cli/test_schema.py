@@ -42,6 +42,12 @@ def test_json_schema_rejects_invalid_scenarios(validator, change):
     assert list(validator.iter_errors(tomllib.loads(text) | change))
 
 
+@pytest.mark.parametrize(("source", "is_valid"), [("a", False), (["a"], False), (["a", "b"], True)])
+def test_json_schema_requires_clients_unless_there_are_several_sources(validator, source, is_valid):
+    scenario = {"name": "any", "data": {"source": source}, "method": [{"name": "knot"}]}
+    assert validator.is_valid(scenario) == is_valid
+
+
 def test_json_schema_allows_unknown_keys_of_plugin_methods(validator):
     text = example_scenarios()["quickstart"].read_text(encoding="utf-8")
     plugin = {"plugins": ["mine.py"], "method": [{"name": "mine", "depth": 3}]}

@@ -108,6 +108,11 @@ def json_schema() -> dict[str, Any]:
     tables["ModelSpec"] = _tagged_union(schema, tables["ModelSpec"], "model", models)
     teachers = models | _models(trainable=False)
     tables["TeacherSpec"] = _tagged_union(schema, tables["TeacherSpec"], "model", teachers)
+    # Several sources are one client each, which makes [clients] optional.
+    several_sources = {"properties": {"source": {"type": "array", "minItems": 2}}}
+    several_sources_given = {"properties": {"data": {**several_sources, "required": ["source"]}}}
+    schema["required"].remove("clients")
+    schema |= {"if": several_sources_given, "else": {"required": ["clients"]}}
     return {"$schema": "http://json-schema.org/draft-07/schema#", **schema}
 
 
