@@ -44,7 +44,7 @@ MULTI_ROUND = ("ag_news/minilm",)
 # The best learning rate varies between label-skewed partitions of few classes. Elsewhere, later
 # seeds reuse the hyperparameters of the first.
 TUNED_PER_SEED = ("heart_disease", "flamby", "adult/mlp", "ag_news/minilm", "sst2/minilm")
-SINGLE_SEED = ("fine-tuned",)
+SINGLE_SEED_STAGES = ("fine-tuning", "variants")  # for their cost
 
 _FIRST = tuple(dict.fromkeys((*NATURAL, *synthetic.CASES)))
 _WITHOUT_DP = [name for name in _FIRST if "privacy" not in CASES[name].tables]
@@ -58,12 +58,12 @@ STAGES: dict[str, list[tuple[str, str]]] = {
     "fedavg": list(product((*NATURAL, *LABEL_SKEW), ("fedavg",))),
     "tables": [
         *product(("flamby",), ("synthetic", "pooled", "fedavg")),
-        *product(("heart_disease", "flamby", "gusto", "adult/mlp"), ("xgboost",)),
+        *product(("heart_disease", "flamby", "gusto"), ("xgboost",)),
     ],
+    "ablation": list(product(ABLATED, ("ablation",))),
     "fine-tuning": list(product(("fine-tuned",), ("synthetic", "public", "pooled", "fedavg"))),
     "variants": [
         *product(("heart_disease", "ag_news/minilm"), ("lelp",)),
-        *product(ABLATED, ("ablation",)),
         *product(("fashion_mnist/iid",), ("public", "pooled", "fedavg")),
         *product(MULTI_ROUND, ("fedprox", "feddf", "ds-fl")),
     ],
@@ -75,6 +75,5 @@ def planned_runs(
 ) -> Iterator[Record]:
     """Yield the ``case``, ``run`` and ``seed`` of each record, the most important first."""
     for stage, seed in product(stages, seeds):
-        for case, run in STAGES[stage]:
-            if seed == SEEDS[0] or case not in SINGLE_SEED:
-                yield {"case": case, "run": run, "seed": seed}
+        if seed == SEEDS[0] or stage not in SINGLE_SEED_STAGES:
+            yield from ({"case": case, "run": run, "seed": seed} for case, run in STAGES[stage])
