@@ -90,8 +90,8 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         hint = f"Try {len(pool) // 4}, with `data.transfer.from = 'train'`."
         hint = hint if len(pool) >= 4 else "Add more training samples."
         hint += (
-            " To keep them all private, provide public samples in `data.transfer.source`. Images, "
-            "and texts under DP, need those unless all models share a frozen backbone or encoder."
+            " To keep them all private, provide public samples in `data.transfer.source`. Text "
+            "pairs need those, as do images without a frozen backbone and fine-tuning under DP."
         )
         raise DataError(
             message, key="data.transfer.max_samples", value=config.max_samples, hint=hint

@@ -6,6 +6,7 @@ calls ``fit`` on the (noisy) sum, and everyone calls ``sample`` on the resulting
 
 from fedkd.generators.base import SENSITIVITY, Generator, GeneratorKind
 from fedkd.generators.embeddings import EmbeddingGenerator, EmbeddingKind
+from fedkd.generators.hashed_texts import HashedTextGenerator, HashedTextKind
 from fedkd.generators.serialization import MAX_GENERATOR_BYTES, load_generator
 from fedkd.generators.suppression import Suppression
 from fedkd.generators.tables import ColumnSummary, TableGenerator, TableKind, schema_generator
@@ -20,6 +21,8 @@ __all__ = [
     "EmbeddingKind",
     "Generator",
     "GeneratorKind",
+    "HashedTextGenerator",
+    "HashedTextKind",
     "Suppression",
     "TableGenerator",
     "TableKind",

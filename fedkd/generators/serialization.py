@@ -10,6 +10,7 @@ import numpy as np
 from fedkd.errors import DataError, ReleaseError
 from fedkd.generators.base import MAX_VALUES, Generator, GeneratorKind
 from fedkd.generators.embeddings import EmbeddingKind
+from fedkd.generators.hashed_texts import HashedTextKind
 from fedkd.generators.tables import TableKind
 from fedkd.generators.texts import TextKind
 
@@ -19,6 +20,7 @@ KINDS: dict[str, type[GeneratorKind]] = {
     TableKind.name: TableKind,
     EmbeddingKind.name: EmbeddingKind,
     TextKind.name: TextKind,
+    HashedTextKind.name: HashedTextKind,
 }
 
 

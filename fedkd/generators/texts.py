@@ -180,29 +180,66 @@ class TextGenerator(Generator):
         return 4 * self.kind.max_words  # Words take more memory than numbers.
 
     def _sample(self, labels: Int64Array, rng: np.random.Generator) -> Texts:
-        limit = self.kind.max_words
-        uniforms = rng.random((len(labels), 1 + limit))
-        vocabulary = np.array(self.kind.vocabulary, object)
-        texts = np.empty(len(labels), object)
-        for label in np.unique(labels):
-            rows = np.flatnonzero(labels == label)
-            frequencies = self.parameters["frequencies"][label]
-            mean = np.clip(frequencies.sum() / max(self.class_counts[label], 1), 1, limit)
-            poisson = np.diff(scipy.special.pdtr(np.arange(limit + 1), mean))
-            lengths = 1 + inverse_cdf(poisson, uniforms[rows, 0])
-            words = vocabulary[inverse_cdf(frequencies, uniforms[rows, 1 : 1 + lengths.max()])]
-            texts[rows] = [" ".join(row[:n]) for row, n in zip(words, lengths, strict=True)]
-        return Texts(texts.tolist())
+        kind = self.kind
+        frequencies = self.parameters["frequencies"]
+        means = frequencies.sum(axis=1) / self.class_counts.clip(1)
+        return draw_texts(
+            labels, rng, kind.vocabulary, frequencies, means, max_words=kind.max_words
+        )
 
     def _logits(self, inputs: Any) -> Float64Array:
         frequencies = self.parameters["frequencies"]
         smoothed = frequencies + max(float(self.parameters["smoothing"]), 1e-6)
         # A word that every client suppressed says nothing about the class.
         log_probs = np.log(smoothed / smoothed.sum(axis=1, keepdims=True)) * frequencies.any(axis=0)
-        words = self.kind.encode(inputs)
-        lengths = np.diff(words.indptr).clip(INDEPENDENT_WORDS)[:, None]
-        evidence = (words @ log_probs.T) * np.sqrt(INDEPENDENT_WORDS / lengths)
-        return np.asarray(evidence + log_prior(self.class_counts))
+        return naive_bayes_logits(self.kind.encode(inputs), log_probs, self.class_counts)
+
+
+def draw_texts(
+    labels: Int64Array,
+    rng: np.random.Generator,
+    vocabulary: Sequence[str],
+    weights: Float64Array,
+    mean_lengths: Float64Array,
+    *,
+    max_words: int,
+) -> Texts:
+    """Draw a text of a Poisson number of independent words for each label.
+
+    Args:
+        labels: Class indices, shape (num_samples,).
+        rng: The source of a fixed number of uniform variates per text.
+        vocabulary: The words.
+        weights: Their unnormalized probabilities, shape (num_classes, vocabulary_size).
+        mean_lengths: Mean number of words in each class's texts, shape (num_classes,).
+        max_words: Length of the longest possible text.
+    """
+    uniforms = rng.random((len(labels), 1 + max_words))
+    choices = np.array(vocabulary, object)
+    texts = np.empty(len(labels), object)
+    for label in np.unique(labels):
+        rows = np.flatnonzero(labels == label)
+        mean = np.clip(mean_lengths[label], 1, max_words)
+        poisson = np.diff(scipy.special.pdtr(np.arange(max_words + 1), mean))
+        lengths = 1 + inverse_cdf(poisson, uniforms[rows, 0])
+        words = choices[inverse_cdf(weights[label], uniforms[rows, 1 : 1 + lengths.max()])]
+        texts[rows] = [" ".join(row[:n]) for row, n in zip(words, lengths, strict=True)]
+    return Texts(texts.tolist())
+
+
+def naive_bayes_logits(
+    words: scipy.sparse.csr_array, log_probs: Float64Array, class_counts: Float64Array
+) -> Float64Array:
+    """Return logits that discount the evidence of long texts, shape (num_samples, num_classes).
+
+    Args:
+        words: Marks the words of each text, shape (num_samples, vocabulary_size).
+        log_probs: Of each word in each class, shape (num_classes, vocabulary_size).
+        class_counts: Class sizes, shape (num_classes,).
+    """
+    lengths = np.diff(words.indptr).clip(INDEPENDENT_WORDS)[:, None]
+    evidence = (words @ log_probs.T) * np.sqrt(INDEPENDENT_WORDS / lengths)
+    return np.asarray(evidence + log_prior(class_counts))
 
 
 def _distinct_words(texts: Sequence[str]) -> list[list[str]]:

@@ -336,8 +336,29 @@ def test_any_text_teacher_reads_pseudo_texts(tmp_path, secure):
     assert min(accuracy(result), result.baselines[GENERATOR]["accuracy"]) > 0.9
 
 
-def test_texts_under_dp_and_images_need_a_frozen_model(tmp_path):
-    for changes in ({"privacy.epsilon": 1}, {"data.input_type": "image"}):
+@pytest.mark.slow
+@pytest.mark.parametrize("secure", [False, True])
+def test_bag_of_words_learns_from_hashed_words_under_dp(tmp_path, secure):
+    scenario = shops(tmp_path, **{"privacy.epsilon": 8, "privacy.secure_aggregation": secure})
+    assert "budget_split" in notices(make_plan(scenario))
+    result = run(scenario)
+    assert releases(result) == {"hashed_words"}
+    spent = [e["epsilon_spent"] for e in result.folder.records("ledger") if e["arrays"]]
+    assert spent and all(7.9 < epsilon <= 8 for epsilon in spent)
+    assert accuracy(result) > 0.8
+
+
+def test_check_warns_if_noise_would_drown_hashed_words(tmp_path):
+    assert "low_signal" in notices(make_plan(shops(tmp_path, **{"privacy.epsilon": 0.5})))
+
+
+def test_fine_tuning_under_dp_and_images_need_public_data(tmp_path):
+    private = {"privacy.epsilon": 1}
+    for changes in (
+        private | {"student": {"model": "transformer", "name": "any"}},
+        private | {"student.num_features": 1000},  # It would hash words into other buckets.
+        {"data.input_type": "image"},
+    ):
         with raises(ScenarioError, key="data.transfer.from", code="conflict"):
             make_plan(shops(tmp_path, **changes))
 

@@ -306,7 +306,7 @@ EXPECTED = {
     "synthetic secure rounds": [],
     "synthetic lelp": [],
     "synthetic images": ["data.transfer.from"],
-    "synthetic epsilon": ["data.transfer.from"],
+    "synthetic epsilon": [],
     "schema": ["data.transfer.from"],
     "synthetic table epsilon own-teacher": [],
     "synthetic encoder epsilon": [],

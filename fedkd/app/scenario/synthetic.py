@@ -7,7 +7,13 @@ from typing import Any
 
 from fedkd.data.config import DataConfig
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
-from fedkd.federation.releases import EMBEDDING_STATISTICS, TABLE_STATISTICS, TEXT_STATISTICS
+from fedkd.federation.releases import (
+    EMBEDDING_STATISTICS,
+    HASHED_WORDS,
+    TABLE_STATISTICS,
+    TEXT_STATISTICS,
+)
+from fedkd.generators.hashed_texts import NUM_HASHES
 from fedkd.models.spec import ModelSpec, TeacherSpec
 
 _ENCODER_KEYS = ("model", "name", "max_length", "image_size", "dtype")
@@ -46,7 +52,7 @@ def choose_statistic(
         data: The ``[data]`` table.
         teacher: The ``[teacher]`` table. Only heads on the student's encoder can read embeddings.
         student: The ``[student]`` table.
-        privacy: The ``[privacy]`` table. Under DP, no vocabulary can be collected.
+        privacy: The ``[privacy]`` table. Under DP, words are only collected as hashes.
     """
     if has_tables(data, student.model):
         return TABLE_STATISTICS
@@ -62,4 +68,15 @@ def choose_statistic(
     if frozen_encoder(student) and all(shares_encoder(model, student) for model in queried):
         return EMBEDDING_STATISTICS
     has_images = data.input_type == "image" or student.model in ("cnn", "backbone")
-    return "" if has_images or is_noisy else TEXT_STATISTICS
+    if has_images:
+        return ""
+    if is_noisy:
+        return HASHED_WORDS if _reads_hashed_words(student) else ""
+    return TEXT_STATISTICS
+
+
+def _reads_hashed_words(student: ModelSpec) -> bool:
+    """Return whether the model gives all words with the same hash the same feature."""
+    num_features = student.settings.get("num_features", NUM_HASHES)
+    is_valid = isinstance(num_features, int) and num_features > 0
+    return student.model == "bow" and is_valid and NUM_HASHES % num_features == 0

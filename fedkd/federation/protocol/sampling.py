@@ -25,13 +25,19 @@ from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields, Scalar
-from fedkd.federation.releases import EMBEDDING_STATISTICS, TABLE_STATISTICS, TEXT_STATISTICS
+from fedkd.federation.releases import (
+    EMBEDDING_STATISTICS,
+    HASHED_WORDS,
+    TABLE_STATISTICS,
+    TEXT_STATISTICS,
+)
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.run_directory import RANGES_FILE, TEMPLATE_FILE
 from fedkd.generators import (
     MAX_GENERATOR_BYTES,
     EmbeddingKind,
     Generator,
+    HashedTextKind,
     TableKind,
     TextKind,
     schema_generator,
@@ -44,6 +50,7 @@ _KINDS = {
     TABLE_STATISTICS: TableKind,
     EMBEDDING_STATISTICS: EmbeddingKind,
     TEXT_STATISTICS: TextKind,
+    HASHED_WORDS: HashedTextKind,
 }
 
 

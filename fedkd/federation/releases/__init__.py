@@ -41,6 +41,7 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
 TABLE_STATISTICS = "table_statistics"
 EMBEDDING_STATISTICS = "embedding_statistics"
 TEXT_STATISTICS = "text_statistics"
+HASHED_WORDS = "hashed_words"
 WORDS = "words"
 EVALUATION = "evaluation"
 # All that a generator needs, by the name of the statistic that it is fitted to.
@@ -48,6 +49,7 @@ GENERATOR_STATISTICS: Mapping[str, tuple[str, ...]] = {
     TABLE_STATISTICS: (TABLE_STATISTICS,),
     EMBEDDING_STATISTICS: (EMBEDDING_STATISTICS,),
     TEXT_STATISTICS: (WORDS, TEXT_STATISTICS),
+    HASHED_WORDS: (HASHED_WORDS,),
 }
 WORD_ANSWERS = "word_answers"
 # All that word queries can need. Only secure aggregation builds the vocabulary from statistics.
@@ -60,6 +62,7 @@ STATISTICS = Registry(
         "table_statistics": "fedkd.federation.releases.generators:TableStatistics",
         "embedding_statistics": "fedkd.federation.releases.generators:EmbeddingStatistics",
         "text_statistics": "fedkd.federation.releases.generators:TextStatistics",
+        "hashed_words": "fedkd.federation.releases.generators:HashedWords",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
         "words": "fedkd.federation.releases.generators:Words",
         "topic_words": "fedkd.federation.releases.word_queries:TopicWords",

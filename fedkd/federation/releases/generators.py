@@ -30,6 +30,7 @@ from fedkd.generators import (
     SENSITIVITY,
     EmbeddingKind,
     GeneratorKind,
+    HashedTextKind,
     TableKind,
     TextKind,
     WordSketch,
@@ -181,6 +182,22 @@ class TextStatistics(GeneratorStatistic):
 
     def _exact_plan(self, kind: TextKind) -> Fields:
         return {"max_words": MAX_WORDS}  # The vocabulary only selects columns.
+
+
+class HashedWords(GeneratorStatistic):
+    """Noisy histograms of hashed words, which need no vocabulary and thus work under DP."""
+
+    name: Literal["hashed_words"] = "hashed_words"
+
+    reveals: ClassVar[str] = (
+        "class sizes, and how often the private texts of each class use each word, by its hash "
+        "(only with DP noise, since hashing does not hide a word from whoever can guess it)"
+    )
+    protected_by: ClassVar[Protections] = frozenset({"noisy-sums"})
+    parameter_names = ("num_buckets",)
+
+    def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
+        return HashedTextKind(query.num_classes, *plan)
 
 
 class Words(Statistic):

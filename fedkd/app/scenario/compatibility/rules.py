@@ -143,8 +143,9 @@ _SAMPLED = (
     Rule(
         f.SAMPLED,
         f.NO_GENERATOR,
-        "a schema only describes tables, text pairs have no generator, and images and texts under "
-        "DP need a frozen backbone or encoder that teachers and student share",
+        "a schema only describes tables, text pairs have no generator, images need a frozen "
+        "backbone that teachers and student share, and texts under DP a student that is a frozen "
+        "encoder or a bag of words with the default `num_features`",
     ),
     Rule(f.TRANSFER_SOURCE, f.SAMPLED, "there is only one transfer set"),
     Rule(f.AUGMENTATION, f.SAMPLED, "clients download no samples", "Raise `max_samples` instead."),

@@ -40,13 +40,14 @@ from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.privacy.secure_aggregation.terms import plan_tolerance
 from fedkd.federation.protocol.sampling import Template, encode_generator
-from fedkd.federation.releases import EMBEDDING_STATISTICS, TABLE_STATISTICS, WORDS
+from fedkd.federation.releases import EMBEDDING_STATISTICS, HASHED_WORDS, TABLE_STATISTICS, WORDS
 from fedkd.federation.releases.generators import GeneratorStatistic, Words
 from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators import (
     SENSITIVITY,
     EmbeddingKind,
     GeneratorKind,
+    HashedTextKind,
     TableKind,
     TextKind,
     WordSketch,
@@ -185,7 +186,10 @@ def plan_generator(
     """
     if template.schema is not None:
         return TableKind.plan(template.schema, num_classes, num_samples, noise)
-    if scenario.sampling and scenario.sampling.statistic == EMBEDDING_STATISTICS:
+    statistic = scenario.sampling.statistic if scenario.sampling else ""
+    if statistic == HASHED_WORDS:
+        return HashedTextKind.plan(num_classes)
+    if statistic == EMBEDDING_STATISTICS:
         dim = embed(scenario, template.placeholders(1)).shape[1]
         return EmbeddingKind.plan(dim, num_classes, num_samples, noise)
     if not vocabulary:
