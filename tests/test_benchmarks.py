@@ -11,7 +11,14 @@ import pytest
 import torch
 
 from benchmarks.quality import __main__ as command
-from benchmarks.quality import federated_topics, leakage, methods, synthetic, topic_paper
+from benchmarks.quality import (
+    federated_topics,
+    leakage,
+    methods,
+    pseudo_texts,
+    synthetic,
+    topic_paper,
+)
 from benchmarks.quality.suite import comparison, plots, tables
 from benchmarks.quality.suite.papers import paper_runs
 from benchmarks.quality.suite.runs import RESULTS, load_records
@@ -55,7 +62,7 @@ def test_page_and_plots_match_the_committed_results():
 
 
 def test_page_without_public_data_matches_the_committed_results():
-    assert synthetic.PAGE.read_text("utf-8") == synthetic.render()
+    assert synthetic.PAGE.read_text("utf-8") == synthetic.render() == pseudo_texts.render()
 
 
 @pytest.mark.parametrize("page", methods.PAGES)

@@ -37,6 +37,7 @@ from fedkd.generators import (
     SENSITIVITY,
     EmbeddingKind,
     GeneratorKind,
+    HashedTextKind,
     Suppression,
     TableKind,
     TextKind,
@@ -45,6 +46,7 @@ from fedkd.generators import (
 from fedkd.generators.columns import FEATURE_SCALE
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.embeddings import FEATURE_NORM
+from fedkd.generators.hashed_texts import SKETCH_SHARE
 from fedkd.models.spec import ModelSpec
 
 RESULTS = Path(__file__).parents[1] / "results" / "statistic_attacks.json"
@@ -88,6 +90,10 @@ class View:
         self.covariance = None
         if isinstance(kind, TextKind):
             self.cells = self.means = parameters["frequencies"] / counts.clip(1)[:, None]
+            return
+        if isinstance(kind, HashedTextKind):  # The attacker reads the rare buckets too.
+            sums = total["counts"][:, 1:] / (SENSITIVITY * SKETCH_SHARE**0.5)
+            self.cells = self.means = sums / counts.clip(1)[:, None]
             return
         if isinstance(kind, TableKind):
             self.cells = parameters["probs"]
@@ -196,12 +202,15 @@ def load_datasets() -> Iterator[tuple[str, Dataset]]:
     query = Query(77, (), Words().parameters(sketch))
     words, _ = sketch.decode(Words().compute(PrivateData(texts, labels, ENCODER), query)["sketch"])
     yield "text: banking77", Dataset(TextKind.plan(list(words), 77), texts, labels)
+    yield "hashed words: banking77", Dataset(HashedTextKind.plan(77), texts, labels)
 
 
 def main() -> None:
     results = []
     for name, data in load_datasets():
         for title, setting in SETTINGS.items():
+            if setting.suppression and isinstance(data.kind, HashedTextKind):
+                continue  # Clients only release these with noise.
             results.append({"data": name, "view": title, **attack(data, setting, NUM_CANDIDATES)})
             print(*results[-1].values(), sep=" | ", flush=True)
     write_json(RESULTS, results)

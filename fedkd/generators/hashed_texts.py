@@ -50,6 +50,8 @@ PRIOR_SCALE = 4.0  # A word's weight in a class has a prior mean of this many ev
 SMOOTHING = 0.2  # in even shares
 MIN_MEAN_WORDS = 4  # per pseudo-text
 MAX_WORDS = 32
+# For the same loss of accuracy, a frozen encoder's class sums tolerate this much more noise.
+NOISE_PENALTY = 5.0
 PSEUDO_WORD = "_id_{}"  # All have one prefix, so that a student's prefix feature learns nothing.
 SEARCH_CHUNK = 2**16
 
@@ -208,9 +210,8 @@ class HashedTextGenerator(Generator):
         sharpness = math.sqrt(max(1, math.log2(self.kind.num_classes) / 2))
         # A real word matches by its stem, and a pseudo-word as a whole.
         ngrams = _hash_rows(inputs, lambda tokens: list_ngrams(tokens, bigrams=False))
-        return naive_bayes_logits(
-            ngrams[:, hashes].sign(), sharpness * log_probs, self.class_counts
-        )
+        words = ngrams[:, hashes].sign()
+        return naive_bayes_logits(words, sharpness * log_probs, self.class_counts)
 
 
 def hash_ngrams(ngrams: Iterable[str]) -> Int32Array:

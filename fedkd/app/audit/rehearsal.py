@@ -39,6 +39,7 @@ from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import (
     EMBEDDING_STATISTICS,
     EVALUATION,
+    HASHED_WORDS,
     TABLE_STATISTICS,
     TEXT_STATISTICS,
     WORDS,
@@ -47,6 +48,7 @@ from fedkd.generators import (
     SENSITIVITY,
     EmbeddingKind,
     GeneratorKind,
+    HashedTextKind,
     Suppression,
     TableKind,
     TextKind,
@@ -59,7 +61,7 @@ from fedkd.models import is_pretrained, is_trainable, parse_teacher
 from fedkd.models.training.open_set import MIN_BACKGROUND, open_set_config
 
 MAX_TEXT_VOCABULARY = 8000
-_STATISTICS = (CLASS_SUMS, TABLE_STATISTICS, EMBEDDING_STATISTICS, TEXT_STATISTICS)
+_STATISTICS = (CLASS_SUMS, TABLE_STATISTICS, EMBEDDING_STATISTICS, TEXT_STATISTICS, HASHED_WORDS)
 
 
 @dataclass(frozen=True)
@@ -284,6 +286,8 @@ class _Attacker:
         if name == TABLE_STATISTICS:
             assert isinstance(job.public, Template) and job.public.schema is not None
             return TableKind.plan(job.public.schema, self._num_classes, size, self._noise), _same
+        if name == HASHED_WORDS:
+            return HashedTextKind.plan(self._num_classes), _same
         if name == TEXT_STATISTICS:  # The server may ask for the candidates' words.
             texts = (*known, *self.trial.challenge.inputs)
             counts = Counter(word for text in texts for word in set(tokenize(text)))

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd.generators import GeneratorKind, TableKind, TextKind
+from fedkd.generators import GeneratorKind, HashedTextKind, TableKind, TextKind
 from fedkd.generators.columns import FEATURE_SCALE
 from fedkd.generators.discriminant import normalize
 
@@ -110,7 +110,7 @@ def features_of(kind: GeneratorKind, inputs: Any) -> Float64Array:
     if isinstance(kind, TableKind):
         pairs = zip(kind.features, kind.encode(inputs).T, strict=True)
         return np.asarray(np.hstack([table[cells] for table, cells in pairs]) / FEATURE_SCALE)
-    if isinstance(kind, TextKind):
+    if isinstance(kind, TextKind | HashedTextKind):
         return np.asarray(kind.encode(inputs).toarray(), np.float64)
     return normalize(inputs)
 

@@ -44,8 +44,9 @@ from fedkd.federation.privacy.policy import (
 )
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.protocol.sampling import no_statistics_error
-from fedkd.federation.releases import EVALUATION
+from fedkd.federation.releases import EVALUATION, HASHED_WORDS
 from fedkd.federation.requests import RequestKind
+from fedkd.generators.hashed_texts import NOISE_PENALTY
 from fedkd.methods import Method, needs_bias, parse_methods
 
 
@@ -259,6 +260,8 @@ def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolici
         return []
     shared = privacy.secure_aggregation and sends_only_statistics(privacy)
     noise = max(noises) if shared else median(noises)
+    if privacy.generator_statistic == HASHED_WORDS:
+        noise *= NOISE_PENALTY
     return [describe_signal(privacy, noise, sizes, len(data.class_names), shared=shared)]
 
 
