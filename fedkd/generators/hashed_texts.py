@@ -187,7 +187,7 @@ class HashedTextGenerator(Generator):
     def _words(self) -> tuple[Int64Array, Float64Array]:
         """The hashes in use, shape (num_words,), and their weights, shape (classes, num_words)."""
         weights = self.parameters["weights"]
-        is_used = weights.any(axis=0)
+        is_used = weights.max(axis=0) > 0
         is_used[0] = True  # Even a generator from pure noise has a word to draw.
         return self.parameters["hashes"][is_used].astype(np.int64), weights[:, is_used]
 
