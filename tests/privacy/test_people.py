@@ -103,6 +103,7 @@ def queries():
         "embedding_statistics": (ROWS, dict.fromkeys(("dim", "moment_dim"), features.shape[1])),
         "table_statistics": (ROWS, {"num_bins": 4, "moments": TableKind(2, SCHEMA).moments}),
         "text_statistics": (TEXTS, {"vocabulary": "red green blue cyan pink gray", "max_words": 3}),
+        "hashed_words": (TEXTS, {"num_buckets": 4}),
         "evaluation": (TEXTS, {}),
         "label_counts": (TEXTS, {}),  # a plugin that knows nothing about people
     }
@@ -121,6 +122,7 @@ def test_every_statistic_with_noise_is_covered_below():
         "embedding_statistics",
         "table_statistics",
         "text_statistics",
+        "hashed_words",
         "evaluation",
         "label_counts",
     ],
