@@ -7,7 +7,9 @@ import pytest
 import scipy
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from sklearn.metrics import roc_auc_score
 
+from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.generators import SENSITIVITY, HashedTextKind, load_generator
 from fedkd.generators.clipping import clipping_weights
@@ -100,3 +102,22 @@ def test_only_a_dishonest_client_is_clipped():
     weights = clipping_weights(KIND, [*honest, inflated], [200] * 4, [SENSITIVITY] * 4)
     assert weights[:3].min() > 0.9
     assert weights[3] < 0.02
+
+
+def test_audit_finds_members_only_without_noise():
+    texts = np.array([f"shared {index}x {index}y" for index in range(90)], object)
+    labels = np.arange(90) % 3
+    kind = HashedTextKind(3, 4096)
+    exact = kind.compute(texts[:60], labels[:60], None)
+    rng = np.random.default_rng(0)
+    noisy = {name: rng.normal(array, 30 * SENSITIVITY) for name, array in exact.items()}
+    known = texts[:30], labels[:30]
+    candidates = texts[30:], labels[30:]
+    exact_auc, noisy_auc = (
+        roc_auc_score(
+            np.arange(60) < 30, statistic_scores(kind, total, known, candidates)["class-sums"]
+        )
+        for total in (exact, noisy)
+    )
+    assert exact_auc > 0.95
+    assert noisy_auc < 0.75
