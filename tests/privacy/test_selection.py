@@ -61,7 +61,8 @@ def test_check_names_fine_tuning_as_the_obstacle_to_dp(tmp_path):
     np.savez(tmp_path / "images.npz", x=PIXELS, y=Y_TRUE)
     backbone = {"model": "backbone", "name": str(tmp_path / "resnet")}
     values = {"name": "a", "clients": {"count": 2}, "method": [{"name": "cross-entropy"}]}
-    values["data"] = {"source": str(tmp_path / "images.npz"), "transfer": {"max_samples": 4}}
+    transfer = {"from": "train", "max_samples": 4}
+    values["data"] = {"source": str(tmp_path / "images.npz"), "transfer": transfer}
     values |= {"teacher": backbone | {"fine_tune": True}, "student": backbone}
     with raises(ModelError, key="teacher.fine_tune"):
         make_plan(parse_scenario(values | {"privacy": {"epsilon": 3}}))
