@@ -5,6 +5,7 @@ from __future__ import annotations
 import tomllib
 from bisect import bisect_right
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,12 @@ def generate_moods(
         DataError: If ``columns`` names a column other than text, label and domain.
     """
     columns.check_generated("generated:moods")
+    tables, coordinates = _generate(seed)
+    return dict(tables), tuple(coordinates), dict(coordinates)
+
+
+@lru_cache(maxsize=1)  # Planning and every seed of a run read the same dataset.
+def _generate(seed: int) -> tuple[dict[str, Table], dict[str, tuple[float, ...]]]:
     grammar = tomllib.loads(Path(__file__).with_name("moods.toml").read_text(encoding="utf-8"))
     seen: set[str] = set()
     tables = {}
@@ -47,7 +54,7 @@ def generate_moods(
         names = ("text", "label", "domain")
         tables[split] = Table(f"generated:moods {split}", Texts(text), label, domain, rows, names)
     coordinates = {name: tuple(point) for name, point in grammar["coordinates"].items()}
-    return tables, tuple(coordinates), coordinates
+    return tables, coordinates
 
 
 def _sample_sentences(

@@ -25,8 +25,8 @@ def fit(texts: list[str], labels: np.ndarray) -> tuple[HashingVectorizer, Multin
 
 def test_synthetic_corpus_is_determined_by_seed(corpus) -> None:
     tables, names, coordinates = corpus
+    other, *_ = generate_moods(COLUMNS, seed=1)  # This evicts the cached dataset.
     again, *_ = generate_moods(COLUMNS)
-    other, *_ = generate_moods(COLUMNS, seed=1)
     assert again["train"] == tables["train"] and again["test"] == tables["test"]
     assert other["train"].inputs != tables["train"].inputs
     assert set(names) == set(coordinates) and len(names) >= 5

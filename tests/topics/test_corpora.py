@@ -143,7 +143,8 @@ def test_empty_vocabulary_error_points_to_min_df(tmp_path: Path) -> None:
 
 
 def test_generated_corpus_is_seeded_and_matches_true_topics() -> None:
-    one, same, other = (load_corpus("generated:topics", seed=seed) for seed in (1, 1, 2))
+    # The second seed evicts the cached corpus.
+    one, other, same = (load_corpus("generated:topics", seed=seed) for seed in (1, 2, 1))
     assert one.texts == same.texts
     assert one.texts != other.texts
     assert one.topics is not None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import cache
 from importlib import metadata
 from typing import Any
 
@@ -35,6 +36,7 @@ from fedkd.models.runtime import describe_device, num_threads
 from fedkd.models.spec import ModelSpec
 
 _PACKAGES = ("fedkd", "flwr", "torch", "numpy", "scipy", "scikit-learn", "transformers", "datasets")
+_package_version = cache(metadata.version)  # It parses a file on every call.
 SHARED_TEXTS_DIR = "../../public"
 
 
@@ -253,7 +255,7 @@ def environment_info() -> dict[str, object]:
         "machine": platform.machine(),
         "device": describe_device(default_device()),
         "threads": num_threads(),
-        "packages": {name: metadata.version(name) for name in _PACKAGES},
+        "packages": {name: _package_version(name) for name in _PACKAGES},
     }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 
@@ -28,10 +29,22 @@ def generate_topic_corpus(seed: int = 0) -> tuple[TokenizedDocuments, tuple[str,
     θ ~ Dir(α_class) and w ~ Σ_k θ_k β_k. Documents have about 30 words and at least 8. Each of the
     five classes favors two topics. β is returned in the documents' ``topics`` attribute.
     """
+    vocabulary, topics, _, classes = _load_model()
+    tokens, labels = _sample_documents(seed)
+    splits = tuple(split for split, size in SPLIT_SIZES.items() for _ in range(size))
+    origins = tuple((NAME, row) for row in range(1, len(tokens) + 1))
+    documents = TokenizedDocuments(
+        tokens, splits, origins, np.array(labels, np.int64), classes, topics=topics
+    )
+    return documents, vocabulary
+
+
+@lru_cache(maxsize=1)  # Planning and every seed of a run read the same corpus.
+def _sample_documents(seed: int) -> tuple[tuple[tuple[str, ...], ...], tuple[int, ...]]:
+    """Return the tokens and the class of each document."""
     vocabulary, topics, concentration, classes = _load_model()
     rng = make_rng(seed, "topics", 0, "documents")
-    splits = tuple(split for split, size in SPLIT_SIZES.items() for _ in range(size))
-    labels = rng.integers(len(classes), size=len(splits))
+    labels = rng.integers(len(classes), size=sum(SPLIT_SIZES.values()))
     words = np.array(vocabulary)
     tokens = []
     for label in labels:
@@ -40,11 +53,7 @@ def generate_topic_corpus(seed: int = 0) -> tuple[TokenizedDocuments, tuple[str,
         probs = theta @ topics
         sampled = rng.choice(len(words), length, p=probs / probs.sum())
         tokens.append(tuple(words[sampled].tolist()))
-    origins = tuple((NAME, row) for row in range(1, len(tokens) + 1))
-    documents = TokenizedDocuments(
-        tuple(tokens), splits, origins, labels.astype(np.int64), classes, topics=topics
-    )
-    return documents, vocabulary
+    return tuple(tokens), tuple(labels.tolist())
 
 
 def _load_model() -> tuple[tuple[str, ...], Float64Array, Float64Array, tuple[str, ...]]:
