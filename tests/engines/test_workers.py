@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
-import threading
 import time
 from colorsys import rgb_to_hsv
 from operator import floordiv
@@ -40,15 +40,24 @@ def test_task_exception_propagates_and_pool_remains_usable():
         assert list(coordinate(floordiv, [(7, 2)])) == [3]
 
 
+INTERRUPT = """
+import os, signal, time
+time.sleep(0.5)
+os.kill(os.getppid(), signal.SIGINT)
+time.sleep(60)
+"""
+
+
 def test_interrupt_does_not_wait_for_running_tasks():
     # Background shell jobs inherit an ignored SIGINT.
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     start = time.monotonic()
-    threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
+    gc.disable()  # Python ignores an interrupt in Hypothesis's garbage collection callback.
     try:
         with worker_pool(2), pytest.raises(KeyboardInterrupt):
-            list(coordinate(time.sleep, [(60,), (60,)]))
+            list(run_tasks([Task(time.sleep, (60,)), Task(exec, (INTERRUPT, {}))]))
     finally:
+        gc.enable()
         signal.signal(signal.SIGINT, previous)
     assert time.monotonic() - start < 50
 

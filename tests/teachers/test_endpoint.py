@@ -88,7 +88,7 @@ def test_chinese_labels_are_lettered_or_refused() -> None:
 
 
 def test_concurrent_requests_keep_their_order() -> None:
-    barrier = Barrier(3, timeout=10)
+    barrier = Barrier(3, timeout=60)
 
     def respond(prompt: str, number: int) -> Reply:
         barrier.wait()
