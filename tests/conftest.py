@@ -30,7 +30,10 @@ os.environ.setdefault("HF_HUB_OFFLINE", "1")
 # Thread synchronization makes these small models four times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 tune_gc()
+SUBPROCESS_SITE = str(Path(__file__).with_name("subprocess_site"))
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH"), SUBPROCESS_SITE]))
 
+BLANK = '<svg viewBox="0 0 1 1"></svg>'
 LONGEST_FILES = (
     "tests/system/test_remote.py",
     "tests/system/test_ray_cluster.py",
@@ -41,6 +44,7 @@ LONGEST_FILES = (
     "tests/audit/test_audit_run.py",
     "tests/models/test_onnx_export.py",
     "tests/sweep/test_run.py",
+    "tests/training/test_hardware.py",
     "tests/system/",
     "tests/topics/",
 )
@@ -69,6 +73,12 @@ def reset_logging() -> Iterator[None]:
     for logger in map(logging.getLogger, ("fedkd", "clients", "server")):
         logger.handlers, logger.propagate = [], True
         logger.setLevel(logging.NOTSET)
+
+
+@pytest.fixture
+def blank_charts(monkeypatch):
+    """Build the figures of reports, but skip matplotlib's layout and rendering, which are slow."""
+    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda _, file, **__: file.write(BLANK))
 
 
 @pytest.fixture

@@ -19,6 +19,8 @@ from fedkd.models.hf.sentence_encoder import load_sentence_encoder, open_sentenc
 from tests.cache.tiny import tiny
 from tests.errors import raises
 
+pytestmark = pytest.mark.usefixtures("blank_charts")
+
 COMMAND = """
 import sys
 from fedkd.app.cli.app import main

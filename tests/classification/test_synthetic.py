@@ -27,6 +27,8 @@ from tests.deploy.reviews import reviews, write_csv
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
 
+pytestmark = pytest.mark.usefixtures("blank_charts")
+
 SIZE = 400
 GENERATOR = "generator-classifier"
 

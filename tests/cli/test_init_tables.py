@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import tomllib
 from pathlib import Path
 
 import numpy as np
@@ -23,6 +24,8 @@ from fedkd.errors import DataError, ScenarioError
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR
 from tests.errors import raises
 from tests.patients import patients, stays, symptoms, visits
+
+pytestmark = pytest.mark.usefixtures("blank_charts")
 
 FEATURES = ("age", "glucose", "smoker", "ward")
 WORDS = ["seen", "today", "mild", "pain", "sleeps", "well", "no", "fever", "follow", "up", "rest"]
@@ -146,6 +149,12 @@ def with_dates_and_percentages(frame):
     )
 
 
+def run_first_method():
+    """Train only the student that a run returns, with unchanged settings."""
+    first = tomllib.loads(Path("a.toml").read_text())["method"][:1]
+    return fedkd.run("a.toml", {"method": first, "baseline": None, "run.baselines": False})
+
+
 def accuracy(run, rows):
     return np.mean(np.array(run.student.predict(rows)) == rows.outcome)
 
@@ -163,14 +172,14 @@ def accuracy(run, rows):
 def test_unedited_scenario_uses_every_predictor(change, options):
     init_table(change(patients(600)), **options)
     # Without the age or the glucose, the best accuracy is about 0.83.
-    assert accuracy(fedkd.run("a.toml"), change(patients(1000, 1))) > 0.87
+    assert accuracy(run_first_method(), change(patients(1000, 1))) > 0.87
 
 
 @pytest.mark.slow
 def test_drafted_schema_keeps_a_column_that_is_constant_in_the_public_rows():
     patients(200, 2).drop(columns="outcome").assign(smoker=0).to_csv("public.csv", index=False)
     init_table(patients(600), public="public.csv")
-    run = fedkd.run("a.toml")
+    run = run_first_method()
     is_reported = any("smoker" in warning for warning in run.warnings)
     assert accuracy(run, patients(1000, 1)) > 0.87 or is_reported
 
@@ -178,7 +187,7 @@ def test_drafted_schema_keeps_a_column_that_is_constant_in_the_public_rows():
 @pytest.mark.slow
 def test_unedited_scenario_learns_from_few_distinct_rows():
     init_table(symptoms(1000))
-    assert accuracy(fedkd.run("a.toml"), symptoms(1000, 1)) > 0.95
+    assert accuracy(run_first_method(), symptoms(1000, 1)) > 0.95
 
 
 @pytest.mark.slow

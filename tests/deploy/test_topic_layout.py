@@ -29,6 +29,8 @@ from tests.deploy.topic_deployment import (
     topic_scenario,
 )
 
+pytestmark = pytest.mark.usefixtures("blank_charts")
+
 
 def test_client_settings_include_per_client_topic_model_overrides(topic_deployment: Path) -> None:
     for name, topics in zip(NAMES, (5, 4, 5), strict=True):

@@ -28,7 +28,7 @@ def start(tmp_path):
     """Return a function that starts a Flower command, which is stopped after the test."""
     environment = os.environ | {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": f"{ROOT}{os.pathsep}{os.environ['PYTHONPATH']}",
     }
 
     def stop(process):

@@ -25,6 +25,8 @@ from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.teachers.frozen import FrozenTeacher
 from tests.errors import raises
 
+pytestmark = pytest.mark.usefixtures("blank_charts")
+
 FEATURES = ["age", "glucose", "smoker", "ward"]
 WARDS = ["north", "south", "east", "west"]
 WORDS = [

@@ -57,8 +57,11 @@ def reference(problem: Problem, epsilon: float, steps: int = 3000) -> tuple[Tens
     kernel, g = -cost / epsilon, torch.zeros_like(b)
     f = g
     for _ in range(steps):
+        previous = g
         f = -epsilon * torch.logsumexp(kernel + (b.log() + g / epsilon)[:, None, :], dim=2)
         g = -epsilon * torch.logsumexp(kernel.T + (a.log() + f / epsilon)[:, None, :], dim=2)
+        if (g - previous).abs().max() < 1e-14:
+            break
     return (a * f).sum(dim=1) + (b * g).sum(dim=1), f - f.mean(dim=1, keepdim=True)
 
 

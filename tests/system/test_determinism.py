@@ -12,7 +12,8 @@ from fedkd.app.experiment.runner import run_scenario
 from fedkd.federation.run_directory import RunDirectory
 from tests.system.small import Recorder, run, same_result, small
 
-pytestmark = pytest.mark.slow  # Each test compares several runs.
+# Each test compares several runs.
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
 
 
 def list_files(folder: Path) -> dict[str, bytes]:

@@ -30,7 +30,8 @@ from tests.errors import codes
 from tests.methods.extra import PLUGIN
 from tests.system.small import Recorder, run, small
 
-pytestmark = pytest.mark.slow  # Each test compares several runs.
+# Each test compares several runs.
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
 
 BOW = {"model": "bow", "hidden_size": 16, "epochs": 3}
 METHODS = [

@@ -25,6 +25,8 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.errors import raises
 from tests.system.small import COMMAND, small, write_scenario
 
+pytestmark = pytest.mark.usefixtures("blank_charts")
+
 RAY_PROCESS_NAMES = ("raylet", "gcs_server", "ray::")
 
 

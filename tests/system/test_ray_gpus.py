@@ -30,7 +30,7 @@ from tests.errors import raises
 from tests.models.test_backbone import IMAGES, Y_TRUE, save_checkpoint
 from tests.system.small import same_result, small
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
 NUM_SLOTS = 2
 ON_GPU = {"num_gpus": 1}
 # Functions of this module are sent by value, so that a new worker does not have to import it.

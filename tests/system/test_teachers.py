@@ -24,6 +24,8 @@ from tests.errors import codes, raises
 from tests.system.small import run, small
 from tests.tiny_bert import write_tiny_bert
 
+pytestmark = pytest.mark.usefixtures("blank_charts")
+
 TINY = {"num_layers": 1, "hidden_size": 16, "num_heads": 2, "vocab_size": 300, "max_length": 24}
 
 

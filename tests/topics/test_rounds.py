@@ -38,6 +38,8 @@ from tests.errors import codes, events, raises
 from tests.system.small import PowerCutError, power_cut
 from tests.topics.small_run import small_topics
 
+pytestmark = pytest.mark.usefixtures("blank_charts")
+
 NAMES = ("client-0", "client-1", "client-2")
 
 

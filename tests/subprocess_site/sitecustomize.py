@@ -1,0 +1,12 @@
+"""Apply the settings of ``tune_gc`` to every Python process that a test starts.
+
+Flower's and Ray's executables and ``python -c`` bypass fedkd's entry points, and would spend a
+third of their time collecting garbage during imports. This module must not import fedkd, because
+some tests check that a process works without it.
+"""
+
+import atexit
+import gc
+
+gc.set_threshold(50_000)
+atexit.register(gc.freeze)
