@@ -17,7 +17,10 @@ import shutil
 import subprocess
 import sys
 import venv
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from subprocess import DEVNULL
 
 ROOT = Path(__file__).resolve().parent
 ENVIRONMENT = Path(os.environ.get("FEDKD_VENV", ROOT / ".venv")).resolve()
@@ -26,6 +29,12 @@ PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 CHECKS = [["ruff", "check", "."], ["ruff", "format", "--check", "."], ["mypy"]]
 PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
+WARM_UP_TESTS = (
+    "test_every_method_trains_a_student",
+    "test_cooccurrence_matches_naive_count",
+    "test_sinkhorn_float32_is_close_to_float64",
+    "test_onnx_export_includes_pooling",
+)
 
 
 def main(arguments: list[str]) -> int:
@@ -42,12 +51,29 @@ def main(arguments: list[str]) -> int:
     if not ensure_environment("[test]" if task == "test" else ""):
         print("The installation failed. See pip's message above and docs/installation.md.")
         return 1
-    for step in steps(task, options):
-        print("+", " ".join(step), flush=True)
-        code = subprocess.call([SCRIPTS / step[0], *step[1:]], cwd=ROOT)
-        if code:
-            return code
+    is_cold = task == "test" and not (ROOT / ".mypy_cache").exists()
+    with warm_up() if is_cold else nullcontext():
+        for step in steps(task, options):
+            print("+", " ".join(step), flush=True)
+            code = subprocess.call([SCRIPTS / step[0], *step[1:]], cwd=ROOT)
+            if code:
+                return code
     return 0
+
+
+@contextmanager
+def warm_up() -> Iterator[None]:
+    """Fill the bytecode and Numba caches while mypy's first run leaves the other cores idle.
+
+    Otherwise, all pytest workers would compile the same code at once. The result is ignored, since
+    these tests run again with the others.
+    """
+    command = [SCRIPTS / "pytest", "-p", "no:cacheprovider", "-k", " or ".join(WARM_UP_TESTS)]
+    with subprocess.Popen(command, cwd=ROOT, stdout=DEVNULL, stderr=DEVNULL) as process:
+        try:
+            yield
+        finally:
+            process.kill()
 
 
 def steps(task: str, options: list[str]) -> list[list[str]]:
