@@ -25,6 +25,7 @@ from torch import nn
 import fedkd
 from fedkd.calibration.scaling import Calibration
 from fedkd.data.labels import LabelSpec
+from fedkd.data.schema import DataSchema
 from fedkd.errors import StructuredError
 from fedkd.models.training.calibration import fold_calibration
 from tests.errors import raises
@@ -154,6 +155,12 @@ def test_logistic_regression_recovers_the_teachers_coefficients(tmp_path):
     assert found == pytest.approx(expected, rel=0.01)
     fold_calibration(student.model, Calibration(2.0))
     np.testing.assert_allclose(student.coefficients()[1], table / 2, atol=1e-4)
+
+
+def test_columns_that_are_never_missing_have_no_missing_coefficient():
+    schema = DataSchema.from_dict({"fields": [{"name": c, "type": "number"} for c in NUMBERS]})
+    names = distill(UNPENALIZED, NUMBERS, schema=schema).coefficients().index
+    assert [name for name in names if "missing" in name] == ["chol is missing"]
 
 
 def test_logistic_regression_fits_several_classes():

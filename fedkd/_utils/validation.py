@@ -172,19 +172,25 @@ def _invalid_value(group: Sequence[ErrorDetails], key: str, annotation: Any) -> 
     options = (_REQUIREMENTS[detail["type"]].format(**detail.get("ctx", {})) for detail in group)
     requirement = " or ".join(dict.fromkeys(options))
     suggestion: str | None
+    hint = None
     if group[0].get("ctx", {}).get("pattern") == NAME_PATTERN:
         requirement = "a name made of ASCII letters, digits, '.', '_' and '-'"
         suggestion = re.sub(r"[^A-Za-z0-9._-]+", "-", value).strip("._-") or None
     elif isinstance(value, dict):
         suggestion = _suggest_for_table(key, value, requirement)
     elif requirement in (_LIST, _TABLE):
-        suggestion = _wrap_scalar(
-            value, nested_config_type(annotation), as_list=requirement == _LIST
-        )
+        table = nested_config_type(annotation)
+        suggestion = _wrap_scalar(value, table, as_list=requirement == _LIST)
+        keys = list(_annotations(table))
+        if keys and not suggestion:
+            example = f"{key}.0.{keys[0]}" if requirement == _LIST else f"{key}.{keys[0]}"
+            hint = f"Set its keys, such as `{example}`. Valid keys are: {', '.join(keys)}."
     else:
         suggestion = suggest(str(value), _literal_values(annotation))
     message = f"$key must be {requirement}, but it is $value."
-    return ScenarioError(message, key=key, value=value, code="invalid_value", suggestion=suggestion)
+    return ScenarioError(
+        message, key=key, value=value, code="invalid_value", suggestion=suggestion, hint=hint
+    )
 
 
 def _suggest_for_table(key: str, table: dict[str, Any], requirement: str) -> str | None:

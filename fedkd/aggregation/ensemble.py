@@ -76,6 +76,8 @@ class Ensemble(ABC):
         removes_bias: Whether the prior correction divides by ``bias`` instead of class priors.
         logit_std: If clipping and DP noise have set the teachers' confidence, the spread that
             calibrated logits typically have; see :mod:`fedkd.calibration.temperature`.
+        is_synthetic: Whether teachers of real data predicted samples from a generator, on which
+            their own confidence is no guide.
     """
 
     num_samples: int
@@ -98,6 +100,7 @@ class Ensemble(ABC):
     class_prior_variance: float = 0.0
     removes_bias: bool = False
     logit_std: float | None = None
+    is_synthetic: bool = False
 
     @property
     def num_teachers(self) -> int:

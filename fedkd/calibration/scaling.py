@@ -35,8 +35,8 @@ PRIOR_DESCRIPTIONS: dict[PriorSource, str] = {
 }
 TEMPERATURE_DESCRIPTIONS: dict[TemperatureSource, str] = {
     "logit-spread": "The temperature was estimated without labels, so it is approximate.",
-    "ensemble": "The confidence lost by averaging the teachers was restored without labels, so it "
-    "is approximate.",
+    "ensemble": "The teachers' mean is underconfident. This was corrected without labels, so the "
+    "confidence is approximate.",
     "labels": "",
     "none": "Confidence is that of the teachers, and was not checked against labels.",
 }

@@ -21,8 +21,8 @@ MIXTURE_DISCOUNT = 0.7  # Similar classes give real logits heavier tails than Ga
 MIN_CLASSES = 3  # With fewer, the logits of wrong classes have no spread to measure.
 NUM_EM_STEPS = 30
 # Uncertainty coefficients of overlapping and of separated classes, chosen on validation data.
-OVERLAPPING = 0.2
-SEPARATED = 0.35
+OVERLAPPING = 0.5
+SEPARATED = 0.65
 CONFIDENCE_TOLERANCE = 1e-3  # A smaller loss of confidence is not worth restoring.
 
 
@@ -53,7 +53,7 @@ def temperature_from_spread(probs: FloatArray, logit_std: float = LOGIT_STD) -> 
     return 1 / float(np.clip(scale, 1 / MAX_TEMPERATURE, 1 / MIN_TEMPERATURE))
 
 
-def ensemble_temperature(probs: FloatArray, lost_confidence: float) -> float:
+def ensemble_temperature(probs: FloatArray, lost_confidence: float = 1.0) -> float:
     """Estimate the temperature that restores the confidence lost by averaging, without labels.
 
     This is the milder of two estimates: :func:`temperature_from_spread`, and the temperature that
@@ -63,10 +63,10 @@ def ensemble_temperature(probs: FloatArray, lost_confidence: float) -> float:
     Args:
         probs: The student's predictions on unlabeled samples, shape (num_samples, num_classes).
         lost_confidence: How much the individual teachers' highest probability exceeds that of
-            their mean, on average over these samples.
+            their mean, on average over these samples. The default sets no limit.
 
     Returns:
-        The divisor of the logits, at most 1. It is 1 for two classes or teachers that agree.
+        The divisor of the logits, at most 1. It is 1 for two classes or no lost confidence.
 
     Example:
         >>> round(ensemble_temperature(softmax(4 * np.eye(20)), lost_confidence=0.15), 2)
@@ -81,9 +81,11 @@ def ensemble_temperature(probs: FloatArray, lost_confidence: float) -> float:
     temperature = temperature_from_spread(probs)
     if temperature >= 1 or lost_confidence < CONFIDENCE_TOLERANCE:
         return 1.0
+    # Measured at a fixed logit spread, so that underconfidence is not mistaken for overlap.
+    separation = _uncertainty_coefficient(softmax(logits / temperature))
     if excess_confidence(temperature) > 0:
         temperature = scipy.optimize.brentq(excess_confidence, temperature, 1)
-    strength = np.interp(_uncertainty_coefficient(probs), [OVERLAPPING, SEPARATED], [0, 1])
+    strength = np.interp(separation, [OVERLAPPING, SEPARATED], [0, 1])
     return float(temperature**strength)
 
 

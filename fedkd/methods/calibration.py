@@ -174,7 +174,8 @@ def _fit_temperature(
         if not is_noisy:  # Averaging and regularization only lower confidence.
             temperature = min(temperature, 1.0)
     elif is_auto and population.is_text and not is_noisy:
-        temperature = ensemble_temperature(probs, population.lost_confidence)
+        limit = 1.0 if predictions.is_synthetic else population.lost_confidence
+        temperature = ensemble_temperature(probs, limit)
         source = "ensemble"
     if temperature == 1:
         return Calibration()

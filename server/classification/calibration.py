@@ -11,7 +11,12 @@ from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_json_or_none
 from fedkd.aggregation.open_set import reported_priors
 from fedkd.calibration.temperature import LOGIT_STD, SYNTHETIC_LOGIT_STD
-from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism, uses_prototypes
+from fedkd.federation.privacy.config import (
+    PrivacyConfig,
+    get_mechanism,
+    sends_only_statistics,
+    uses_prototypes,
+)
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.generators import EmbeddingKind
 from fedkd.generators.base import log_prior
@@ -28,7 +33,7 @@ def with_calibration_facts(
     generator: FittedGenerator | None,
     methods: Sequence[Method],
 ) -> TeacherPredictions:
-    """Attach the class frequencies in the clients' statistics, and whether DP set the confidence.
+    """Attach the class frequencies in the clients' statistics, and what set the confidence.
 
     Args:
         predictions: The clients' predictions on the transfer set.
@@ -44,7 +49,12 @@ def with_calibration_facts(
         predictions = replace(predictions, class_prior_variance=float(stored[-1]))
     elif generator is not None and _counts_every_client(context, methods):
         prior = _generator_prior(predictions, generator)
-    return replace(predictions, class_prior=prior, logit_std=_logit_std(privacy, generator))
+    return replace(
+        predictions,
+        class_prior=prior,
+        logit_std=_logit_std(privacy, generator),
+        is_synthetic=generator is not None and not sends_only_statistics(context.scenario.privacy),
+    )
 
 
 def _logit_std(privacy: PrivacyConfig, generator: FittedGenerator | None) -> float | None:

@@ -90,6 +90,11 @@ def test_ensemble_temperature_restores_the_lost_confidence_and_no_more():
     assert ensemble_temperature(probs, 1 - probs.max()) == pytest.approx(4 * np.eye(20).std() / 2.5)
 
 
+def test_ensemble_temperature_does_not_mistake_underconfidence_for_overlap():
+    probs = softmax(0.5 * np.eye(20))
+    assert ensemble_temperature(probs) == pytest.approx(max(0.5 * np.eye(20).std() / 2.5, 0.05))
+
+
 @pytest.mark.parametrize(("num_classes", "margin"), [(2, 3.0), (5, 0.7), (30, 1.0)])
 def test_ensemble_temperature_leaves_two_or_overlapping_classes_alone(num_classes, margin):
     truth, _ = sample([1 / num_classes] * num_classes, 2000, margin)

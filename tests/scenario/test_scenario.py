@@ -259,6 +259,13 @@ def test_scalar_override_error_suggests_list_or_table_syntax(
     load_scenario(file, [f"{key}={suggestion}"])  # the suggestion is valid
 
 
+def test_scalar_for_a_table_names_a_key_that_can_be_set(tmp_path: Path) -> None:
+    file = write(tmp_path, MINIMAL)
+    with raises(ScenarioError, key="rounds") as caught:
+        load_scenario(file, ["rounds=2"])
+    assert "`rounds.count`" in caught.value.hint
+
+
 def test_overridden_key_error_has_no_line_number(tmp_path: Path) -> None:
     file, changes = write(tmp_path, MINIMAL), ["teacher.epoch=4"]
     scenario = load_scenario(file, changes)

@@ -59,6 +59,14 @@ def test_paired_interval_matches_the_standard_error_of_the_differences():
     assert result["paired_errors"]["student"]["brier"] == pytest.approx(expected, rel=0.15)
 
 
+def test_headline_does_not_count_a_gain_within_chance():
+    site = entry(own=SIGNAL - 1 + NOISE / 2, student=SIGNAL - 1, personalized=SIGNAL - 1)
+    site["paired_errors"]["personalized"]["brier"] = 1.0
+    sites = summarize_sites([{"positive": 1, "clients": {"a": site}}], ["alive", "dead"])
+    details = {notice.code: notice.details for notice in site_headline(sites)}
+    assert details["site_gain"]["count"] == 0 and details["sites_may_gain"]["sites"] == ["a"]
+
+
 def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
     good, poor = SIGNAL - 1, NOISE
     rare = (np.arange(3000) < 4) * 1
@@ -79,6 +87,7 @@ def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
     assert [row.is_miscalibrated("student") for row in sites.rows[:2]] == [False, True]
     assert all(row.score("student", "auroc") is None for row in sites.rows[3:7])
     notices = {getattr(text, "code", ""): text for text in site_headline(sites)}
+    assert (notices["site_gain"].details["count"], notices["site_gain"].details["total"]) == (1, 3)
     assert notices["sites_without_gain"].details["sites"] == ["same"]
     assert notices["sites_need_personalization"].details["sites"] == ["same", "worse"]
     print_sites(sites)

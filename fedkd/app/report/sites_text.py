@@ -35,7 +35,9 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         reasons = join_words(dict.fromkeys(row.limitation for row in sites.rows))
         text = f"What the sites gain over their own models is not estimable ({reasons})."
         return (Notice(text, code="site_gain", gain=None),)
-    count = len(sites.names(PERSONALIZED, "gains", "may gain"))
+    clear = sites.names(PERSONALIZED, "gains")
+    total = len(sites.rows) - len(sites.names(PERSONALIZED, "not estimable"))
+    subset = "" if total == len(sites.rows) else " with an estimable gain"
     answer = {
         "gains": "Joining pays on average",
         "loses": "On average, the sites do better alone",
@@ -46,10 +48,12 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         for name in (sites.columns if sites.event else [metric])
     ]
     text = (
-        f"{answer}. On their own test data, the personalized student beats the site’s own model "
-        f"at {count} of {len(sites.rows)} sites, with a mean {join_words(changes)}."
+        f"{answer}. On the test data of the {total} site{'s' * (total != 1)}{subset}, the "
+        f"personalized student has a mean {join_words(changes)} for the own models. It is better "
+        f"beyond chance at {f'{len(clear)} of them ({_list(clear)})' if clear else 'none of them'}."
     )
-    return (Notice(text, code="site_gain", gain=gain.mean, count=count), *_exceptions(sites))
+    notice = Notice(text, code="site_gain", gain=gain.mean, count=len(clear), total=total)
+    return (notice, *_exceptions(sites))
 
 
 def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
@@ -72,7 +76,10 @@ def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
 
     subject = f"rate of class “{sites.event}”"
     if off[PERSONALIZED]:
-        text = f"Even when personalized, the predicted {subject} is off at {ratios(PERSONALIZED)}."
+        text = (
+            f"Even when personalized, the predicted {subject} is off at {ratios(PERSONALIZED)}. "
+            "There, use the risks only for ranking."
+        )
     elif off[STUDENT]:
         text = f"Personalize before using the risks: the {subject} is off at {ratios(STUDENT)}."
     else:
@@ -86,7 +93,10 @@ def _describe_slope(sites: SiteSummary) -> Iterator[str]:
     slope = sites.mean.score(PERSONALIZED, "calibration_slope")
     if slope and abs(slope.mean - 1) > max(slope.half_width or 0.0, SLOPE_TOLERANCE):
         fault = "extreme" if slope.mean < 1 else "moderate"
-        text = f"The personalized risks are too {fault} (calibration slope {slope.mean:.2f})."
+        text = (
+            f"The personalized risks are too {fault} (calibration slope {slope.mean:.2f}). Run "
+            "`fedkd calibrate` on labeled data before personalizing, or use them only for ranking."
+        )
         yield Notice(text, code="site_slope", slope=slope.mean)
 
 
@@ -162,12 +172,12 @@ def print_site(sites: SiteSummary) -> None:
 
 
 def _exceptions(sites: SiteSummary) -> Iterator[str]:
-    clear = sites.names(PERSONALIZED, "gains")
-    if sites.names(PERSONALIZED, "may gain"):
-        where = f"Only at {_list(clear)} is the" if clear else "At no single site is the"
-        yield f"{where} gain beyond chance."
     unpersonalized = [row.name for row in sites.rows if row.weight is None]
     findings = {
+        "sites_may_gain": (
+            "The gain is within chance at {}.",
+            sites.names(PERSONALIZED, "may gain"),
+        ),
         "sites_without_gain": ("Nothing is gained at {}.", sites.names(PERSONALIZED, "no gain")),
         "sites_that_lose": ("The own model is better at {}.", sites.names(PERSONALIZED, "loses")),
         "sites_need_personalization": (

@@ -202,7 +202,8 @@ class TrainedClassifier:
         """Return a logistic regression student's log-odds per original unit of each feature.
 
         The first row is the intercept. There is one column for each of ``class_names`` but the
-        first, against which the odds are measured. Calibration is included.
+        first, against which the odds are measured. Calibration is included. A column that was never
+        missing in the transfer set has no "is missing" row, since nothing was learned about that.
 
         Raises:
             TypeError: If the student is not a ``LogisticRegression``.
@@ -211,7 +212,10 @@ class TrainedClassifier:
 
         student = self._require_estimator("coef_", "LogisticRegression")
         labels = self.labels.decode(self.class_names).tolist()
-        return inspection.linear_coefficients(self.model, student, labels)
+        table = inspection.linear_coefficients(self.model, student, labels)
+        columns = (self.reference or {}).get("columns", {})
+        complete = [name for name, cells in columns.items() if cells["present"] == cells["total"]]
+        return table.drop(list(map(inspection.missing_indicator, complete)), errors="ignore")
 
     def format_tree(self, max_depth: int = 10) -> str:
         """Return the top levels of a decision tree student as text, in the original units.

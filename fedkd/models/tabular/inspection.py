@@ -46,6 +46,11 @@ class Feature:
         return f"{self.name} <= {text}", f"{self.name} > {text}"
 
 
+def missing_indicator(column: str) -> str:
+    """Return the name of the feature that marks a column's missing values."""
+    return f"{column} is missing"
+
+
 def describe_features(encoder: TableEncoder) -> list[Feature]:
     """Describe each output of ``encoder.transform(..., squash=False)``."""
     columns = [column for column in to_data_schema(encoder.spec.schema).fields if column.is_numeric]
@@ -53,10 +58,10 @@ def describe_features(encoder: TableEncoder) -> list[Feature]:
         Feature(column.name, center, scale, is_indicator=False, is_date=column.kind == "date")
         for column, center, scale in zip(columns, encoder.center, encoder.scale, strict=True)
     ]
-    names = [f"{columns[index].name} is missing" for index in encoder.incomplete]
+    names = [missing_indicator(columns[index].name) for index in encoder.incomplete]
     names += [f"{columns[index].name} = {code:g}" for index, code in encoder.codes]
     for name, known in encoder.categories.items():
-        names += [f"{name} = {value}" if value else f"{name} is missing" for value in known]
+        names += [f"{name} = {value}" if value else missing_indicator(name) for value in known]
     for name in encoder.categories:
         names += [f"{name} contains {word}" for word in encoder.words.get(name, ())]
     return features + [Feature(name) for name in names]
