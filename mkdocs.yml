@@ -89,6 +89,7 @@ nav:
       - Byzantine robustness: evidence/adversaries.md
       - Privacy-utility trade-off: evidence/privacy.md
       - Leakage against accuracy: evidence/leakage.md
+      - Person-level DP and PATE: evidence/people.md
       - Attacks on statistics: evidence/statistics.md
       - The topic paper's experiment: evidence/topic-paper.md
       - Performance: performance.md

@@ -312,9 +312,10 @@ class Gate:
         teacher is initialized from the previous one.
         """
         client = self.client.last_trained
-        if mechanism.spends_per_release:
+        planned = self._planned_predictions(mechanism)
+        if planned is not None:
             is_paid = (client.round_dir / "teacher.json").is_file() or self._is_prepaid(mechanism)
-            return None if is_paid else self._planned_predictions(mechanism)
+            return None if is_paid else planned
         cost = None
         while True:
             event = mechanism.training_event(client.teacher_setup)
@@ -326,12 +327,15 @@ class Gate:
             client = client.at_round(client.round - 1)
 
     def _planned_predictions(self, mechanism: Mechanism) -> PrivacyEvent | None:
-        """Return the cost of all approved predictions, if the mechanism trains a teacher for them.
+        """Return the cost of all approved predictions, if their teacher's training has none.
 
         They are charged when training starts, as DP-SGD is. :meth:`_reserve` allows no more.
         """
+        if not (mechanism.trains_teacher and mechanism.spends_per_release):
+            return None
         forecast = read_json_or_none(self.client.teacher_dir / FORECAST_FILE)
-        if not (mechanism.trains_teacher and forecast and forecast["approved"]):
+        has_own_cost = mechanism.training_event(self.client.teacher_setup) is not None
+        if has_own_cost or not (forecast and forecast["approved"]):
             return None
         return mechanism.event(forecast["approved"], len(self.client.config.class_names))
 

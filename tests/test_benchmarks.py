@@ -15,6 +15,7 @@ from benchmarks.quality import (
     federated_topics,
     leakage,
     methods,
+    privacy_units,
     pseudo_texts,
     synthetic,
     topic_paper,
@@ -73,6 +74,10 @@ def test_method_pages_and_plots_match_the_committed_results(page):
 
 def test_leakage_page_matches_the_committed_results():
     assert leakage.PAGE.read_text("utf-8") == leakage.render()
+
+
+def test_page_on_privacy_units_matches_the_committed_results():
+    assert privacy_units.PAGE.read_text("utf-8") == privacy_units.render()
 
 
 def test_topic_page_matches_the_committed_results():
