@@ -193,7 +193,7 @@ def test_reserved_repeated_and_unknown_names_are_refused(tmp_path, names):
 @pytest.mark.slow
 @pytest.mark.parametrize("secure", ["false", "true"])
 def test_deployed_client_reviews_the_statistic_and_stays_in_budget(tmp_path, declared, secure):
-    client = deploy(root := tmp_path / "d", "epsilon = 3")
+    client = deploy(root := tmp_path / "d", "epsilon = 3\nmax_unmasked_epsilon = 5")
     privacy = (
         f"privacy={{epsilon=8, secure_aggregation={secure}, statistics=[{{name='label_counts'}}]}}"
     )
