@@ -126,7 +126,12 @@ def collect(
             "since they are far larger or noisier than the median client's. Check their data."
         )
         context.folder.warn(Notice(text, code="clipped_statistic", clients=clipped))
-    total = np.tensordot(weights, [values[client] for client in clients], 1)
+    scaled = [
+        {name: weight * array for name, array in arrays.items()}
+        for weight, arrays in zip(weights, replies, strict=True)
+    ]
+    trimmed = statistic.trim(query, scaled, (weights * noise / resolution).tolist())
+    total = resolution * np.sum([statistic.flatten(arrays, query) for arrays in trimmed], axis=0)
     parts = {name: _decode(statistic, query, values[name], 0, [name]).arrays for name in clients}
     stddev = float(np.linalg.norm(weights * noise))
     return replace(_decode(statistic, query, total, stddev, clients), parts=parts)

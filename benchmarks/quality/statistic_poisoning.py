@@ -22,6 +22,7 @@ from fedkd.data.partitioners import partition_indices
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.generators import SENSITIVITY, EmbeddingKind
+from fedkd.generators.class_votes import class_weights
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.prototypes import (
     ClassSumKind,
@@ -38,6 +39,8 @@ NUM_HELD_OUT = 1500  # for scoring, and as many again as public texts
 NOISE_MULTIPLIER = 3.73  # epsilon 1 at delta 1e-5
 STDDEV = NOISE_MULTIPLIER * SENSITIVITY
 SEEDS = (0, 1, 2)
+DEFENSES = ("unclipped", "clipped", "default")  # The default adds a vote on each class mean.
+MIXING_FRACTIONS = (0.2, 0.5)
 
 
 def attacks(own: Float64Array, total: Float64Array) -> Iterator[tuple[str, Float64Array]]:
@@ -57,8 +60,8 @@ def attacks(own: Float64Array, total: Float64Array) -> Iterator[tuple[str, Float
         yield "one class moved to another", forged.copy()
 
 
-def measure(partition: str, seed: int, *, has_public: bool) -> dict[str, tuple[float, float]]:
-    """Return each attack's lowest accuracy, without and with clipping."""
+def measure(partition: str, seed: int, *, has_public: bool) -> dict[str, dict[str, float]]:
+    """Return each attack's lowest accuracy under each of ``DEFENSES``."""
     rng = np.random.default_rng(seed)
     features, labels = load("ag_news", "train")
     test, public, private = np.split(rng.permutation(len(labels)), [NUM_HELD_OUT, 2 * NUM_HELD_OUT])
@@ -82,8 +85,13 @@ def measure(partition: str, seed: int, *, has_public: bool) -> dict[str, tuple[f
     def weights(sums: Float64Array) -> Float64Array:
         return clipping_weights(kind, replies(sums), sizes, [STDDEV] * NUM_CLIENTS)
 
-    def accuracy(sums: Float64Array, factors: Float64Array) -> float:
+    def accuracy(sums: Float64Array, defense: str) -> float:
+        factors = np.ones(NUM_CLIENTS) if defense == "unclipped" else weights(sums)
         total = {n: np.tensordot(factors, [a[n] for a in replies(sums)], 1) for n in kind.shapes}
+        if defense == "default":
+            scaled = factors[:, None, None] * np.array([a["sums"] for a in replies(sums)])
+            votes = class_weights(kind, scaled, STDDEV * factors)
+            total["sums"] = (votes[:, :, None] * scaled).sum(axis=0)
         stddev = STDDEV * float(np.linalg.norm(factors))
         if has_public:
             weight, bias = fit_head(total["sums"], stddev, features[public], projection)
@@ -93,17 +101,22 @@ def measure(partition: str, seed: int, *, has_public: bool) -> dict[str, tuple[f
         return float(np.mean(scores.argmax(axis=1) == labels[test]))
 
     own = honest[attacker]["sums"]
-    ones = np.ones(NUM_CLIENTS)
-    results = {"none": (accuracy(own, ones), accuracy(own, weights(own)))}
+    results = {"none": {defense: accuracy(own, defense) for defense in DEFENSES}}
+    results["absent"] = {defense: accuracy(0 * own, defense) for defense in DEFENSES}
     max_norm = 2 * (sizes[attacker] * SENSITIVITY + STDDEV * own.size**0.5)  # that of any statistic
-    for name, forged in attacks(exact[attacker]["sums"] * 1.0, sum(a["sums"] for a in exact)):
+    total = np.sum([arrays["sums"] for arrays in exact], axis=0, dtype=np.float64)
+    for name, forged in attacks(exact[attacker]["sums"] * 1.0, total):
         loudest = forged * max_norm / np.linalg.norm(forged)
         # The attacker also tries the longest features that the server does not clip.
         scales = (np.r_[1, np.full(kind.dim, s)] for s in np.geomspace(8, 0.25, 30))
         quiet = next((forged * s for s in scales if weights(forged * s)[attacker] == 1), forged)
-        clipped = min(accuracy(sums, weights(sums)) for sums in (loudest, quiet))
-        scores = np.minimum(results.get(name, 1), [accuracy(loudest, ones), clipped])
-        results[name] = (float(scores[0]), float(scores[1]))
+        # Against the vote, it also mixes that with true means, to deviate less from the median.
+        truthful = total / total[:, :1] * quiet[:, :1]
+        mixed = [truthful + fraction * (quiet - truthful) for fraction in MIXING_FRACTIONS]
+        tried = ([loudest], [loudest, quiet], [loudest, quiet, *mixed])
+        lowest = results.setdefault(name, dict.fromkeys(DEFENSES, 1.0))
+        for defense, forgeries in zip(DEFENSES, tried, strict=True):
+            lowest[defense] = min(lowest[defense], *(accuracy(sums, defense) for sums in forgeries))
     return results
 
 
@@ -112,12 +125,12 @@ def main() -> None:
     records = []
     for has_public, partition, seed in product((True, False), PARTITIONS, SEEDS):
         setting = {"public": has_public, "partition": partition, "seed": seed}
-        for attack, (unclipped, clipped) in measure(partition, seed, has_public=has_public).items():
-            scores = {"unclipped": round(unclipped, 4), "clipped": round(clipped, 4)}
+        for attack, lowest in measure(partition, seed, has_public=has_public).items():
+            scores = {defense: round(value, 4) for defense, value in lowest.items()}
             records.append(setting | {"attack": attack} | scores)
     write_results(RESULTS, records)
     table = pd.DataFrame(records).pivot_table(
-        ["unclipped", "clipped"], "attack", ["public", "partition"], sort=False
+        list(DEFENSES), "attack", ["public", "partition"], sort=False
     )
     print(table.round(3).to_string())
 

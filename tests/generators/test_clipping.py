@@ -5,10 +5,14 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.generators import SENSITIVITY
+from fedkd.federation.releases.class_sums import ClassSums, projection_parameters
+from fedkd.federation.releases.statistic import Query
+from fedkd.generators import SENSITIVITY, EmbeddingKind
+from fedkd.generators.class_votes import class_weights
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.suppression import Suppression
 
+STDDEV = 3.73 * SENSITIVITY
 IID = np.split(np.arange(600), 5)
 SKEWED = [np.arange(0, 600, 3), np.arange(1, 600, 3), *np.split(np.arange(2, 600, 3), [3, 20, 80])]
 
@@ -51,3 +55,38 @@ def test_claiming_more_noise_than_the_median_lowers_the_weight(case):
     stddevs = SENSITIVITY * np.array([5, 1, 1, 1, 1])
     weights = clipping_weights(case.kind, messages(case, IID, SENSITIVITY), [120] * 5, stddevs)
     np.testing.assert_allclose(weights, [0.2, 1, 1, 1, 1])
+
+
+def noisy_sums(class_sizes, site_shift=0.0):
+    """Return the kind, and each client's sums of clustered features with noise for epsilon = 1."""
+    rng, kind = np.random.default_rng(0), EmbeddingKind(num_classes=4, dim=128)
+    centers, sums = rng.normal(size=(4, 128)), []
+    for sizes in class_sizes:
+        labels = np.repeat(range(4), sizes)
+        means = centers + site_shift * rng.normal(size=(4, 4)) @ centers
+        features = means[labels] + 4 * rng.normal(size=(len(labels), 128))
+        sums.append(rng.normal(kind.compute(features, labels)["sums"], STDDEV))
+    return kind, np.array(sums)
+
+
+EVEN = [[200] * 4] * 9
+UNEVEN = [*(1500 * np.eye(4, dtype=int)), [300, 0, 300, 5], [0, 300, 2, 300], [1, 0, 0, 0]]
+
+
+@pytest.mark.parametrize(("sizes", "site_shift"), [(EVEN, 0), (UNEVEN, 0), (EVEN, 0.3)])
+def test_honest_class_means_win_the_vote_despite_label_or_feature_skew(sizes, site_shift):
+    kind, sums = noisy_sums(sizes, site_shift)
+    assert class_weights(kind, sums, np.full(len(sums), STDDEV)).min() > 0.9
+
+
+@pytest.mark.parametrize("sizes", [EVEN, UNEVEN])
+def test_server_outvotes_a_class_sum_that_has_the_samples_of_another_class(sizes):
+    kind, sums = noisy_sums([*sizes, [0, 800, 0, 0]])
+    sums[-1] = np.roll(sums[-1], -1, axis=0)
+    query = Query(4, (), projection_parameters(np.ones((4, 128)), None))
+    replies = [{"sums": own} for own in sums]
+    stddevs = [STDDEV] * len(sums)
+    assert clipping_weights(kind, [r | {"log_norms": [0]} for r in replies], None, stddevs)[-1] == 1
+    *honest, forged = (arrays["sums"] for arrays in ClassSums().trim(query, replies, stddevs))
+    assert np.linalg.norm(forged[0]) < 0.25 * np.linalg.norm(sums[-1, 0])
+    np.testing.assert_allclose(honest, sums[:-1], rtol=0.1)

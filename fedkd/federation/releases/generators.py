@@ -35,6 +35,7 @@ from fedkd.generators import (
     TextKind,
     WordSketch,
 )
+from fedkd.generators.class_votes import class_weights
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.suppression import DEFAULT_SUPPRESSION
 from fedkd.generators.texts import MAX_WORDS
@@ -90,6 +91,20 @@ class GeneratorStatistic(Statistic):
     ) -> Float64Array:
         """Clip each client to what its size and the median client's norms explain."""
         return clipping_weights(self.generator_kind(query), replies, sizes, stddevs)
+
+    def trim(
+        self, query: Query, replies: Sequence[Arrays], stddevs: Sequence[float]
+    ) -> Sequence[Arrays]:
+        """Scale down the noisy class sums of embeddings that most of their class contradicts.
+
+        Exact sums stay whole: without noise, any real difference between sites would stand out.
+        """
+        kind = self.generator_kind(query)
+        if not (isinstance(kind, EmbeddingKind) and np.median(stddevs)):
+            return replies
+        sums = np.array([arrays["sums"] for arrays in replies], np.float64)
+        sums *= class_weights(kind, sums, np.array(stddevs))[:, :, None]
+        return [{**arrays, "sums": own} for arrays, own in zip(replies, sums, strict=True)]
 
     def shapes(self, query: Query) -> Shapes:
         """Return the shapes that the kind declares."""

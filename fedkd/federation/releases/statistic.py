@@ -173,6 +173,18 @@ class Statistic(BaseConfig, Declaration):
         """
         return np.ones(len(replies))
 
+    def trim(
+        self, query: Query, replies: Sequence[Arrays], stddevs: Sequence[float]
+    ) -> Sequence[Arrays]:
+        """Return the replies to sum, with any parts that the other clients contradict scaled down.
+
+        Args:
+            query: The query that the clients answered.
+            replies: Their arrays, multiplied by :meth:`client_weights`.
+            stddevs: The noise in each of these values.
+        """
+        return replies
+
     def max_reply_bytes(self, query: Query) -> int:
         """Return the size above which the server drops a reply without parsing it."""
         return self.declare(query).max_reply_bytes(1)
