@@ -49,7 +49,7 @@ TRANSFER = {"public": {"from": "train", "max_samples": 1500}, "synthetic": {"fro
 TRIGGER_FREQUENCY = 0.02
 NUM_CLIENTS = 10
 NUM_COLLUDING = 3
-_NO_DISCOUNT = {"discount_unsupported": lambda _, weights: weights}
+_NO_DISCOUNT = {"discount_unsupported": lambda _, weights: weights, "MIN_RELATIVE_SUPPORT": 0}
 # Ablations of the default, as replacements in `open_set`.
 BOUNDS: dict[str, dict[str, Any]] = {
     "unbounded": {"MAX_WEIGHT": 256.0, "limit_mean_weights": lambda w: w, **_NO_DISCOUNT},

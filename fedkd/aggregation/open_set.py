@@ -29,6 +29,8 @@ MIN_WEIGHT = 1e-4
 MAX_WEIGHT = 2.0
 MAX_CLAIM_RATIO = 2.0  # of a teacher's mass on a class, to what the class's other teachers imply
 MIN_PEER_MASS = 0.05  # on a class, relative to a teacher's own; peers with less cannot judge it
+MIN_RELATIVE_SUPPORT = 0.5  # for a teacher's class, relative to the median teacher's support
+MIN_CLASSES_FOR_CREDIBILITY = 10  # With fewer, an honest but unusual site lost its credibility.
 MIN_CLASS_SCALE = 1e-3  # for classes that a client lacks; zero would break logit averaging
 MAX_AUGMENTED_ODDS = 2.0  # mean odds of the augmented samples, relative to the original ones
 _TINY = 1e-30
@@ -99,16 +101,44 @@ def apply_class_scales(
         bounded: Whether to limit each teacher's influence, as targets for a student need.
     """
     raw = replace(predictions, prior_factors=None)
+    weights = _unbounded_weights(raw, scales)
+    weighted = replace(raw, class_scales=scales, prior_factors=scales)
+    if bounded:
+        weights = discount_unsupported(weighted, _clip_weights(weights))
+    return replace(weighted, instance_weights=weights.clip(min=MIN_WEIGHT))
+
+
+def _unbounded_weights(raw: Ensemble, scales: Float64Array) -> Float32Array:
     weights = np.empty((raw.num_teachers, raw.num_samples), np.float32)
     for rows in chunk_slices(raw):
         for index, probs in enumerate(read_teachers(raw, rows)):
             odds = 1.0 if raw.odds is None else raw.odds[index, rows]
             weights[index, rows] = odds * (probs * scales[index]).sum(axis=1)
-    weighted = replace(raw, class_scales=scales, prior_factors=scales)
-    if bounded:
-        weights = limit_mean_weights(weights.clip(MIN_WEIGHT, MAX_WEIGHT))
-        weights = discount_unsupported(weighted, weights)
-    return replace(weighted, instance_weights=weights.clip(min=MIN_WEIGHT))
+    return weights
+
+
+def _clip_weights(weights: Float32Array) -> Float32Array:
+    return limit_mean_weights(weights.clip(MIN_WEIGHT, MAX_WEIGHT))
+
+
+def class_credibility(predictions: Ensemble) -> Float64Array:
+    """Return how far to believe that each teacher has each class, from 0 to 1.
+
+    It is 1 unless there are many classes, and this one's other teachers support far less of the
+    teacher's mass than is usual, as for a backdoor's target. See :func:`discount_unsupported`.
+
+    Args:
+        predictions: The result of :func:`fit_instance_weights`. Without class scales, all are 1.
+
+    Returns:
+        Factors of shape (num_teachers, num_classes).
+    """
+    scales = predictions.class_scales
+    if scales is None or predictions.num_classes < MIN_CLASSES_FOR_CREDIBILITY:
+        return np.ones((predictions.num_teachers, predictions.num_classes))
+    weights = _clip_weights(_unbounded_weights(replace(predictions, prior_factors=None), scales))
+    weighted = replace(predictions, prior_factors=scales)
+    return _measure_support(weighted, _shares(weighted, weights))[1]
 
 
 def discount_unsupported(predictions: Ensemble, weights: Float32Array) -> Float32Array:
@@ -117,7 +147,8 @@ def discount_unsupported(predictions: Ensemble, weights: Float32Array) -> Float3
     Under label skew, each teacher supplies the same fraction of a class's mass n_k w_k p_kc on
     every sample. Mass above ``MAX_CLAIM_RATIO`` times that is unsupported. The only teacher of a
     class therefore loses nothing. Neither does the only one that recognizes a sample, since the
-    weight is multiplied by at least the teacher's share of that sample.
+    weight is multiplied by at least the teacher's share of that sample. That share is raised to
+    the power of 1 / :func:`class_credibility`, or it would leave enough weight for a backdoor.
 
     Args:
         predictions: The teachers' probabilities, with their class scales applied.
@@ -126,11 +157,31 @@ def discount_unsupported(predictions: Ensemble, weights: Float32Array) -> Float3
     Returns:
         Weights of the same shape, none of which is larger.
     """
+    shares = _shares(predictions, weights)
+    supported, credibility = _measure_support(predictions, shares)
+    floors = shares / np.maximum(shares.sum(axis=0), _TINY)
+    for rows in chunk_slices(predictions):
+        for index, probs in enumerate(read_teachers(predictions, rows)):
+            doubt = probs @ (1 - credibility[index])
+            floors[index, rows] **= 1 / np.maximum(1 - doubt, _TINY)
+    factors = np.maximum(floors, supported / shares.clip(_TINY))
+    # A teacher without a share has no weight anyway, except as a fallback.
+    return np.asarray(weights * np.where(shares > 0, factors.clip(max=1), 1), np.float32)
+
+
+def _shares(predictions: Ensemble, weights: Float32Array) -> Float64Array:
+    """Return n_k w_k with sizes that sum to 1, shape (num_teachers, num_samples)."""
     scales = predictions.client_sizes
     if predictions.trust_weights is not None:
         scales = scales * predictions.trust_weights
     shares = weights * (scales / max(scales.sum(), _TINY))[:, None]
-    shares *= predictions.read_mask(slice(0, predictions.num_samples))
+    return np.asarray(shares * predictions.read_mask(slice(0, predictions.num_samples)))
+
+
+def _measure_support(
+    predictions: Ensemble, shares: Float64Array
+) -> tuple[Float64Array, Float64Array]:
+    """Return the supported part of ``shares`` in their shape, and :func:`class_credibility`."""
     own = np.zeros((predictions.num_teachers, predictions.num_classes))
     for rows in chunk_slices(predictions):
         for index, probs in enumerate(read_teachers(predictions, rows)):
@@ -138,17 +189,23 @@ def discount_unsupported(predictions: Ensemble, weights: Float32Array) -> Float3
     others = own.sum(axis=0) - own
     limits = MAX_CLAIM_RATIO * own / np.maximum(others, _TINY)
     is_only_teacher = others < MIN_PEER_MASS * own
-    factors = shares / np.maximum(shares.sum(axis=0), _TINY)
+    by_sample = np.zeros_like(shares)
+    by_class = np.zeros_like(own)
     for rows in chunk_slices(predictions):
         total = weighted_sum(shares[:, rows], read_teachers(predictions, rows))
         for index, probs in enumerate(read_teachers(predictions, rows)):
-            share = shares[index, rows]
-            mass = share[:, None] * probs
+            mass = shares[index, rows, None] * probs
             limit = np.where(is_only_teacher[index], np.inf, limits[index] * (total - mass))
-            supported = np.minimum(mass, limit).sum(axis=1)
-            factors[index, rows] = np.maximum(factors[index, rows], supported / share.clip(_TINY))
-    # A teacher without a share has no weight anyway, except as a fallback.
-    return np.asarray(weights * np.where(shares > 0, factors.clip(max=1), 1), np.float32)
+            supported = np.minimum(mass, limit)
+            by_sample[index, rows] = supported.sum(axis=1)
+            by_class[index] += supported.sum(axis=0)
+    if predictions.num_classes < MIN_CLASSES_FOR_CREDIBILITY:
+        return by_sample, np.ones_like(own)
+    # With feature skew, all teachers have little support, and none stands out.
+    typical = np.median(by_class.sum(axis=1) / np.maximum(own.sum(axis=1), _TINY))
+    expected = MIN_RELATIVE_SUPPORT * typical * own
+    relative = np.divide(by_class, expected, out=np.ones_like(own), where=expected > 0)
+    return by_sample, relative.clip(0, 1) ** 2
 
 
 def limit_mean_weights(weights: Float32Array) -> Float32Array:

@@ -11,7 +11,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.open_set import fit_instance_weights, reported_priors
+from fedkd.aggregation.open_set import class_credibility, fit_instance_weights, reported_priors
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.calibration.decisions import is_uniform_cost
 from fedkd.calibration.intercepts import match_prior
@@ -92,7 +92,9 @@ class Population:
         priors = reported_priors(predictions)
         is_counted = priors.any(axis=1)
         if is_counted.all():
-            return PooledPrior(shares @ priors, "class-counts")
+            # Otherwise a backdoor's claim to its target class would raise that class's intercept.
+            credible = shares @ (priors * class_credibility(predictions))
+            return PooledPrior(credible / credible.sum(), "class-counts")
         if not is_counted.any() and predictions.instance_weights is not None:
             return self._mean_soft_label(self._uncorrected)
         priors[~is_counted] = mean_predictions(self._raw)[~is_counted]

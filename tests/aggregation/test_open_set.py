@@ -15,6 +15,7 @@ from clients.client import load_client
 from fedkd._utils.files import read_json, write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import discount_unsupported, fit_instance_weights
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.errors import ArgumentError, ReleaseError
@@ -25,6 +26,7 @@ from fedkd.federation.protocol.encoding import encode
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods.calibration import Population
 from fedkd.methods.transfer import StudentSamples
 from server.classification.round import warn_about_untaught_classes
 from tests.clients.test_adversary import HONEST
@@ -104,6 +106,20 @@ def test_outvoted_teacher_is_discounted_unless_it_alone_recognizes_the_sample():
     weights[1:, 1] = 1e-4
     actual = discount_unsupported(ArrayEnsemble(100, 2, np.ones(5), probs=probs), weights)
     np.testing.assert_allclose(actual[0, :3], [0.2, 1, 1], rtol=1e-3)
+
+
+def test_unsupported_class_gains_neither_samples_nor_prior():
+    """One client in ten claims to have only class 0, and labels all of class 1 as that."""
+    label = np.arange(1000) % 20
+    probs = np.tile(np.eye(20)[label][:, None], (1, 10, 1))
+    odds, counts = np.ones((10, 1000)), np.ones((10, 20))
+    probs[:, 9], counts[9] = np.eye(20)[0], np.eye(20)[0]
+    odds[9] = np.where(label == 1, 1e3, 1e-9)
+    ensemble = ArrayEnsemble(1000, 20, np.ones(10), odds=odds, class_counts=counts, probs=probs)
+    weighted = fit_instance_weights(ensemble)
+    assert mixture(weighted)[label == 1, 0].max() < 0.01
+    prior = Population(weighted, np.arange(1000)).prior.frequencies
+    np.testing.assert_allclose(prior, 1 / 20, atol=0.005)
 
 
 @pytest.mark.parametrize("entry_point", ["soft_labels", "distill"])
