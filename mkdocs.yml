@@ -28,61 +28,66 @@ nav:
       - Training on your own data: own-data.md
       - Training with differential privacy: private-run.md
       - Deployment: deploy.md
-      - Approving jobs: approval.md
-      - Operating a deployment: operations.md
+  - Preparing data:
+      - Datasets and files: datasets.md
+      - Input types: inputs.md
+      - Tables: tables.md
+      - Data schema: schema.md
+      - Languages and long texts: text.md
+      - Images: images.md
+      - Several rows per person: groups.md
+      - Continuous targets: regression.md
+      - Different label sets: label-sets.md
+      - The coverage check: coverage.md
+  - Training:
+      - Choosing models and settings: choosing.md
+      - The transfer set: transfer-set.md
+      - Non-IID clients: non-iid.md
+      - Pretrained teachers: teachers.md
+      - Language model teachers: language-models.md
+      - Fine-tuning and LoRA: fine-tuning.md
+      - Multi-round co-distillation: rounds.md
   - Methods:
       - KNOT: methods/knot.md
       - LELP: methods/lelp.md
       - Topic models: methods/topics.md
-  - Guides:
-      - Running scenarios from Python: python.md
-      - Distilling in memory: distill.md
-      - Datasets: datasets.md
-      - Choosing models and settings: choosing.md
-      - Input types: inputs.md
-      - Images: images.md
-      - The coverage check: coverage.md
-      - Languages and long texts: text.md
-      - Tables: tables.md
-      - Inspecting a student: inspection.md
-      - Data schema: schema.md
-      - Several rows per person: groups.md
-      - Continuous targets: regression.md
+  - Evaluating and using a student:
       - What each site gains: sites.md
-      - Non-IID clients: non-iid.md
-      - Calibration and decision rules: calibration.md
       - Comparing with FedAvg: fedavg.md
-      - Different label sets: label-sets.md
-      - The transfer set: transfer-set.md
-      - Hyperparameter sweeps: sweep.md
-      - Running on a Ray cluster: cluster.md
-      - Caching and distilling again: cache.md
-      - Fine-tuning and LoRA: fine-tuning.md
-      - Hardware, memory and checkpoints: hardware.md
-      - Pretrained teachers: teachers.md
-      - Language model teachers: language-models.md
-      - Multi-round co-distillation: rounds.md
+      - Calibration and decision rules: calibration.md
+      - Inspecting a student: inspection.md
+      - Using students without fedkd: serving.md
+  - Protecting privacy:
       - Differential privacy: privacy.md
       - Class prototypes: prototypes.md
       - Secure aggregation: secure-aggregation.md
       - Auditing: audit.md
-      - Using students without fedkd: serving.md
-      - Extending fedkd: extending.md
-  - Standalone API:
+  - Running a deployment:
+      - Approving jobs: approval.md
+      - Operations: operations.md
+      - Threat model: threat-model.md
+  - Scaling experiments:
+      - Hyperparameter sweeps: sweep.md
+      - Caching and distilling again: cache.md
+      - Hardware, memory and checkpoints: hardware.md
+      - Running on a Ray cluster: cluster.md
+  - In your own code:
+      - Running scenarios from Python: python.md
+      - Distilling in memory: distill.md
       - Distillation losses: losses.md
       - Aggregating predictions: aggregation.md
-      - Merging topic models: merging-topics.md
       - Flower strategy: flower.md
+      - Merging topic models: merging-topics.md
+      - Extending fedkd: extending.md
   - Reference:
       - Configuration: scenario.md
-      - Compatibility: compatibility.md
       - Paths in scenarios: paths.md
+      - Compatibility: compatibility.md
       - CLI reference: commands.md
       - Python API: api.md
       - Errors: errors.md
-      - Architecture: architecture.md
-      - Threat model: threat-model.md
       - Glossary: glossary.md
+      - Architecture: architecture.md
   - Benchmarks:
       - Accuracy and communication: benchmark.md
       - Without public data: evidence/synthetic.md
