@@ -27,6 +27,7 @@ from fedkd.federation.privacy.budget import (
     LOCK_FILE,
     Budget,
     check_protected,
+    check_unit,
     check_unmasked_epsilon,
     open_budget,
     word_release_cost,
@@ -346,6 +347,7 @@ class Gate:
 
     def _check_budget(self, event: PrivacyEvent) -> None:
         policy = self.policy or PrivacyPolicy()
+        check_unit(self.budget.ledger, policy.protected_unit)
         if policy.epsilon is not None:
             self._check_epsilon(event, policy.epsilon, policy.delta)
         check_unmasked_epsilon((*self.budget.ledger.events, event), policy)

@@ -185,20 +185,33 @@ def test_exhausted_privacy_budget_blocks_new_queries_but_allows_retries(run_dir,
     assert len(entries(run_dir)) == allowed
 
 
-@pytest.mark.usefixtures("noisy_label")
-def test_record_level_and_client_level_dp_compose_to_record_level(run_dir, send_request):
+def spend_then_switch_to_noisy_labels(run_dir, unit: str) -> PrivacyEvent:
+    """Record a DP training that protects ``unit``, and set a client-level mechanism."""
     training = PrivacyEvent("sampled-gaussian", 2.0, 100, 0.2)
-    cost = PrivacyCost("dp-sgd", {}, "record", 1e-5, training.to_dict(), 5.5552)
+    cost = PrivacyCost("dp-sgd", {}, unit, 1e-5, training.to_dict(), 5.5552)
     probs = np.full((50, 7), 1 / 7, np.float32)
     earlier = Release("probabilities", {"probs": probs}, "other", "l", (0, 50), privacy_cost=cost)
     ledger = Ledger(run_dir.client(0) / "ledger.jsonl")
     ledger.append(release_entry("client-0", "earlier", earlier, 1400))
     set_policy(run_dir, mechanism={"name": "noisy-label", "noise_scale": 40.0})
+    return training
+
+
+@pytest.mark.usefixtures("noisy_label")
+def test_different_mechanisms_for_the_same_unit_compose(run_dir, send_request):
+    training = spend_then_switch_to_noisy_labels(run_dir, "client")
     result = expect_release(send_request("query.predict"), "query.predict").privacy_cost
     noise = PrivacyEvent("gaussian", 40 / 2**0.5, 50)
-    assert (result.unit, result.event) == ("record", noise.to_dict())
+    assert (result.unit, result.event) == ("client", noise.to_dict())
     assert result.epsilon_spent == pytest.approx(compute_epsilon([training, noise], 1e-5))
-    assert entries(run_dir)[-1]["unit"] == "record"
+    assert entries(run_dir)[-1]["unit"] == "client"
+
+
+@pytest.mark.usefixtures("noisy_label")
+def test_client_level_release_is_refused_after_a_record_level_one(run_dir, send_request):
+    spend_then_switch_to_noisy_labels(run_dir, "record")
+    assert_refused(send_request("query.predict"), BudgetError, key="unit")
+    assert [entry["unit"] for entry in entries(run_dir) if entry["event"]] == ["record"]
 
 
 @pytest.mark.usefixtures("noisy_label")

@@ -28,17 +28,30 @@ def upgraded_client(root: Path, mechanism: str, policy: str) -> Path:
     return client
 
 
-@pytest.mark.parametrize("mechanism", ["prototypes", "client-prototypes"])
-def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism):
+@pytest.mark.parametrize(
+    ("mechanism", "successor"),
+    [("prototypes", "gaussian"), ("client-prototypes", "client-gaussian")],
+)
+def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism, successor):
+    job = (*JOB, f"privacy.mechanism.name='{successor}'")
     client = upgraded_client(root := tmp_path / "d", mechanism, "epsilon = 3")
     with raises(BudgetError, key="epsilon"):
-        approve(client, submit(root, *JOB))
+        approve(client, submit(root, *job))
     (client / "policy.toml").write_text("epsilon = 4\napproval.max_job_epsilon = 4")
-    run_job(root, submit(root, *JOB))
+    run_job(root, submit(root, *job))
     old, new = (entry for entry in read_ledger(client / "state/ledger.jsonl") if entry["event"])
-    assert (old["mechanism"], new["mechanism"]) == (mechanism, "gaussian")
+    assert (old["mechanism"], new["mechanism"]) == (mechanism, successor)
     assert new["event"]["noise"] > old["event"]["noise"]  # A fresh epsilon of 4 would need less.
     assert new["epsilon_spent"] == pytest.approx(4, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later"), [("client-prototypes", "gaussian"), ("prototypes", "client-gaussian")]
+)
+def test_client_level_releases_share_no_budget_with_others(tmp_path, earlier, later):
+    client = upgraded_client(root := tmp_path / "d", earlier, "epsilon = 30")
+    with raises(BudgetError, key="unit"):
+        approve(client, submit(root, *JOB, f"privacy.mechanism.name='{later}'"))
 
 
 def test_old_unprotected_release_still_voids_the_guarantee(tmp_path):

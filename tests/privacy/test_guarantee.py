@@ -29,12 +29,16 @@ CASES = {
         Guarantee("client", 1e-5, 2.0),
     ),
     "mixed units": (
-        [release("client", 4.73), release("record", 5.625)],
+        [release("person", 4.73), release("record", 5.625)],
         Guarantee("record", 1e-5, 5.625),
     ),
     "mixed units reversed": (
-        [release("record", 3.0), release("client", 5.625)],
+        [release("record", 3.0), release("person", 5.625)],
         Guarantee("record", 1e-5, 5.625),
+    ),
+    "client-level with another unit": (
+        [release("client", 4.73), release("record", 5.625)],
+        NO_GUARANTEE,
     ),
     "an earlier run without a mechanism": (
         [release(None, None), release("record", 3.0)],

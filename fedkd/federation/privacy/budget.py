@@ -41,7 +41,12 @@ from fedkd.federation.privacy.accountant import (
     threshold_delta,
 )
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.privacy.guarantee import UNPROTECTED, get_privacy_unit, weakest_unit
+from fedkd.federation.privacy.guarantee import (
+    UNPROTECTED,
+    get_privacy_unit,
+    mixes_client_level,
+    weakest_unit,
+)
 from fedkd.federation.privacy.keystream import KEY_FILE, load_noise_secret
 from fedkd.federation.privacy.ledger import (
     INCOMPATIBLE_HINT,
@@ -176,6 +181,19 @@ def check_protected(ledger: Ledger, epsilon: float) -> None:
         )
 
 
+def check_unit(ledger: Ledger, unit: str | None) -> None:
+    """Raise :class:`BudgetError` if ``unit`` does not compose with that of earlier releases."""
+    if mixes_client_level({*ledger.units, unit}):
+        earlier = ", ".join(sorted(str(other) for other in {*ledger.units} - {None, UNPROTECTED}))
+        raise BudgetError(
+            f"$key is $value, but this budget was spent per {earlier}. Client-level releases "
+            "cannot share a budget with others.",
+            key="unit",
+            value=unit,
+            hint=f"Keep the earlier unit, or switch to new data and run {_NEW_BUDGET_COMMAND}.",
+        )
+
+
 def check_unmasked_epsilon(events: Sequence[PrivacyEvent], policy: PrivacyPolicy) -> None:
     """Raise :class:`BudgetError` if collusion could raise epsilon above the policy's limit.
 
@@ -258,7 +276,7 @@ def describe_budget(root: Path, policy: PrivacyPolicy) -> str:
         cap = "" if policy.epsilon is None else f" of {policy.epsilon:g}"
         epsilon = compute_epsilon(ledger.events, policy.delta)
         unit = weakest_unit(ledger.units)
-        level = f" per {unit}" if unit else ""
+        level = f" per {unit}" if unit and not mixes_client_level(ledger.units) else ""
         spent = f"epsilon {epsilon:.4g}{cap} at delta {policy.delta:g}{level}, {spent}"
     if any(event.num_honest for event in ledger.events):
         worst = compute_unmasked_epsilon(ledger.events, policy.delta)

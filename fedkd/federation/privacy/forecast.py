@@ -17,7 +17,7 @@ from fedkd.federation.privacy.accountant import (
     compute_epsilon,
     compute_unmasked_epsilon,
 )
-from fedkd.federation.privacy.budget import check_protected, check_unmasked_epsilon
+from fedkd.federation.privacy.budget import check_protected, check_unit, check_unmasked_epsilon
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import UNPROTECTED
 from fedkd.federation.privacy.keystream import NoiseKey
@@ -140,12 +140,15 @@ def plan_spending(
 
     Raises:
         BudgetError: If the remaining budget or ``job_epsilon`` does not cover the work, if the
-            total could exceed ``max_unmasked_epsilon``, or if an earlier release had no DP.
+            total could exceed ``max_unmasked_epsilon``, or if an earlier release had no DP or
+            a unit that does not compose with this one.
     """
     mechanism = get_mechanism(policy)
     spent = compute_epsilon(ledger.events, policy.delta)
     if not (mechanism.spends_per_release or isinstance(mechanism, DPSGD)):
         return Spending(mechanism)
+    if num_trainings:
+        check_unit(ledger, policy.protected_unit)
     if num_trainings and policy.epsilon is not None:
         check_protected(ledger, policy.epsilon)
     is_void = UNPROTECTED in ledger.units  # No total epsilon holds, whatever the new noise.

@@ -2,11 +2,12 @@
 
 The result holds for the weakest privacy unit involved: a ledger with person- and record-level
 releases only protects records. A single unprotected release voids the guarantee for the data.
+Client-level releases do not compose with the others; see :func:`mixes_client_level`.
 
 >>> def entry(unit, epsilon):
 ...     cost = {"unit": unit, "delta": 1e-5, "epsilon_spent": epsilon}
 ...     return {"kind": "probabilities", "row_range": [0, 9], "mechanism": "pate", **cost}
->>> compose_guarantee([entry("client", 2.0), entry("record", 5.625)])
+>>> compose_guarantee([entry("person", 2.0), entry("record", 5.625)])
 Guarantee(unit='record', delta=1e-05, epsilon=5.625)
 >>> compose_guarantee([entry(None, None), entry("record", 5.625)]).unit is None
 True
@@ -55,7 +56,7 @@ def compose_guarantee(entries: Iterable[Mapping[str, Any]]) -> Guarantee:
         current.append(entry)
         units.add(get_privacy_unit(entry))
     unit = weakest_unit(units)
-    if unit is None:
+    if unit is None or mixes_client_level(units):
         return Guarantee()
     releases = [entry for entry in current if entry["row_range"] is not None or entry.get("event")]
     # Each epsilon is a running total, but vocabulary releases are totaled separately.
@@ -102,6 +103,16 @@ def weakest_unit(units: Iterable[str | None]) -> str | None:
     """Return the weakest of the privacy units, or None if any is ``UNPROTECTED``."""
     weakest = max((PRIVACY_UNITS.index(unit) for unit in units if unit is not None), default=0)
     return None if PRIVACY_UNITS[weakest] == UNPROTECTED else PRIVACY_UNITS[weakest]
+
+
+def mixes_client_level(units: Iterable[str | None]) -> bool:
+    """Return whether one client's DP releases are partly client-level and partly of another unit.
+
+    A client-level ε is for adding or removing the whole dataset. Removing one record replaces the
+    dataset instead, which can move its normalized sums twice as far, so the costs do not add up.
+    """
+    protected = set(units) - {None, UNPROTECTED}
+    return "client" in protected and len(protected) > 1
 
 
 def _largest(values: Iterable[Mapping[str, Any]], name: str) -> float:
