@@ -16,6 +16,7 @@ from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
+from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
@@ -114,6 +115,34 @@ def test_saved_statistics_describe_the_private_data(finished):
     assert read_arrays(result.folder.statistic("table_statistics"))["_stddev"] == 0
 
 
+@pytest.mark.parametrize(
+    ("objective", "changes", "expected"),
+    [
+        ("mixture", {}, set()),
+        ("sum", {}, {"generator_outvotes_teachers"}),
+        ("sum", {"data.transfer.use_as_teacher": False}, set()),
+        ("sum", {"privacy.epsilon": 3.0}, {"no_majority"}),
+    ],
+)
+def test_check_warns_if_knot_cannot_follow_the_majority(tmp_path, objective, changes, expected):
+    scenario = hospitals(tmp_path, method=[{"name": "knot", "objective": objective}], **changes)
+    found = set(notices(make_plan(scenario)))
+    assert found & {"generator_outvotes_teachers", "no_majority"} == expected
+
+
+@pytest.mark.parametrize("bins", [None, [0.0, 1.0, 2.0]])
+def test_check_warns_that_dp_does_not_cover_drafted_bins(tmp_path, bins):
+    scenario = hospitals(tmp_path, **{"privacy.epsilon": 3.0, "labels.bins": bins})
+    (tmp_path / "schema.json").write_text(json.dumps(PATIENT_SCHEMA | {"origin": "drafted"}))
+    found = {warning.code for warning in schema_warnings(scenario)}
+    assert ("drafted_bins" in found) == bool(bins)
+
+
+def test_check_names_each_release_of_a_student_once(tmp_path):
+    ((_, targets),) = make_plan(hospitals(tmp_path, method=[{"name": "lelp"}])).students
+    assert targets.count("subclasses") == 1
+
+
 def test_check_forecasts_the_download(finished):
     scenario, result = finished
     forecast = notices(make_plan(scenario))["download"].details["bytes"]
@@ -153,6 +182,8 @@ def test_generator_and_teachers_are_cached_until_the_data_changes(tmp_path, monk
         return {stamp["stage"] for stamp in read_stamps(result.folder.root) if "reused" in stamp}
 
     assert reused("first") == set()
+    forecast = fedkd.plan(hospitals(tmp_path, name="other", **quick | {"teacher.epochs": 2}))
+    assert "generators: 1" in dict(forecast.data)["cache"]
     assert reused("second", **{"student.epochs": 2}) == {"generators", "teachers", "predictions"}
     assert reused("third", patients(750).iloc[1:]) == set()
 

@@ -51,7 +51,8 @@ def add_cache_forecast(plan: Plan) -> Plan:
     elif any(cache.glob("*/*.zip")):
         reused = _dry_run(scenario, seeds[0], cache)
     if reused:
-        counts = ", ".join(f"{stage}: {reused[stage]}" for stage in _STAGES if reused[stage])
+        stages = dict.fromkeys((*_STAGES, *sorted(reused)))
+        counts = ", ".join(f"{stage}: {reused[stage]}" for stage in stages if reused[stage])
         text = f"seed {seeds[0]} reuses at least these stages ({counts})"
     return replace(plan, data=(("cache", f"{cache}: {text}"), *plan.data), cached=dict(reused))
 

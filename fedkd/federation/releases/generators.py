@@ -129,9 +129,9 @@ class TableStatistics(GeneratorStatistic):
     name: Literal["table_statistics"] = "table_statistics"
 
     reveals: ClassVar[str] = (
-        "class sizes, per-class histograms and missing rates of each column, and correlations "
-        f"between columns (without DP, {SMALL_CLASSES} are left out, cells of so few are merged, "
-        f"and {_MOMENTS})"
+        "class sizes, per-class histograms and missing rates of each column, and, if requested, "
+        f"correlations between columns (without DP, {SMALL_CLASSES} are left out, cells of so few "
+        f"are merged, and {_MOMENTS})"
     )
     parameter_names = ("num_bins", "moments")
 

@@ -258,7 +258,7 @@ def _drop_warnings(
     amount = "no" if min_words <= 1 else f"fewer than {min_words}"
     for file, dropped in rows.items():
         yield Notice(
-            f"Dropped {len(dropped)} documents with {amount} in-vocabulary words from {file} "
+            f"Dropped {len(dropped)} document(s) with {amount} in-vocabulary words from {file} "
             f"(rows {format_truncated(dropped)}).",
             code="short_documents",
             count=len(dropped),

@@ -127,7 +127,7 @@ def card_metadata(
         if title in stats and stats[title].values[seed] is not None
     ]
     source = data[0] if data else "private"
-    dataset = {"name": source, "type": source.removeprefix(HUB_PREFIX)}
+    dataset = {"name": ", ".join(data) or source, "type": source.removeprefix(HUB_PREFIX)}
     index = {"name": result.scenario, "results": [{"dataset": dataset, "metrics": metrics}]}
     hosted = [spec.split(":")[1].split("@")[0] for spec in data if spec.startswith(HUB_PREFIX)]
     metadata: dict[str, Any] = {}

@@ -340,6 +340,7 @@ def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> s
     if secagg is not None:
         scheme = secagg.weighting.weights
         return f"secure aggregate of all teachers' probabilities, {scheme} weighting"
-    kinds = " and ".join(["probabilities", *(kind for kind, _ in method.requirements.follow_ups)])
+    follow_ups = dict.fromkeys(kind for kind, _ in method.requirements.follow_ups)
+    kinds = " and ".join(["probabilities", *follow_ups])
     extra = ", bias vectors" if method.weights == "bias" else ""
     return f"{kinds} of every teacher{extra}, {method.weights} weighting"

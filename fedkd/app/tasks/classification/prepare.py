@@ -25,6 +25,7 @@ from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.synthetic import (
     add_placeholders,
     build_empty_federation,
+    check_generator_weight,
     forecast_generator,
 )
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
@@ -38,7 +39,7 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, Notice, rescope_error_key
-from fedkd.federation.privacy.config import get_mechanism, uses_prototypes
+from fedkd.federation.privacy.config import get_mechanism, sends_only_statistics, uses_prototypes
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.run_directory import RANGES_FILE, RunDirectory
@@ -189,11 +190,14 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         )
     ]
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
+    has_only_generator = scenario.sampling is not None and sends_only_statistics(scenario.privacy)
+    num_teachers = (1 if has_only_generator else len(names)) + has_server_teacher
     for method in methods:
         notes += check_student_loss(method, student)
+        notes += check_generator_weight(scenario, method)
         notes += method.limitations(
             num_classes=num_classes,
-            num_teachers=len(names) + has_server_teacher,
+            num_teachers=num_teachers,
             has_hidden_layer=student.has_hidden_layer,
         )
     coverage = check_federation(scenario, federation, teachers, student)

@@ -22,7 +22,15 @@ def schema_warnings(scenario: Scenario) -> list[Notice]:
     file = scenario.data.schema_
     if file and uses_dp(scenario) and DataSchema.read(file).is_drafted:
         remedy = "Take its values from public knowledge, then delete its `origin` property."
-        return [Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema")]
+        notes = [Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema")]
+        if scenario.labels.bins:
+            text = (
+                "`fedkd init` also derives `labels.bins` and `labels.values` from private files, "
+                "and ε does not cover them. Choose the edges from public knowledge, and delete "
+                "`labels.values` to use the bins' midpoints."
+            )
+            notes.append(Notice(text, code="drafted_bins"))
+        return notes
     return []
 
 

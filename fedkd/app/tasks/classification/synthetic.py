@@ -52,6 +52,8 @@ from fedkd.generators import (
     TextKind,
     WordSketch,
 )
+from fedkd.methods.base import Method
+from fedkd.methods.knot import KNOT
 
 ASSUMED_CLIENT_SIZE = 1000  # for forecasts, where only the deployed clients know their data
 _NOUNS = {TABLE_STATISTICS: "rows", EMBEDDING_STATISTICS: "embeddings"}
@@ -254,6 +256,18 @@ def uses_generator_teacher(scenario: Scenario) -> bool:
     is_ruled_out = keys_ruling_out(features.GENERATOR_TEACHER, scenario)
     is_robust = uses_feature(features.ROBUST, scenario)
     return sampling.statistic == TABLE_STATISTICS and not (is_ruled_out or is_robust)
+
+
+def check_generator_weight(scenario: Scenario, method: Method) -> Iterator[Notice]:
+    """Warn if the generator's classifier would decide a median that should follow the clients."""
+    is_median = isinstance(method, KNOT) and method.objective != "mixture"
+    if is_median and uses_generator_teacher(scenario):
+        text = (
+            f"{method.key}: the generator's classifier has half of the teachers' weight and pools "
+            "all clients' statistics, so it weakens the vote against a biased client. Set "
+            "`data.transfer.use_as_teacher = false`."
+        )
+        yield Notice(text, code="generator_outvotes_teachers", method=method.key)
 
 
 def describe_samples(scenario: Scenario) -> str:

@@ -133,7 +133,7 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     public = np.sort(generator.permutation(train)[:public_size])
     duplicates = len(non_test) - len(train)
     warning = Notice(
-        f"Dropped {duplicates} duplicates of test documents.",
+        f"Dropped {duplicates} duplicate(s) of test documents.",
         code="test_duplicates",
         count=duplicates,
     )

@@ -86,6 +86,8 @@ def _overview(results: Sequence[SeedResult], student: StudentTopics) -> list[tup
     first = results[0]
     counts = first.methods[student.name].get("parameters", {})
     names = {"built": "", "with_encoder": " with its encoder"}
+    if counts.get("with_encoder") == counts.get("built"):
+        del names["with_encoder"]
     parameters = (f"{counts[key]:,}{name}" for key, name in names.items() if key in counts)
     return [
         describe_seeds(results),
