@@ -26,6 +26,7 @@ from fedkd.federation.privacy.accountant import (
 from fedkd.federation.privacy.budget import (
     LOCK_FILE,
     Budget,
+    check_coordinator_epsilon,
     check_protected,
     check_unit,
     check_unmasked_epsilon,
@@ -350,7 +351,11 @@ class Gate:
         check_unit(self.budget.ledger, policy.protected_unit)
         if policy.epsilon is not None:
             self._check_epsilon(event, policy.epsilon, policy.delta)
-        check_unmasked_epsilon((*self.budget.ledger.events, event), policy)
+        events = (*self.budget.ledger.events, event)
+        check_unmasked_epsilon(events, policy)
+        if self.client.config.deployed:  # Jobs that were approved together add up.
+            own = read_client_policy(self.client.root.parent)
+            check_coordinator_epsilon(own, compute_epsilon(events, policy.delta))
 
     def _check_epsilon(self, event: PrivacyEvent, epsilon: float, delta: float) -> None:
         ledger = self.budget.ledger

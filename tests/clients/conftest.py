@@ -82,7 +82,7 @@ class DeployedClient:
         self.state.parent.mkdir(parents=True, exist_ok=True)
         public = make_node_key(self.state.parent / NODE_KEY_FILE, "food")
         (self.state.parent / "node.pub").write_bytes(public)
-        set_policy(self.state.parent)
+        set_policy(self.state.parent, "epsilon = 1e12")  # Only the policies of the runs limit it.
 
     def directory(self, run: str) -> Path:
         """Return the directory of a run (``CONFIGURATION/SEED``), creating it if needed."""

@@ -160,7 +160,7 @@ def test_noise_cannot_lift_rare_words_over_the_vocabulary_threshold(topic_deploy
 @pytest.mark.parametrize(("count", "is_routine"), [(10, True), (5000, False)])
 def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
     client = deploy_reviews(tmp_path / "d", f"{AUTOMATIC}allow_codistillation = true")
-    dp = {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 9, "steps": count}}}
+    dp = {"privacy": {"mechanism": {"name": "dp-sgd", "noise_multiplier": 99, "steps": count}}}
     for tables in (dp, ROUNDS | {"rounds": {"digest_epochs": count}}):
         job = forge(submit(tmp_path / "d"), **tables)
         assert receive_job(client, job.to_bytes()) == is_routine

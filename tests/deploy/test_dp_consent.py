@@ -8,14 +8,14 @@ from fedkd._utils.files import hash_directory
 from fedkd.app.deploy.approval.decisions import check_client, receive_job, review_job
 from fedkd.app.deploy.demo import demo_policy, run_demo
 from fedkd.data.types.storage import fingerprint
-from fedkd.errors import PolicyError
+from fedkd.errors import BudgetError, PolicyError
 from fedkd.federation.protocol.client_config import write_agreement
 from fedkd.federation.protocol.messages import read_refusal
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, submit
-from tests.deploy.reviews import deploy_reviews
+from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_side_channels import ask
-from tests.errors import codes, raises
+from tests.errors import assert_refused, codes, raises
 from tests.system.small import small, write_scenario
 
 AUTOMATIC = "approval.automatic = true\n"
@@ -68,6 +68,36 @@ def test_gate_refuses_a_job_that_was_approved_without_consent(tmp_path):
     set_policy(client)
     approve(client, job)
     assert not read_refusal(ask(client, job.runs[0], "query.predict", transfer_id=public_id))
+
+
+@pytest.mark.parametrize(
+    "privacy",
+    [
+        "{epsilon=1e6}",
+        "{epsilon=1e6, secure_aggregation=true, spare_clients=0}",
+        "{mechanism={name='gaussian', noise_multiplier=1e-6}}",
+        "{epsilon=50, mechanism={name='dp-sgd', steps=2}}",
+    ],
+    ids=["unsuppressed-sums", "subtractable-sums", "no-epsilon", "rare-words"],
+)
+def test_negligible_noise_cannot_replace_the_safeguards_of_exact_releases(tmp_path, privacy):
+    client = deploy_reviews(root := tmp_path / "d", AUTOMATIC, "abc")
+    job = submit(root, f"privacy={privacy}")
+    assert not receive_job(client, job.to_bytes())
+    with raises(BudgetError, key="epsilon", code="weak_dp"):
+        approve(client, job)
+
+
+def test_coordinators_epsilon_is_limited_over_jobs_that_were_approved_together(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d")
+    configure(client, teacher={"model": "bow", "num_features": 64})
+    # One training costs an epsilon of 7.2, and two cost 11.0.
+    weak = "privacy.mechanism={name='dp-sgd', steps=1, noise_multiplier=0.65}"
+    jobs = [submit(root, weak, f"seeds=[{seed}]") for seed in (0, 1)]
+    for job in jobs:
+        approve(client, job)
+    assert not read_refusal(ask(client, jobs[0].runs[0], "train.teacher"))
+    assert_refused(ask(client, jobs[1].runs[1], "train.teacher"), BudgetError, code="weak_dp")
 
 
 def test_demo_consents_only_to_what_its_job_needs(tmp_path):

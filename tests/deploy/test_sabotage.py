@@ -196,12 +196,16 @@ def test_job_with_dp_teachers_finishes_without_a_client_that_leaves_between_sums
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "privacy", [["privacy={secure_aggregation=true}"], [DP_TEACHERS, "privacy.epsilon=1000"]]
+    ("policy", "privacy"),
+    [
+        ("", ["privacy={secure_aggregation=true}"]),
+        ("epsilon = 2000", [DP_TEACHERS, "privacy.epsilon=1000"]),
+    ],
 )
 def test_sums_that_could_be_subtracted_stop_before_anyone_pays_for_the_next(
-    tmp_path, monkeypatch, privacy
+    tmp_path, monkeypatch, policy, privacy
 ):
-    client = deploy(root := tmp_path / "d", "abcd", "")
+    client = deploy(root := tmp_path / "d", "abcd", policy)
     (client / "policy.toml").write_text(DP_SGD)  # Its own DP does not protect the others.
     monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
     run_job(root, job := submit(root, *JOB, *privacy, "seeds=[0, 1]"))

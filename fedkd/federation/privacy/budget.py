@@ -40,7 +40,7 @@ from fedkd.federation.privacy.accountant import (
     count_events,
     threshold_delta,
 )
-from fedkd.federation.privacy.config import PrivacyPolicy
+from fedkd.federation.privacy.config import MAX_COORDINATOR_EPSILON, PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.guarantee import (
     UNPROTECTED,
     get_privacy_unit,
@@ -214,6 +214,29 @@ def check_unmasked_epsilon(events: Sequence[PrivacyEvent], policy: PrivacyPolicy
             value=limit,
             hint=f"To trust them with their share of the noise, set it to {sufficient:g} or more. "
             "Otherwise the job needs a smaller epsilon, or no secure aggregation.",
+        )
+
+
+def check_coordinator_epsilon(own: PrivacyPolicy, epsilon: float) -> None:
+    """Raise :class:`BudgetError` if the coordinator alone has chosen too large an epsilon.
+
+    DP replaces the safeguards of exact releases: the consent to statistics, the suppression of rare
+    values, and equal survivors in all secure sums. Negligible noise must not switch them off.
+
+    Args:
+        own: The policy of a deployed client's operator. Its budget or noise level takes precedence.
+        epsilon: The total of everything that the client has spent and is about to spend.
+    """
+    mechanism = get_mechanism(own)
+    has_own_noise = mechanism.unit is not None and mechanism.is_calibrated
+    if own.epsilon is None and not has_own_noise and epsilon > MAX_COORDINATOR_EPSILON:
+        raise BudgetError(
+            f"The job would raise $key to $value, but a client without a budget of its own accepts "
+            f"at most {MAX_COORDINATOR_EPSILON:g}.",
+            key="epsilon",
+            value=round(epsilon, 4),
+            code="weak_dp",
+            hint="Ask for a job with more noise or without DP, or set `epsilon` in policy.toml.",
         )
 
 

@@ -37,6 +37,8 @@ ConsentKey = Literal[
 ]
 QuerySource = Literal["any", "synthetic", "schema"]
 CLASS_SUMS = "class_sums"
+# The coordinator chooses a job's epsilon, and a huge one makes noisy releases as good as exact.
+MAX_COORDINATOR_EPSILON = 10.0
 _RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *REQUESTS}  # of sessions and ledger entries
 
 

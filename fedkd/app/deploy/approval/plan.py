@@ -52,7 +52,7 @@ from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, DeployError, Notice, PolicyError
 from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy import policy as policies
-from fedkd.federation.privacy.budget import open_budget
+from fedkd.federation.privacy.budget import check_coordinator_epsilon, open_budget
 from fedkd.federation.privacy.config import (
     MechanismSpec,
     PrivacyConfig,
@@ -169,6 +169,9 @@ class JobPlan:
             remaining_fraction=len(new) / len(self.seeds) if was_approved else 1.0,
             num_honest=num_shares if privacy.secure_aggregation else 0,
         )
+        if spending.job_epsilon:
+            total = spending.total_epsilon or spending.job_epsilon
+            check_coordinator_epsilon(self.own_policy, total)
         self.mechanism = spending.mechanism
         self.job_epsilon = spending.job_epsilon
         self.epsilon = spending.total_epsilon

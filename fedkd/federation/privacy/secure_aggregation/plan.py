@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
+from fedkd.federation.privacy.config import (
+    MAX_COORDINATOR_EPSILON,
+    PrivacyConfig,
+    sends_only_statistics,
+)
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.methods.base import Method
-
-# The coordinator chooses the job's epsilon, and a huge one would make its sums as good as exact.
-MAX_EPSILON_WITH_ABSENTEES = 10.0
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,7 @@ def _protects_every_teacher(privacy: PrivacyConfig) -> bool:
     """
     epsilon = privacy.epsilon
     has_dp = privacy.mechanism.resolve().unit is not None and not privacy.override
-    return has_dp and epsilon is not None and epsilon <= MAX_EPSILON_WITH_ABSENTEES
+    return has_dp and epsilon is not None and epsilon <= MAX_COORDINATOR_EPSILON
 
 
 def client_prior_strength(config: AggregationConfig, privacy: PrivacyConfig) -> float:
