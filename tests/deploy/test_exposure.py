@@ -8,8 +8,10 @@ import pytest
 
 from fedkd._utils.files import hash_directory
 from fedkd.app.audit import trials
-from fedkd.app.deploy.approval.decisions import receive_job, review_job
+from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
+from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
+from fedkd.federation.protocol.job import Job
 from tests.deploy import test_synthetic_jobs as hospitals
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, submit
@@ -79,6 +81,25 @@ def test_job_that_reveals_nothing_is_within_the_limit_unless_it_is_partly_measur
     rounds = submit(root, "rounds.count=2")
     assert not receive_job(client, rounds.to_bytes())
     approve(client, rounds)
+
+
+def test_harmless_first_seed_does_not_get_the_others_approved(tmp_path):
+    """Features are fitted to each seed's public texts, so useless ones hide the leak."""
+    client = deploy(root := tmp_path / "d", f"allow_exact_statistics = true\n{LIMIT}")
+    job = submit(root, "privacy.statistics=[{name='class_sums'}]", "seeds=[0, 1]")
+    decoy = job.public[0].model_copy(update={"transfer": Texts(["zz"] * 100)})
+    job = Job(**job.model_dump() | {"public": {0: decoy, 1: job.public[1]}})
+    assert not receive_job(client, job.to_bytes())
+    with raises(PolicyError, code="partly_measured"):
+        approve_job(client, job.id, automatic=True)
+
+
+@pytest.mark.slow
+def test_generator_that_arrives_after_the_measurement_needs_the_operator(tmp_path):
+    client = deploy(root := tmp_path / "d", f"min_document_frequency = 1000\n{LIMIT}")
+    job = submit(root, SYNTHETIC)
+    assert not receive_job(client, job.to_bytes())
+    approve(client, job)
 
 
 def test_small_client_is_not_estimable_and_cannot_pass_a_limit(tmp_path):

@@ -60,6 +60,7 @@ def measure_exposure(plan: JobPlan) -> Exposure | None:
         }
     except Exception as error:  # The job's data is untrusted, and the teacher not yet validated.
         return Exposure(reason=f"the trial run failed ({error})")
+    gaps += _unmeasured_queries(plan)
     reason = "this client has too few samples, or sends nothing that fedkd can attack"
     return Exposure(results, "" if results else reason, tuple(gaps))
 
@@ -114,9 +115,7 @@ def describe_exposure(plan: JobPlan, exposure: Exposure | None) -> Iterator[str]
             "sum, whose data this client lacks. Otherwise, the attacks are weaker."
         )
         yield Notice(text, code="membership_without_peers")
-    untried = [*exposure.gaps, "metrics on the test set", "several jobs or seeds combined"]
-    if plan.scenario.sampling and plan.scenario.sampling.statistic:
-        untried.append("a forged generator")
+    untried = [*exposure.gaps, "metrics on the test set", "several jobs combined"]
     yield Notice(f"  Not attacked: {'; '.join(untried)}.", code="not_attacked", gaps=exposure.gaps)
 
 
@@ -151,6 +150,21 @@ def _describe_results(exposure: Exposure) -> Iterator[str]:
     )
 
 
+def _unmeasured_queries(plan: JobPlan) -> list[str]:
+    """Return the coordinator's choices that the trial run of the first seed does not see."""
+    gaps = []
+    if len(plan.seeds) > 1:  # Each has its own public data, so the first can be a decoy.
+        gaps.append("the seeds after the first")
+    sampling = plan.scenario.sampling
+    if sampling and sampling.statistic and _predicts(plan):
+        gaps.append("predictions for a forged generator")
+    return gaps
+
+
+def _predicts(plan: JobPlan) -> bool:
+    return not (sends_only_statistics(plan.scenario.privacy) or sends_only_statistics(plan.policy))
+
+
 def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
     """Return the attacks' scores, and the releases that they leave out."""
     from fedkd.app.audit.rehearsal import Rehearsal  # noqa: PLC0415
@@ -169,9 +183,7 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
         config,
         plan.policy,
         Template.of(transfer) if config.sampling else transfer,
-        predicts=not (
-            sends_only_statistics(scenario.privacy) or sends_only_statistics(plan.policy)
-        ),
+        predicts=_predicts(plan),
         follow_ups=[
             query
             for method in methods
