@@ -130,6 +130,15 @@ def test_approval_under_dp_never_attacks_the_data(
         }
 
 
+@pytest.mark.parametrize(
+    ("trust", "is_approved"), [("", False), ("max_unmasked_epsilon = 9", True)]
+)
+def test_limit_counts_on_the_peers_noise_only_with_consent(tmp_path, trust, is_approved):
+    client = deploy_reviews(root := tmp_path / "d", f"{LIMIT}{trust}", "abcdefghij")
+    job = submit(root, "privacy={epsilon=1.3, secure_aggregation=true}")  # AUC of at most 0.79
+    assert receive_job(client, job.to_bytes()) == is_approved
+
+
 @pytest.mark.slow
 def test_regenerated_queries_rule_out_chosen_ones_but_not_attacks_on_statistics(tmp_path):
     policy = "allow_exact_statistics = true\napproval.queries = 'synthetic'"

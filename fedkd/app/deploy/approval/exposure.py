@@ -80,6 +80,8 @@ def check_exposure(plan: JobPlan, exposure: Exposure | None, *, automatic: bool 
         return
     if exposure is None:
         epsilon = math.inf if plan.epsilon is None else plan.epsilon
+        if plan.unmasked_epsilon and plan.own_policy.max_unmasked_epsilon is None:
+            epsilon = plan.unmasked_epsilon  # The operator has not agreed to rely on the peers.
         # No test beats randomized response (Kairouz et al., ICML 2015).
         highest = min(1.0, 1 / (1 + math.exp(-epsilon)) + plan.policy.delta)
         finding = f"The job's epsilon of {epsilon:.3g} permits a membership AUC of {highest:.2f}"
