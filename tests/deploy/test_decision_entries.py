@@ -140,3 +140,12 @@ def test_damaged_ledger_prevents_approvals_but_not_rejections(client):
     assert not is_approved(client / "state", job.id)
     assert_refused(ask(client, job.runs[0], "query.describe"), PolicyError, code="not_approved")
     assert file.read_text() == damaged
+
+
+def test_provoked_refusals_do_not_hide_an_approval(client, capsys):
+    approve(client, job := submit(client.parents[1]))
+    for index in range(25):
+        ledger_entries.record_request_refusal(client, f"{index:016x}/0", "query.describe", "no")
+    run_cli("ledger", client)
+    output = capsys.readouterr().out
+    assert job.id in output and f"{24:016x}" in output and f"{1:016x}" not in output

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedkd.app.report.terminal.table import print_notes, print_table, print_text
+from fedkd.federation.privacy.ledger import LedgerEntry
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, LedgerComparison
 
 _HEADER = ("", "replies", "releases", "samples", "bytes", "mechanism", "epsilon", "delta", "unit")
@@ -13,7 +14,7 @@ _MAX_DECISIONS = 20
 
 def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None:
     """Print each client's privacy ledger totals and latest decisions, or all entries."""
-    decisions = comparison.decisions if entries else comparison.decisions[-_MAX_DECISIONS:]
+    decisions = comparison.decisions if entries else _latest(comparison.decisions)
     if num_hidden := len(comparison.decisions) - len(decisions):
         print_text(f"{num_hidden} earlier approvals and refusals; --entries shows them")
     for entry in decisions:
@@ -37,6 +38,14 @@ def print_ledger(comparison: LedgerComparison, *, entries: bool = False) -> None
         verdict = f"{len(comparison.differences)} DIFFERENCES"
     lost = f", {comparison.lost} lost or rejected" if comparison.lost else ""
     print_text(f"{replies} replies, {count} bytes in total{lost}; {verdict}; hash chain verified")
+
+
+def _latest(decisions: Sequence[LedgerEntry]) -> list[LedgerEntry]:
+    """Limit refusals separately, so that a coordinator cannot push the rest out of view."""
+    refusals = [entry for entry in decisions if entry["decision"]["outcome"] == "refused"]
+    others = [entry for entry in decisions if entry["decision"]["outcome"] != "refused"]
+    shown = [*refusals[-_MAX_DECISIONS:], *others[-_MAX_DECISIONS:]]
+    return [entry for entry in decisions if entry in shown]
 
 
 def _row(total: ClientTotals) -> list[str]:
