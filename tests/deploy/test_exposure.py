@@ -160,6 +160,12 @@ def test_review_attacks_table_statistics_and_predictions(tmp_path):
     }
 
 
+def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):
+    client = hospitals.deploy(tmp_path) / "clients/a"
+    configure(client, teacher={"model": "bow"})
+    assert any("`teacher.model`" in line for line in review(client))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("split_at", ["server", "client"])
 def test_review_covers_embeddings_and_subclasses(tmp_path, split_at):

@@ -16,6 +16,7 @@ from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.sampling import Template
 from fedkd.methods import parse_methods
+from fedkd.models import parse_teacher
 
 if TYPE_CHECKING:
     from fedkd.app.audit.attacks.scoring import AttackResult
@@ -180,6 +181,7 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
         return scores, ["the topic model's outputs, apart from the word counts that they reveal"]
     config = plan.seeds[0].config
     transfer = plan.job.public[config.seed].transfer
+    parse_teacher(config.teacher, "teacher").check_inputs(transfer, "teacher.model")
     methods = parse_methods(scenario.method)
     rehearsal = Rehearsal(
         config,
