@@ -18,8 +18,9 @@ from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.samples import Samples, hash_order
 from fedkd.errors import ArgumentError, DataError
 
-MAX_ATTEMPTS = 11
+MAX_ATTEMPTS = 300  # With two classes and ten clients, most draws at alpha = 0.1 leave one empty.
 LARGE_FEDERATION = 100  # From this size, redrawing rarely gives every client a sample.
+MAX_LARGE_ATTEMPTS = 11
 
 
 def partition_indices(private: Samples, clients: ClientsConfig, seed: int) -> list[Int64Array]:
@@ -123,9 +124,9 @@ def _assign_ranges(num_samples: int, sizes: Int64Array) -> Int64Array:
 def _assign_dirichlet(
     label: Int64Array, count: int, alpha: float, rng: np.random.Generator
 ) -> Int64Array:
-    """Return each sample's client index, resampling up to ten times if a client gets nothing."""
+    """Return each sample's client index, resampling if a client gets nothing."""
     owner = np.empty(len(label), np.int64)
-    for _ in range(MAX_ATTEMPTS):
+    for _ in range(MAX_ATTEMPTS if count < LARGE_FEDERATION else MAX_LARGE_ATTEMPTS):
         for value in np.unique(label):
             indices = np.flatnonzero(label == value)
             ends = np.zeros(count + 1, np.int64)

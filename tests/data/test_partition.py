@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -9,6 +10,7 @@ from hypothesis import strategies as st
 
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.partition import ClientPartition, partition
+from fedkd.data.partitioners import partition_indices
 from fedkd.data.samples import Samples, hash_order, hash_texts, largest_remainder
 from fedkd.errors import DataError
 from tests.errors import raises
@@ -140,6 +142,15 @@ def test_dirichlet_leaves_no_client_of_a_large_federation_empty() -> None:
     clients = make_partitions(private, test, {"by": "dirichlet", "alpha": 0.1}, 200)
     sizes = [len(client.train) for client in clients]
     assert (min(sizes), sum(sizes)) == (1, 1000) and max(sizes) > 20
+
+
+def test_two_skewed_classes_reach_ten_clients_with_any_seed() -> None:
+    private = make_dataset(450, 0)
+    private = replace(private, label=private.label % 2)
+    clients = ClientsConfig(count=10, partition={"by": "dirichlet", "alpha": 0.1})
+    for seed in range(20):
+        parts = partition_indices(private, clients, seed)
+        assert all(map(len, parts)) and sum(map(len, parts)) == len(private)
 
 
 def test_rejects_infeasible_partitions() -> None:
