@@ -18,6 +18,7 @@ from tests.deploy.reviews import configure, deploy_reviews
 from tests.errors import raises
 
 JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
+UNIT_POLICY = {"gaussian": "", "client-gaussian": "unit = 'client'\n"}  # A job cannot choose this.
 
 
 def upgraded_client(root: Path, mechanism: str, policy: str) -> Path:
@@ -34,10 +35,11 @@ def upgraded_client(root: Path, mechanism: str, policy: str) -> Path:
 )
 def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism, successor):
     job = (*JOB, f"privacy.mechanism.name='{successor}'")
-    client = upgraded_client(root := tmp_path / "d", mechanism, "epsilon = 3")
+    unit = UNIT_POLICY[successor]
+    client = upgraded_client(root := tmp_path / "d", mechanism, f"{unit}epsilon = 3")
     with raises(BudgetError, key="epsilon"):
         approve(client, submit(root, *job))
-    (client / "policy.toml").write_text("epsilon = 4\napproval.max_job_epsilon = 4")
+    (client / "policy.toml").write_text(f"{unit}epsilon = 4\napproval.max_job_epsilon = 4")
     run_job(root, submit(root, *job))
     old, new = (entry for entry in read_ledger(client / "state/ledger.jsonl") if entry["event"])
     assert (old["mechanism"], new["mechanism"]) == (mechanism, successor)
@@ -49,7 +51,7 @@ def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism, success
     ("earlier", "later"), [("client-prototypes", "gaussian"), ("prototypes", "client-gaussian")]
 )
 def test_client_level_releases_share_no_budget_with_others(tmp_path, earlier, later):
-    client = upgraded_client(root := tmp_path / "d", earlier, "epsilon = 30")
+    client = upgraded_client(root := tmp_path / "d", earlier, f"{UNIT_POLICY[later]}epsilon = 30")
     with raises(BudgetError, key="unit"):
         approve(client, submit(root, *JOB, f"privacy.mechanism.name='{later}'"))
 

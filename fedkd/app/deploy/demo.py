@@ -91,7 +91,9 @@ def demo_policy(scenario: Scenario, index: int, name: str) -> dict[str, object]:
     consents = {key: True for key in needs if needs[key] and getattr(policy, key) is not False}
     if policy.epsilon is None:
         return {"allow_without_dp": True, **consents}
-    budget = {"epsilon": policy.epsilon, "delta": policy.delta}
+    budget: dict[str, object] = {"epsilon": policy.epsilon, "delta": policy.delta}
+    if policy.protected_unit == "client":
+        budget["unit"] = "client"
     if privacy.secure_aggregation:  # One of n shares of noise costs at most about n times the ε.
         worst_case = policy.max_unmasked_epsilon or policy.epsilon * scenario.clients.count
         budget["max_unmasked_epsilon"] = worst_case

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from fedkd.errors import BudgetError, Notice
+from fedkd.errors import BudgetError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -26,8 +26,19 @@ def client_unit(
         settings: Its ``client.toml``, which alone says who the people are.
 
     Raises:
-        PolicyError: If people are to be protected, but the data or the mechanism cannot do that.
+        PolicyError: If people are to be protected, but the data or the mechanism cannot do that,
+            or if only the job asks for client-level DP.
     """
+    # Normalized sums are weaker for a part of the data, which can turn them around.
+    is_own_choice = "client" in (own.unit, own.protected_unit)
+    if policy.protected_unit == "client" and own.epsilon is not None and not is_own_choice:
+        raise PolicyError(
+            "$key is $value, which would understate the epsilon of one record or person.",
+            key="privacy.unit",
+            value="client",
+            code="weaker_unit",
+            hint="To account for the whole dataset instead, set `unit = 'client'` in policy.toml.",
+        )
     has_groups = bool(settings.data.group_column)
     if policy.unit == "person" and not has_groups:
         raise missing_groups_error()
