@@ -8,7 +8,7 @@ from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.federation import split_federation
 from fedkd.data.readers.dialogues import join_context
-from fedkd.errors import DataError, ScenarioError
+from fedkd.errors import DataError, PolicyError, ScenarioError
 from tests.errors import codes, raises
 
 HEADER = ("text", "label", "dialogue_id", "utterance_id")
@@ -48,6 +48,8 @@ def test_dialogue_turns_of_excluded_classes_remain_as_context(write) -> None:
     assert "bow_with_context" in codes(make_plan(parse_scenario(tables)).warnings)
     encoder = {"student": {"model": "transformer"}}
     assert "bow_with_context" not in codes(make_plan(parse_scenario(tables | encoder)).warnings)
+    with raises(PolicyError, key="data.context_turns"):  # One turn is part of several records.
+        make_plan(parse_scenario(tables | {"privacy": {"epsilon": 3}}))
 
 
 def test_rejects_dialogues_without_turn_numbers(write) -> None:

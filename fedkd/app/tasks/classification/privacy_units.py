@@ -9,19 +9,26 @@ from fedkd.data.federation import Federation
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.description import describe_group_privacy
-from fedkd.federation.privacy.policy import resolve_unit, scenario_error_paths
+from fedkd.federation.privacy.policy import (
+    check_dialogue_context,
+    resolve_unit,
+    scenario_error_paths,
+)
 
 
 def client_policy(scenario: Scenario, index: int, name: str) -> PrivacyPolicy:
     """Return a client's policy, whose unit defaults to the person if the data has a group column.
 
     Raises:
-        PolicyError: If the client's mechanism cannot protect people.
+        PolicyError: If the client's mechanism cannot protect people, or dialogue context crosses
+            the privacy unit.
     """
     privacy = scenario.privacy or PrivacyConfig()
     policy = privacy.for_client(index, name)
     with scenario_error_paths(privacy, index, name):
-        return resolve_unit(policy, policy.unit, has_groups=bool(scenario.data.group_column))
+        policy = resolve_unit(policy, policy.unit, has_groups=bool(scenario.data.group_column))
+    check_dialogue_context(policy, scenario.data)
+    return policy
 
 
 def count_people(scenario: Scenario, federation: Federation) -> dict[str, int]:
