@@ -18,7 +18,7 @@ from fedkd.federation.privacy.ledger_comparison import check_signatures, compare
 from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.messages import read_refusal
 from tests.deploy.jobs import approve, submit
-from tests.deploy.reviews import DP_SGD, configure, deploy_reviews, reviews, write_csv
+from tests.deploy.reviews import DP_SGD, configure, deploy_reviews, write_csv
 from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, raises, run_cli
 
@@ -96,7 +96,7 @@ def test_policy_records_each_refusal_once_and_without_private_values(client):
         refusal = read_refusal(ask(client, forbidden.runs[0], "query.describe"))
     with raises(DeployError, code="malformed_job"):
         receive_job(client, b"{")
-    write_csv(client / "private.csv", [*reviews(40, "a"), ("a text", "gout")])
+    write_csv(client / "private.csv", [("a text", "gout")])  # no valid row
     assert not receive_job(client, (invalid := submit(root)).to_bytes())
     assert decisions(client, "outcome", "job", "by", "message_type") == [
         ("refused", forbidden.id, "policy", None),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from fedkd.app.deploy.approval.data_version import refresh_data
@@ -145,3 +147,16 @@ def test_dialogue_context_cannot_copy_a_text_out_of_its_privacy_unit(tmp_path):
     write_policy(client, "unit = 'record'")
     with raises(PolicyError, key="data.context_turns"):
         JobPlan(client, job)
+
+
+def test_invalid_texts_of_one_person_do_not_decide_the_approval(tmp_path):
+    client = deploy(root := tmp_path / "d", path="private.jsonl", **GROUPS)
+    valid = [{"text": text, "label": y, "customer": "c"} for text, y in reviews(20, "a")]
+    cells = [{"text": ""}, {"text": ["a"]}, {"label": "new"}, {"customer": None}]
+    invalid = [valid[0] | {"customer": "z"} | cell for cell in cells]
+    (client / "private.jsonl").write_text("\n".join(map(json.dumps, invalid + valid)))
+    plan = JobPlan(client, submit(root))
+    assert list(plan.private.inputs) == [row["text"] for row in valid]
+    assert "bad_rows" in codes(plan.notes)
+    release(client)
+    assert codes([start_new_budget(client, "same data")]) == ["budget_carried_over"]

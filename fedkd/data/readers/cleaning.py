@@ -174,7 +174,7 @@ def _match_labels(
 
 
 def _blank_nested_cells(raw: RawTable) -> RawTable:
-    """Empty the labels and group IDs that are not single values, which invalidates their rows."""
+    """Empty the texts, labels and IDs that are not single values, which invalidates their rows."""
 
     def blank(cell: object, read: Callable[[object], str]) -> object:
         with suppress(TypeError):
@@ -183,8 +183,9 @@ def _blank_nested_cells(raw: RawTable) -> RawTable:
         return None
 
     values = dict(raw.values)
-    for role, read in (("label", to_label), ("group", to_class_name)):
+    for role in ("text", "label", "group", "dialogue", "turn"):
         if role in values:
+            read = to_label if role == "label" else to_text
             values[role] = [blank(cell, read) for cell in values[role]]
     return replace(raw, values=values)
 

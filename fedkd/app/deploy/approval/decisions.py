@@ -219,7 +219,7 @@ def start_new_budget(folder: Path, reason: str) -> str:
             raise DeployError("This client has not received a job yet.", code="no_jobs")
         job = _read_job(folder, jobs[-1])
         scenario = parse_job(job, folder)
-        settings = drop_bad_rows(settings) if job_schema(job) else settings  # as a job with DP does
+        settings = settings if scenario.topics else drop_bad_rows(settings)  # as a job with DP does
         setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
         for key, path in (("data.path", settings.data.path), ("data.test", settings.data.test)):
             if path is not None:

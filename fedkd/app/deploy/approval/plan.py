@@ -146,9 +146,9 @@ class JobPlan:
         self.schema = job_schema(job)
         if self.schema:
             check_schema(self.schema, settings.data, self.state)
-            if get_mechanism(self.policy).unit:  # A refusal would reveal one malformed row.
-                lenient = drop_bad_rows(settings)
-                first = task.client_setup(scenario, lenient, job.public[scenario.seeds[0]])
+        if get_mechanism(self.policy).unit:  # A refusal would reveal one malformed row.
+            lenient = drop_bad_rows(settings)
+            first = task.client_setup(scenario, lenient, job.public[scenario.seeds[0]])
         self._read_data(first)
         self.version = current_version(folder, settings)
         self.seeds = [self._plan_seed(seed, setup) for seed, setup in setups.items()]
