@@ -78,6 +78,8 @@ class Ensemble(ABC):
             calibrated logits typically have; see :mod:`fedkd.calibration.temperature`.
         is_synthetic: Whether teachers of real data predicted samples from a generator, on which
             their own confidence is no guide.
+        reference_probs: A calibrated two-class classifier's predictions, shape (num_samples, 2), if
+            students are to be sharpened toward them.
     """
 
     num_samples: int
@@ -101,6 +103,7 @@ class Ensemble(ABC):
     removes_bias: bool = False
     logit_std: float | None = None
     is_synthetic: bool = False
+    reference_probs: Float64Array | None = None
 
     @property
     def num_teachers(self) -> int:

@@ -9,7 +9,11 @@ from fedkd.calibration.decisions import (
 )
 from fedkd.calibration.intercepts import match_prior
 from fedkd.calibration.scaling import Calibration, fit_to_labels
-from fedkd.calibration.temperature import ensemble_temperature, temperature_from_spread
+from fedkd.calibration.temperature import (
+    ensemble_temperature,
+    temperature_from_reference,
+    temperature_from_spread,
+)
 
 __all__ = [
     "Calibration",
@@ -20,6 +24,7 @@ __all__ = [
     "fit_to_labels",
     "match_prior",
     "min_cost_decisions",
+    "temperature_from_reference",
     "temperature_from_spread",
     "threshold_decisions",
 ]

@@ -89,6 +89,41 @@ def ensemble_temperature(probs: FloatArray, lost_confidence: float = 1.0) -> flo
     return float(temperature**strength)
 
 
+def temperature_from_reference(probs: FloatArray, reference: FloatArray) -> float:
+    """Estimate a two-class model's temperature from a calibrated classifier, without labels.
+
+    This is Platt scaling with the reference's probabilities as soft labels. The less the two agree,
+    the less it sharpens. It never softens, since the reference may be the weaker classifier.
+
+    Args:
+        probs: The model's predictions on unlabeled samples, shape (num_samples, 2).
+        reference: The calibrated classifier's predictions on them, of the same shape.
+
+    Returns:
+        The divisor of the logits, at most 1. It is 1 for constant predictions.
+
+    Example:
+        >>> round(temperature_from_reference(softmax(np.eye(2)), softmax(2 * np.eye(2))), 2)
+        0.5
+    """
+    logits = np.log(np.maximum(probs, TINY, dtype=np.float64))
+    log_odds = logits[:, 1] - logits[:, 0]
+    spread = float(log_odds.std())
+    if spread < 1e-6:
+        return 1.0
+    features = np.column_stack([(log_odds - log_odds.mean()) / spread, np.ones(len(probs))])
+    targets = reference[:, 1]
+
+    def loss(weights: Float64Array) -> tuple[float, Float64Array]:
+        scores = features @ weights
+        cross_entropy = np.logaddexp(0, scores) - targets * scores
+        errors = scipy.special.expit(scores) - targets
+        return float(cross_entropy.mean()), errors @ features / len(features)
+
+    slope = scipy.optimize.minimize(loss, np.zeros(2), jac=True, method="L-BFGS-B").x[0]
+    return 1 / float(np.clip(slope / spread, 1, 1 / MIN_TEMPERATURE))
+
+
 def _uncertainty_coefficient(probs: FloatArray) -> float:
     """Return the fraction of the classes' entropy that the predictions remove (Theil's U)."""
     remaining = scipy.special.entr(probs).sum(axis=1).mean()

@@ -16,7 +16,12 @@ from fedkd.aggregation.priors import mean_predictions
 from fedkd.calibration.decisions import is_uniform_cost
 from fedkd.calibration.intercepts import match_prior
 from fedkd.calibration.scaling import Calibration, PriorSource, TemperatureSource
-from fedkd.calibration.temperature import LOGIT_STD, ensemble_temperature, temperature_from_spread
+from fedkd.calibration.temperature import (
+    LOGIT_STD,
+    ensemble_temperature,
+    temperature_from_reference,
+    temperature_from_spread,
+)
 from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -171,7 +176,11 @@ def _fit_temperature(
     is_distorted = is_noisy and predictions.num_classes >= MANY_CLASSES
     temperature = 1.0
     source: TemperatureSource = "logit-spread"
-    if method.calibration == "full" or (is_auto and is_distorted):
+    if predictions.reference_probs is not None and (is_auto or method.calibration == "full"):
+        reference = predictions.reference_probs[population.rows]
+        temperature = temperature_from_reference(probs, reference)
+        source = "ensemble"
+    elif method.calibration == "full" or (is_auto and is_distorted):
         temperature = temperature_from_spread(probs, predictions.logit_std or LOGIT_STD)
         if not is_noisy:  # Averaging and regularization only lower confidence.
             temperature = min(temperature, 1.0)

@@ -18,10 +18,11 @@ from fedkd.federation.privacy.config import (
     uses_prototypes,
 )
 from fedkd.federation.protocol.predictions import TeacherPredictions
-from fedkd.generators import EmbeddingKind
+from fedkd.generators import EmbeddingKind, TextKind
 from fedkd.generators.base import log_prior
 from fedkd.methods.base import Method
 
+from ..store import PublicSet
 from ..task import RunContext
 from .prototypes import PRIOR_FILE
 from .synthetic import FittedGenerator
@@ -32,6 +33,7 @@ def with_calibration_facts(
     context: RunContext,
     generator: FittedGenerator | None,
     methods: Sequence[Method],
+    transfer: PublicSet,
 ) -> TeacherPredictions:
     """Attach the class frequencies in the clients' statistics, and what set the confidence.
 
@@ -40,21 +42,40 @@ def with_calibration_facts(
         context: The run.
         generator: The generator of a synthetic transfer set, if any.
         methods: The distillation methods.
+        transfer: The samples that the clients predicted.
     """
     privacy = context.scenario.privacy or PrivacyConfig()
     prior = None
+    reference = None
     if uses_prototypes(privacy):
         stored = np.load(predictions.folder / PRIOR_FILE)
         prior = stored[:-1]
         predictions = replace(predictions, class_prior_variance=float(stored[-1]))
     elif generator is not None and _counts_every_client(context, methods):
         prior = _generator_prior(predictions, generator)
+        if _is_reference(generator, privacy):
+            reference = generator.predict_proba(transfer.inputs[slice(*transfer.row_range)])
     return replace(
         predictions,
         class_prior=prior,
         logit_std=_logit_std(privacy, generator),
         is_synthetic=generator is not None and not sends_only_statistics(context.scenario.privacy),
+        reference_probs=reference,
     )
+
+
+def _is_reference(generator: FittedGenerator, privacy: PrivacyConfig) -> bool:
+    """Return whether to sharpen students toward the generator's naive Bayes classifier.
+
+    Two classes give the other rules nothing to measure. Only a bag of words qualifies, since it
+    reads pseudo-texts as it reads real ones.
+    """
+    kind = generator.generator.kind
+    is_binary_text = isinstance(kind, TextKind) and kind.num_classes == 2
+    is_bag_of_words = generator.context.scenario.student.model == "bow"
+    has_override = any(override.mechanism or override.epsilon for override in privacy.override)
+    is_exact = get_mechanism(privacy).protection is None and not has_override
+    return is_binary_text and is_bag_of_words and is_exact and not sends_only_statistics(privacy)
 
 
 def _logit_std(privacy: PrivacyConfig, generator: FittedGenerator | None) -> float | None:

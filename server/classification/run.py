@@ -262,7 +262,9 @@ class ClassificationServer:
         predictions = with_true_subclasses(replies.transfer, folder, slice(*store.public.row_range))
         predictions = replace(predictions, num_augmented=self.context.manifest.num_augmented)
         agreement = compute_agreement_scores(predictions, mean_predictions(predictions))
-        predictions = with_calibration_facts(predictions, self.context, self.generator, methods)
+        predictions = with_calibration_facts(
+            predictions, self.context, self.generator, methods, settings.transfer
+        )
         all_teachers = self._with_server_teacher(predictions, "transfer")
         all_teachers = self._with_generator(all_teachers, settings.transfer)
         aggregation = self.context.scenario.aggregation

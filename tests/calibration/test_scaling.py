@@ -10,6 +10,7 @@ from fedkd.calibration import (
     ensemble_temperature,
     fit_to_labels,
     match_prior,
+    temperature_from_reference,
     temperature_from_spread,
 )
 
@@ -105,3 +106,15 @@ def test_temperature_from_spread_does_not_make_noise_confident():
     noise = softmax(0.1 * np.random.default_rng(0).normal(size=(3000, 50)))
     assert Calibration(temperature_from_spread(noise)).apply(noise).max(axis=1).mean() < 0.15
     assert temperature_from_spread(np.tile([0.7, 0.2, 0.1], (5, 1))) == 1
+
+
+@pytest.mark.parametrize(("scale", "expected"), [(0.25, 0.25), (1, 1), (3, 1), (0, 1), (-1, 1)])
+def test_reference_sharpens_a_shifted_student_and_never_softens_it(scale, expected):
+    logits = np.random.default_rng(0).normal(size=(500, 2))
+    student = softmax(scale * logits + [1.0, 0.0])
+    assert temperature_from_reference(student, softmax(logits)) == pytest.approx(expected, 1e-3)
+
+
+def test_reference_does_not_sharpen_a_student_that_it_disagrees_with():
+    student, reference = np.random.default_rng(0).normal(size=(2, 2000, 2))
+    assert temperature_from_reference(softmax(0.3 * student), softmax(3 * reference)) == 1

@@ -19,6 +19,7 @@ from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
+from fedkd.calibration import Calibration
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.protocol.sampling import encode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
@@ -379,6 +380,19 @@ def test_bag_of_words_learns_from_hashed_words_under_dp(tmp_path, secure):
     spent = [e["epsilon_spent"] for e in result.folder.records("ledger") if e["arrays"]]
     assert spent and all(7.9 < epsilon <= 8 for epsilon in spent)
     assert accuracy(result) > 0.8
+
+
+@pytest.mark.slow
+def test_two_class_student_is_sharpened_toward_naive_bayes_also_when_redistilled(tmp_path):
+    # Teachers that have hardly been trained are underconfident.
+    changes = {"run.baselines": False, "teacher.epochs": 1, "teacher.learning_rate": 0.01}
+    folder = run(shops(tmp_path, **changes)).folder
+    temperature = Calibration.load(folder.student("cross-entropy")).temperature
+    assert temperature < 0.8
+    (again,) = redistill_run([folder], load_scenario(folder.scenario), ()).seeds
+    assert Calibration.load(again.student("cross-entropy")).temperature == pytest.approx(
+        temperature
+    )
 
 
 def test_check_warns_if_noise_would_drown_hashed_words(tmp_path):
