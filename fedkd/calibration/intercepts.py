@@ -18,6 +18,8 @@ def match_prior(
     prior: Float64Array,
     sample_weight: FloatArray | None = None,
     prior_variance: Float64Array | float = 0.0,
+    *,
+    max_deviation: float = MAX_DEVIATION,
 ) -> Float64Array:
     """Fit intercepts b such that the mean of softmax(log p + b) is ``prior``, without labels.
 
@@ -25,13 +27,15 @@ def match_prior(
     solves the likelihood equation of the intercepts, which needs only the class frequencies.
     Forcing a confident classifier to reproduce a noisy or false frequency would flip correct
     predictions. The solution is therefore shrunk toward Bayes' rule by the standard error of both
-    sides of the equation, and stays within one logit of it.
+    sides of the equation, and stays within ``max_deviation`` of it.
 
     Args:
         probs: Predictions on unlabeled samples, shape (num_samples, num_classes).
         prior: Class frequencies in the population of these samples, shape (num_classes,).
         sample_weight: Importance weights toward that population, shape (num_samples,).
         prior_variance: Squared standard error of ``prior``, shape (num_classes,) or a scalar.
+        max_deviation: Largest distance of each intercept from Bayes' rule, in logits. Lower it if
+            the samples only resemble the population.
 
     Returns:
         Intercepts with mean 0, shape (num_classes,).
@@ -60,7 +64,7 @@ def match_prior(
         value = weights @ np.log(totals) - prior @ shift + penalty @ np.square(shift) / 2
         return float(value), unit * (mean - prior + penalty * shift)
 
-    limit = MAX_DEVIATION / unit
+    limit = max_deviation / unit
     solution = scipy.optimize.minimize(
         loss,
         np.zeros(len(prior)),

@@ -14,8 +14,8 @@ from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import class_credibility, fit_instance_weights, reported_priors
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.calibration.decisions import is_uniform_cost
-from fedkd.calibration.intercepts import match_prior
-from fedkd.calibration.scaling import Calibration, PriorSource, TemperatureSource
+from fedkd.calibration.intercepts import MAX_DEVIATION, match_prior
+from fedkd.calibration.scaling import TINY, Calibration, PriorSource, TemperatureSource
 from fedkd.calibration.temperature import (
     LOGIT_STD,
     ensemble_temperature,
@@ -26,6 +26,7 @@ from fedkd.methods.base import Method
 from fedkd.transport.ground_cost import LabelSpace
 
 MANY_CLASSES = 10
+MIN_SYNTHETIC_DEVIATION = 0.25  # in logits; chosen on seeds of breast cancer that are not reported
 WEIGHT_NOISE_VARIANCE = 0.05  # of instance weights on a transfer set from the pooled distribution
 
 
@@ -160,9 +161,27 @@ def fit_calibration(
         probs = mixture(predictions)[population.rows].astype(np.float64)
     prior = population.prior
     intercepts = match_prior(
-        scaling.apply(probs), prior.frequencies, population.weights, prior.variance
+        scaling.apply(probs),
+        prior.frequencies,
+        population.weights,
+        prior.variance,
+        max_deviation=_max_deviation(population),
     )
     return replace(scaling, intercepts=tuple(intercepts.tolist()), prior_source=prior.source)
+
+
+def _max_deviation(population: Population) -> float:
+    """Return how far each intercept may move beyond Bayes' rule, in logits.
+
+    Teachers are more biased on synthetic samples than on real ones. If two classes are well
+    separated, removing all of that bias takes a shift that misclassifies real samples. A rare class
+    still needs room, since prior correction may have moved the intercepts by half its log-odds.
+    """
+    predictions = population.predictions
+    if not predictions.is_synthetic or predictions.num_classes != 2:
+        return MAX_DEVIATION
+    first, second = np.log(np.maximum(population.prior.frequencies, TINY))
+    return float(np.clip(abs(first - second) / 2, MIN_SYNTHETIC_DEVIATION, MAX_DEVIATION))
 
 
 def _fit_temperature(

@@ -14,7 +14,8 @@ from fedkd.errors import ArgumentError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
-from fedkd.methods.calibration import Population
+from fedkd.methods.calibration import Population, fit_calibration
+from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import decision_scores
 from fedkd.models.base import DenseNetwork
 from fedkd.models.bow.model import BagOfWords
@@ -23,6 +24,7 @@ from fedkd.models.output_layout import OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.calibration import apply_calibration
 from fedkd.models.training.trainer import predict_proba
+from fedkd.transport.ground_cost import LabelSpace
 from tests.errors import raises
 from tests.models.conftest import sentences
 
@@ -61,6 +63,29 @@ def test_class_counts_override_a_biased_teacher_and_are_saved(counts, tmp_path):
     calibration = Calibration.load(tmp_path)
     assert calibration.prior_source == "class-counts"
     assert calibration.describe() in (tmp_path / "README.md").read_text()
+
+
+def calibrate_on_synthetic_samples(log_odds, prior):
+    probs = np.stack([1 / (1 + np.exp(log_odds)), 1 / (1 + np.exp(-log_odds))], axis=1)
+    facts = {"class_prior": np.array(prior), "is_synthetic": True}
+    ensemble = ArrayEnsemble(len(probs), 2, np.ones(1), probs=probs[:, None], **facts)
+    population = Population(ensemble, np.arange(len(probs)))
+    space = LabelSpace(("a", "b"), "onehot", 1 - np.eye(2), None)
+    return fit_calibration(probs, population, method=KNOT(), space=space), probs
+
+
+def test_bias_on_synthetic_samples_does_not_overturn_confident_predictions():
+    log_odds = np.where(np.arange(4000) < 2400, 4.0, -4.0)  # 60% of a class that is 50% of the data
+    calibration, _ = calibrate_on_synthetic_samples(log_odds, [0.5, 0.5])
+    real = np.array([[0.25, 0.75], [0.75, 0.25]])
+    assert calibration.apply(real).argmax(axis=1).tolist() == [1, 0]
+
+
+def test_prior_correction_of_a_rare_class_is_undone_on_synthetic_samples():
+    log_odds = np.random.default_rng(0).normal(-5, 2, 20_000)
+    rate = (1 / (1 + np.exp(-log_odds))).mean()
+    calibration, probs = calibrate_on_synthetic_samples(log_odds + 3, [1 - rate, rate])
+    assert calibration.apply(probs)[:, 1].mean() == pytest.approx(rate, rel=0.05)
 
 
 @pytest.mark.parametrize("kind", ["texts", "rows"])
