@@ -10,7 +10,6 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from benchmarks.quality import __main__ as command
 from benchmarks.quality import (
     federated_topics,
     leakage,
@@ -20,15 +19,9 @@ from benchmarks.quality import (
     synthetic,
     topic_paper,
 )
-from benchmarks.quality.suite import comparison, plots, tables
-from benchmarks.quality.suite.papers import paper_runs
-from benchmarks.quality.suite.runs import RESULTS, load_records
+from benchmarks.quality.suite import cases, plots, tables
+from benchmarks.quality.suite.records import Results
 from benchmarks.speed import problems
-from fedkd.app.scenario.load import parse_scenario
-from fedkd.methods import parse_methods
-from fedkd.topics.method import parse_topic_methods
-
-RUNS = [*comparison.comparison_runs(), *paper_runs()]
 
 
 def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
@@ -57,9 +50,10 @@ def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
 
 
 def test_page_and_plots_match_the_committed_results():
-    assert tables.PAGE.read_text("utf-8") == tables.render(), "Run `python -m benchmarks.quality`."
-    for name in ("benchmark.svg", "communication.svg"):
-        assert plots.results_hash() in (tables.PAGE.parent / "assets" / name).read_text("utf-8")
+    results = Results()
+    hint = "Run `python -m benchmarks.quality.suite --render`."
+    assert tables.PAGE.read_text("utf-8") == tables.render(results), hint
+    assert plots.plotted_hash(results) in plots.PLOT.read_text("utf-8"), hint
 
 
 def test_page_without_public_data_matches_the_committed_results():
@@ -85,35 +79,24 @@ def test_topic_page_matches_the_committed_results():
     assert topic_paper.PAGE.read_text("utf-8") == topic_paper.render()
 
 
-def test_committed_results_are_exactly_those_of_the_benchmark():
-    planned = {(r.experiment, r.setting, name, r.seed) for r in RUNS for name in r.methods}
-    experiments = {run.experiment for run in RUNS}
-    assert {(name, *key) for name in experiments for key in load_records(RESULTS, name)} == planned
+def test_committed_results_are_planned_runs_without_duplicates():
+    stored = [(record["case"], record["run"], record["seed"]) for record in Results().records]
+    assert len(set(stored)) == len(stored) > 0
+    assert set(stored) <= {(key["case"], key["run"], key["seed"]) for key in cases.planned_runs()}
 
 
-def test_benchmark_scenarios_are_valid():
-    for run in (run for run in RUNS if run.seed == 0):
-        scenario = parse_scenario(run.scenario | {"name": run.experiment})
-        (parse_topic_methods if scenario.topics else parse_methods)(scenario.method)
+def test_partial_results_show_their_seeds_and_are_paired():
+    assert tables.format_mean({}) == "–"
+    assert tables.format_mean({0: 0.5}) == "0.500 (1 seed)"
+    assert tables.format_difference({0: 0.9, 1: 0.5}, {1: 0.25, 2: 0.0}) == "+0.250 (1 seed)"
 
 
-@pytest.mark.slow
-def test_benchmark_resumes_and_reuses_the_tuned_learning_rate(tmp_path, monkeypatch):
-    data = {
-        "source": "generated:moods",
-        "max_samples": 200,
-        "transfer": {"from": "train", "max_samples": 20},
-    }
-    tiny = comparison.Dataset("Moods", data, {"model": "bow", "epochs": 1, "num_features": 256})
-    groups = [{"baseline": [{"name": name, "num_rounds": 1}]} for name in ("fedavg", "fedprox")]
-    monkeypatch.setattr(comparison, "DATASETS", {"moods": tiny})
-    monkeypatch.setattr(comparison, "GROUPS", groups)
-    monkeypatch.chdir(tmp_path)
-    arguments = ["--results", "out", "--experiment", "moods", "--setting", "iid", "--seed", "0"]
-    with patch.object(command, "measure", wraps=command.measure) as measure:
-        command.main([*arguments, "--method", "FedAvg"])
-        command.main(arguments)
-    assert [call.args[0].methods for call in measure.mock_calls] == [("fedavg",), ("fedprox",)]
-    fedavg, fedprox = load_records(tmp_path / "out", "moods").values()
-    assert len(fedavg["trials"]) > len(fedprox["trials"]) == 1
-    assert fedavg["learning_rate"] == fedprox["learning_rate"]
+def test_site_gains_are_reductions_of_the_brier_score(tmp_path):
+    def model(north, south):
+        return {"sites": {"north": {"brier": north}, "south": {"brier": south}}}
+
+    results = Results(tmp_path / "none.json")
+    models = {"local": model(0.3, 0.1), "knot": model(0.2, 0.15)}
+    results.records = [{"case": "sites", "run": "synthetic", "seed": 0, "models": models}]
+    assert tables.site_gains(results, "sites", tables.KNOT) == pytest.approx([0.1, -0.05])
+    assert tables.site_gains(results, "sites", tables.FEDAVG) == []

@@ -1,19 +1,17 @@
 """Distillation without public data, with the defaults. See docs/evidence/synthetic.md.
 
-``python -m benchmarks.quality.synthetic [CASE ...]`` measures the missing seeds and updates that
-page. The clinical cases need one CSV file per site in ``heart_disease/`` and ``gusto/`` under
+These cases are measured by ``python -m benchmarks.quality.suite``, which also updates that page.
+The clinical cases need one CSV file per site in ``heart_disease/`` and ``gusto/`` under
 ``FEDKD_DATA``.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -21,27 +19,22 @@ from sklearn import datasets
 from sklearn.compose import make_column_transformer
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
-from sklearn.metrics import roc_auc_score
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
-from benchmarks.evidence import read_results, write_results
 from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
 from benchmarks.quality.suite import flamby
 from benchmarks.quality.suite.comparison import DATASETS, MINILM, PARTITIONS
+from benchmarks.quality.suite.records import Results
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd._utils.files import read_arrays, write_json, write_text
-from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import SeedResult, read_result
+from fedkd._utils.files import write_json
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.corpus import load_corpus
 from fedkd.data.federation import split_federation
-from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types import concat_inputs
 
-RESULTS = Path(__file__).parents[1] / "results" / "synthetic.json"
 PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "synthetic.md"
 SEEDS = (0, 1, 2)
 MLP = {"model": "mlp"}
@@ -50,7 +43,6 @@ BOW = {"model": "bow"}
 DINO = {"model": "backbone", "name": "facebook/dinov2-small", "image_size": 56}
 NUM_IMAGES = {"train": 4000, "test": 1000}
 DP = {"privacy": {"epsilon": 1.0, "secure_aggregation": True}}
-COLUMNS = ("synthetic", "public", "generator", "pooled")
 _TABLE = re.compile(r"(?<=<!-- results -->\n).*(?=<!-- end -->)", re.DOTALL)
 
 
@@ -153,22 +145,8 @@ def build_scenario(case: Case, seed: int, folder: Path, *, public: bool) -> Scen
     return parse_scenario(values | case.tables | extended)
 
 
-def score(case: Case, result: SeedResult, model: str | None = None) -> float:
-    """Return the AUROC on clinical data, or else the accuracy, of a baseline or the student."""
-    model = model or next(iter(result.methods))
-    if case.dataset not in SCHEMAS:
-        return float({**result.methods, **result.baselines}[model]["accuracy"])
-    arrays = read_arrays(result.folder.predictions_file)
-    return float(roc_auc_score(arrays["y_true"], arrays[f"probs/{model}"][:, 1].astype(float)))
-
-
-def pooled_logistic_regression(scenario: Scenario, seed: int) -> float:
-    """Return the test AUROC of scikit-learn's logistic regression on all sites' training rows."""
-    return float(roc_auc_score(*pooled_risks(scenario, seed)))
-
-
 def pooled_risks(scenario: Scenario, seed: int) -> tuple[Int64Array, Float64Array]:
-    """Return the test labels and that regression's risks, both of shape (num_samples,)."""
+    """Return the test labels and pooled logistic regression's risks, each (num_samples,)."""
     clients = split_federation(scenario.data, scenario.labels, scenario.clients, seed).clients
     splits = []
     for parts in ([c.train for c in clients], [c.test for c in clients]):
@@ -187,66 +165,52 @@ def pooled_risks(scenario: Scenario, seed: int) -> tuple[Int64Array, Float64Arra
     return y_test, model.predict_proba(x_test)[:, 1]
 
 
-def measure(case: Case, seed: int, folder: Path) -> dict[str, float]:
-    """Run one seed with and without public data."""
-    scenario = build_scenario(case, seed, folder, public=False)
-    result = read_result(run_scenario(scenario).seeds[0])
-    public = read_result(run_scenario(build_scenario(case, seed, folder, public=True)).seeds[0])
-    is_clinical = case.dataset in SCHEMAS
-    pooled = score(case, result, "centralized")
-    scores = {
-        "synthetic": score(case, result),
-        "public": score(case, public),
-        "generator": score(case, result, GENERATOR_BASELINE),
-        "pooled": pooled_logistic_regression(scenario, seed) if is_clinical else pooled,
-        "ece": next(iter(result.methods.values()))["ece"],
-        "public_ece": next(iter(public.methods.values()))["ece"],
+def mean_scores(name: str, results: Results) -> tuple[int, dict[str, float]]:
+    """Return the number of seeds that have all of a case's columns, and each column's mean.
+
+    The score is the AUROC on clinical data, and otherwise the accuracy.
+    """
+    dataset = CASES[name].dataset
+    is_clinical = dataset in SCHEMAS
+    metric = "auroc" if is_clinical else "accuracy"
+    # Pooled training has no DP, so those cases use their dataset's first case.
+    plain = next(key for key, case in CASES.items() if case.dataset == dataset)
+    sources = {
+        "synthetic": (name, "synthetic", "knot"),
+        "public": (name, "public", "knot"),
+        "generator": (name, "synthetic", "statistics"),
+        "pooled": (
+            plain if "privacy" in CASES[name].tables else name,
+            "pooled",
+            "logistic" if is_clinical else "pooled",
+        ),
     }
-    traffic = {"download": result.training_bytes[1], "public_download": public.training_bytes[1]}
-    return {name: round(value, 4) for name, value in scores.items()} | traffic
+    columns = {
+        column: results.by_seed(case, run, "models", model, metric)
+        for column, (case, run, model) in sources.items()
+    }
+    seeds = set.intersection(*map(set, columns.values()))
+    if not seeds:
+        return 0, {}
+    return len(seeds), {key: fmean(values[s] for s in seeds) for key, values in columns.items()}
 
 
 def render() -> str:
     """Return the page with the means of the stored results."""
-    results = read_results(RESULTS)
+    results = Results()
     lines = [
         "| | Seeds | Synthetic | Public samples | Generator's classifier | Pooled | Target | Met |",
         "|---" * 8 + "|",
     ]
     for name, case in CASES.items():
-        runs = [run for run in results if run["case"] == name]
-        if not runs:
+        num_seeds, means = mean_scores(name, results)
+        if not num_seeds:
             lines.append(f"| {case.title} | 0 | – | – | – | – | – | not measured |")
             continue
-        means = {column: fmean(run[column] for run in runs) for column in COLUMNS}
         reference, value = case.target
         target = value if reference is None else means[reference] - value
         scores = (f"{score:.3f}" for score in means.values())
         verdict = "yes" if means["synthetic"] >= target else "**no**"
-        cells = (case.title, str(len(runs)), *scores, f"≥ {target:.3f}", verdict)
+        cells = (case.title, str(num_seeds), *scores, f"≥ {target:.3f}", verdict)
         lines.append(f"| {' | '.join(cells)} |")
     return _TABLE.sub("\n".join([*lines, ""]), PAGE.read_text(encoding="utf-8"))
-
-
-def main() -> None:
-    """Measure one seed of every case before the next seed, saving after each run."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("cases", nargs="*", metavar="CASE", help=f"any of: {', '.join(CASES)}")
-    parser.add_argument("--seeds", nargs="*", type=int, default=SEEDS)
-    args = parser.parse_args()
-    if unknown := sorted(set(args.cases) - set(CASES)):
-        parser.error(f"Unknown cases: {', '.join(unknown)}")
-    for seed in args.seeds:
-        for name in args.cases or CASES:
-            if any((run["case"], run["seed"]) == (name, seed) for run in read_results(RESULTS)):
-                continue
-            with TemporaryDirectory() as folder:
-                record = {"case": name, "seed": seed, **measure(CASES[name], seed, Path(folder))}
-            print(record, flush=True)
-            results = [*read_results(RESULTS), record]
-            write_results(RESULTS, sorted(results, key=lambda run: (run["case"], run["seed"])))
-    write_text(PAGE, render())
-
-
-if __name__ == "__main__":
-    main()

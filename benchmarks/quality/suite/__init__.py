@@ -1,1 +1,1 @@
-"""The benchmark behind ``docs/benchmark.md``. Run it with ``python -m benchmarks.quality``."""
+"""The benchmark behind ``docs/benchmark.md``: ``python -m benchmarks.quality.suite``."""

@@ -1,4 +1,4 @@
-"""Measure the missing results of the benchmark, the most important first.
+"""Measure the missing results of the benchmark, the most important first, and update its pages.
 
 It resumes after an interruption, and several processes can share the work. The natural federations
 need ``heart_disease/``, ``gusto/`` and ``amazon_domains/`` under ``FEDKD_DATA``.
@@ -15,10 +15,18 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.evidence import Record, find_result, measure_or_exit
-from benchmarks.quality.suite import distillation, supervised
-from benchmarks.quality.suite.cases import CASES, SEEDS, STAGES, TUNED_PER_SEED, planned_runs
-from benchmarks.quality.suite.records import RESULTS
-from benchmarks.quality.synthetic import build_scenario
+from benchmarks.quality import synthetic
+from benchmarks.quality.suite import distillation, plots, supervised, tables
+from benchmarks.quality.suite.cases import (
+    CASES,
+    SEEDS,
+    STAGES,
+    TUNED_PER_SEED,
+    is_planned,
+    planned_runs,
+)
+from benchmarks.quality.suite.records import RESULTS, Results
+from fedkd._utils.files import write_text
 
 CACHE = Path("runs/benchmark/cache")
 
@@ -39,8 +47,9 @@ def measure(results: Path, case: str, run: str, seed: int) -> Record:
                 distillation.run_scenario_of(CASES[case], run, seed, folder)
             )
         # Only a case that cannot run without public data withholds it from the other methods too.
-        public = not any((case, "synthetic") in stage for stage in STAGES.values())
-        data = supervised.PooledData.of(build_scenario(CASES[case], seed, folder, public=public))
+        public = not is_planned(case, "synthetic")
+        scenario = synthetic.build_scenario(CASES[case], seed, folder, public=public)
+        data = supervised.PooledData.of(scenario)
         if run == "pooled":
             return supervised.train_pooled(data)
         source = {
@@ -56,6 +65,14 @@ def measure(results: Path, case: str, run: str, seed: int) -> Record:
         return supervised.average_weights(data, run, hyperparameters)
 
 
+def update_pages() -> None:
+    """Write the stored results to both pages and the plot."""
+    results = Results()
+    write_text(tables.PAGE, tables.render(results))
+    write_text(synthetic.PAGE, synthetic.render())
+    plots.write_plot(results)
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line. It exits with an error at the end if any run failed."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.quality.suite", description=__doc__)
@@ -64,7 +81,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--runs", nargs="+", default=["*"], help="such as synthetic or fedavg")
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     parser.add_argument("--results", type=Path, default=RESULTS, help="another file of results")
+    parser.add_argument("--render", action="store_true", help="only update the pages")
     options = parser.parse_args(arguments)
+    if options.render:
+        update_pages()
+        return
     keys = [
         key
         for key in planned_runs(options.stages, options.seeds)
@@ -73,7 +94,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     ]
     if not keys:
         parser.error(f"No run matches all of these options. The cases are: {', '.join(CASES)}")
-    measure_or_exit(options.results, keys, partial(measure, options.results))
+    try:
+        measure_or_exit(options.results, keys, partial(measure, options.results))
+    finally:
+        if options.results.resolve() == RESULTS.resolve():
+            update_pages()
 
 
 if __name__ == "__main__":

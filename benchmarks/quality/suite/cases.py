@@ -70,6 +70,11 @@ STAGES: dict[str, list[tuple[str, str]]] = {
 }
 
 
+def is_planned(case: str, run: str) -> bool:
+    """Return whether the benchmark has this run of a case."""
+    return any((case, run) in stage for stage in STAGES.values())
+
+
 def planned_runs(
     stages: Sequence[str] = tuple(STAGES), seeds: Sequence[int] = SEEDS
 ) -> Iterator[Record]:
