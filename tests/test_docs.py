@@ -78,7 +78,7 @@ def test_generated_docs_page_is_up_to_date(generator: ModuleType) -> None:
 
 @pytest.mark.slow
 def test_site_builds_without_warnings_or_remote_assets(tmp_path: Path) -> None:
-    build = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "-d", str(tmp_path)]
+    build = [sys.executable, "-m", "mkdocs", "build", "--strict", "-d", str(tmp_path)]
     env = os.environ | {"NO_MKDOCS_2_WARNING": "1"}
     process = subprocess.run(build, cwd=ROOT, env=env, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stdout + process.stderr

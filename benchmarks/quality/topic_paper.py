@@ -182,7 +182,7 @@ def score_table(runs: list[dict[str, Any]]) -> list[str]:
 
 
 def difference_table(runs: list[dict[str, Any]]) -> list[str]:
-    """Return the Markdown rows of the paired differences, with 95% t intervals."""
+    """Return the Markdown rows of the paired differences, with 95% t intervals if possible."""
     columns = ("npmi_beta", "npmi", "accuracy")
     lines = [f"| Difference | {' | '.join(COLUMNS[c] for c in columns)} |", "|---" * 4 + "|"]
     by_model = {m: {run["seed"]: run for run in runs if run["model"] == m} for m in MODELS}
@@ -191,13 +191,14 @@ def difference_table(runs: list[dict[str, Any]]) -> list[str]:
         for control in ("alone", "uniform control"):
             other = by_model[f"{size}, {control}"]
             seeds = distilled.keys() & other.keys()
-            if len(seeds) < 2:
+            if not seeds:
                 continue
             cells = [f"{size.capitalize()}: distilled − {control}"]
             for column in columns:
                 gains = [distilled[seed][column] - other[seed][column] for seed in seeds]
-                margin = stats.t.ppf(0.975, len(gains) - 1) * stats.sem(gains)
-                cells.append(f"{np.mean(gains):+.3f} ± {margin:.3f}")
+                cells.append(f"{np.mean(gains):+.3f}")
+                if len(gains) > 1:
+                    cells[-1] += f" ± {stats.t.ppf(0.975, len(gains) - 1) * stats.sem(gains):.3f}"
             lines.append(f"| {' | '.join(cells)} |")
     return lines
 

@@ -14,7 +14,7 @@ def derive_rules(feature: Feature) -> Iterator[Rule]:
     release = feature.release
     if release is None:
         return
-    needed = f"the clients' {release.reveals}"
+    needed = f"the clients' {release.reveals.removeprefix('the ')}"
     reasons = {}
     for protection, mechanism in f.PROTECTIONS.items():
         if protection in release.protected_by:
