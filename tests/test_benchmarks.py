@@ -53,6 +53,7 @@ def test_page_and_plots_match_the_committed_results():
     results = Results()
     hint = "Run `python -m benchmarks.quality.suite --render`."
     assert tables.PAGE.read_text("utf-8") == tables.render(results), hint
+    assert tables.README.read_text("utf-8") == tables.render_readme(results), hint
     assert plots.plotted_hash(results) in plots.PLOT.read_text("utf-8"), hint
 
 

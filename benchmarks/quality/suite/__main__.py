@@ -66,9 +66,10 @@ def measure(results: Path, case: str, run: str, seed: int) -> Record:
 
 
 def update_pages() -> None:
-    """Write the stored results to both pages and the plot."""
+    """Write the stored results to both pages, the README and the plot."""
     results = Results()
     write_text(tables.PAGE, tables.render(results))
+    write_text(tables.README, tables.render_readme(results))
     write_text(synthetic.PAGE, synthetic.render())
     plots.write_plot(results)
 

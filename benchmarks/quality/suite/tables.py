@@ -27,6 +27,7 @@ from fedkd.app.report.formatting import DASH, format_interval, format_number
 from fedkd.metrics.intervals import confidence_interval, paired_difference
 
 PAGE = Path(__file__).parents[3] / "docs" / "benchmark.md"
+README = PAGE.parents[1] / "README.md"
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -188,6 +189,26 @@ def _against_fedavg(results: Results, cases: Sequence[str], ours: Row = KNOT) ->
 def _megabytes(results: Results, case: str, row: Row) -> str:
     up, down = (results.by_seed(case, row.run, direction).values() for direction in ("up", "down"))
     return f"{fmean(up) / 1e6:.1f} / {fmean(down) / 1e6:.1f}" if up else DASH
+
+
+def render_readme(results: Results) -> str:
+    """Return the text of the README with its table of the two clinical federations updated."""
+    sites = {"heart_disease": "Heart disease, 4 hospitals", "gusto": "GUSTO, 16 regions"}
+    rows = {
+        "Each site alone": LOCAL,
+        "**fedkd**": KNOT,
+        "**fedkd, ε = 1**": PRIVATE,
+        "FedAvg, 50 rounds": FEDAVG,
+        "Pooled logistic regression": LOGISTIC,
+    }
+
+    def cell(case: str, row: Row) -> str:
+        values = row.values(results, case, "auroc").values()
+        return _with_seeds(format_number(fmean(values)), len(values)) if values else DASH
+
+    lines = [[title, *(cell(case, row) for case in sites)] for title, row in rows.items()]
+    table = _table(["Test AUROC", *sites.values()], lines)
+    return _MARKER.sub(lambda m: f"{m[1]}\n{table}\n\n{m[3]}", README.read_text("utf-8"))
 
 
 def render(results: Results) -> str:
