@@ -39,6 +39,13 @@ def test_weight_goes_to_the_better_model(student, own, weight):
     assert fit_blend(probs(student), Y, out_of_fold).weight == weight
 
 
+def test_student_that_memorized_the_site_does_not_displace_the_own_model():
+    memorized, own = probs(20 * (Y - 0.5)), probs(SIGNAL)
+    assert fit_blend(memorized, Y, own).weight == 0
+    assert fit_blend(memorized, Y, own, min_weight=0.25).weight == 0.25
+    assert fit_blend(memorized, Y, np.full_like(own, np.nan), min_weight=0.25).weight == 0
+
+
 def test_too_few_samples_leave_the_student_unchanged_and_one_class_stays_finite():
     student = probs(SIGNAL[:30])
     assert np.array_equal(fit_blend(student[:19], Y[:19], student[:19]).apply(student), student)

@@ -20,7 +20,7 @@ from fedkd.models.coverage import save_reference
 from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import Blend, assign_folds, fit_blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier
-from fedkd.models.personalization.own_model import OwnModel
+from fedkd.models.personalization.own_model import OwnModel, min_own_weight
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training.trainer import predict_proba
 
@@ -114,7 +114,8 @@ def fit_personalized(
         out_of_fold = recipe.predict_out_of_fold(data, folds) if recipe else None
         with single_thread():
             probs = predict_proba(student.model, data.inputs)
-        blend = fit_blend(probs, data.label, out_of_fold, folds)
+        floor = min_own_weight(student.model)
+        blend = fit_blend(probs, data.label, out_of_fold, folds, min_weight=floor)
     own = recipe.fit(data) if recipe and blend.weight else None
     values = {field.name: getattr(student, field.name) for field in fields(TrainedClassifier)}
     values["model"] = PersonalizedClassifier(student.model, own, blend)

@@ -77,6 +77,8 @@ def fit_blend(
     y_true: Int64Array,
     own: FloatArray | None = None,
     folds: Int64Array | None = None,
+    *,
+    min_weight: float = 0.0,
 ) -> Blend:
     """Fit a site's intercept, and select the weight of its own model by the Brier score.
 
@@ -86,6 +88,8 @@ def fit_blend(
         own: Out-of-fold probabilities of the site's own model, shape (num_samples, num_classes),
             as from ``cross_val_predict``. Rows of NaN are skipped. None fits only the intercept.
         folds: The fold of each sample, shape (num_samples,). The default is :func:`assign_folds`.
+        min_weight: The lowest weight of an own model that has predictions, from 0 to 1. Raise it
+            if the student has memorized these samples, which makes it look better than it is.
 
     Returns:
         The blend, which leaves the student unchanged if there are fewer than 20 samples.
@@ -105,7 +109,7 @@ def fit_blend(
     weight = 0.0
     if own is not None:
         folds = assign_folds(y_true) if folds is None else folds
-        weight = _select_weight(student, y_true, own, folds)
+        weight = _select_weight(student, y_true, own, folds, min_weight)
     return Blend(fit_intercept(student, y_true), weight, len(y_true))
 
 
@@ -147,7 +151,7 @@ def assign_folds(y_true: Int64Array, groups: Sequence[str] = (), seed: int = 0) 
 
 
 def _select_weight(
-    student: FloatArray, y_true: Int64Array, own: FloatArray, folds: Int64Array
+    student: FloatArray, y_true: Int64Array, own: FloatArray, folds: Int64Array, min_weight: float
 ) -> float:
     has_prediction = np.isfinite(own).all(axis=1)
     if has_prediction.sum() < MIN_SAMPLES:
@@ -160,7 +164,7 @@ def _select_weight(
         for index, weight in enumerate(WEIGHTS):
             probs = Blend(intercept, weight).apply(student[rows], own[rows])
             errors[index] += squared_errors(probs, y_true[rows]).sum()
-    return WEIGHTS[int(errors.argmin())]
+    return max(WEIGHTS[int(errors.argmin())], min_weight)
 
 
 def _log(probs: FloatArray) -> Float64Array:

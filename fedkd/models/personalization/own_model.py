@@ -10,8 +10,10 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.data.samples import Samples
 from fedkd.models.base import Classifier, EstimatorModel, ShallowModel, TrainableModel
+from fedkd.models.bow.model import BowClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import MIN_SAMPLES
+from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
 from fedkd.models.training.linear import fit_single_class
 
@@ -85,3 +87,13 @@ class OwnModel:
             if np.count_nonzero(folds <= fold) >= needed:
                 break
         return probs
+
+
+def min_own_weight(student: Classifier) -> float:
+    """Return the lowest weight that a site's own model gets when it is blended with ``student``.
+
+    Only the own model can be cross-validated, since the student has learned from all of the site's
+    data. A bag of words remembers that data so well that it would nearly always be kept alone.
+    """
+    network = student.inner if isinstance(student, MarginalizedClassifier) else student
+    return 0.25 if isinstance(network, BowClassifier) else 0.0

@@ -31,7 +31,7 @@ from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.personalization.blend import Blend, assign_folds, fit_blend
-from fedkd.models.personalization.own_model import OwnModel
+from fedkd.models.personalization.own_model import OwnModel, min_own_weight
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
     TeacherContext,
@@ -191,7 +191,13 @@ def _personalize_all(
         own: dict[str, AnyArray] = read_arrays(file)
         train = site.train
         folds = assign_folds(train.label, train.group)
-        blend = fit_blend(site.predict(student, train), train.label, own.get("out_of_fold"), folds)
+        blend = fit_blend(
+            site.predict(student, train),
+            train.label,
+            own.get("out_of_fold"),
+            folds,
+            min_weight=min_own_weight(student),
+        )
         probs = site.predict(student, site.test)
         entries[site.config.name] = site.compare(probs, own.get("test"), blend, positive)
     return entries
