@@ -34,7 +34,7 @@ def check_scalars(kind: RequestKind, content: RecordDict, policy: PrivacyPolicy)
         raise _undeclared(kind, error.key) from error
 
 
-def check_answers(kind: RequestKind, release: Release, policy: PrivacyPolicy) -> None:
+def check_release_kind(kind: RequestKind, release: Release, policy: PrivacyPolicy) -> None:
     """Refuse a release that is not a declared reply to this kind of request."""
     if not issubclass(_find_declaration(release.kind, policy), REQUESTS[kind].releases):
         raise _undeclared(release.kind, "kind")

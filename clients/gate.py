@@ -64,7 +64,7 @@ from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
 from .client import RELEASES_DIR, Client
-from .declarations import check_answers, check_arrays, check_scalars
+from .declarations import check_arrays, check_release_kind, check_scalars
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class Gate:
         name = self.client.config.name
         policy = self.policy or PrivacyPolicy()
         if isinstance(reply, Release):
-            check_answers(kind, reply, policy)
+            check_release_kind(kind, reply, policy)
             content, entry = self._prepare_release(reply, request)
             self._check_max_queries(
                 reply.row_range, repeated=self.budget.ledger.has_released(entry)

@@ -40,7 +40,7 @@ def read_template(folder: Path, config: ClientConfig) -> Template:
 def accept_generator(folder: Path, config: ClientConfig, fields: Fields) -> None:
     """Validate and store the generator that a request carries. Each run accepts only one.
 
-    A second one would get answers to more queries than the operator approved.
+    A second one would get predictions for more samples than the operator approved.
 
     Raises:
         PolicyError: If the run has no synthetic transfer set, or already has another generator.

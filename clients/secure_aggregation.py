@@ -94,7 +94,7 @@ class SecureAggregationClient:
         return {"complaints": json.dumps([dealer for dealer, pair in held.items() if not pair])}
 
     def open_shares(self, fields: Fields) -> dict[str, str]:
-        """Answer complaints by showing the server the shares of the ``accusers``.
+        """Resolve complaints by showing the server the shares of the ``accusers``.
 
         The server may have invented them, so this happens once and for few shares.
         """

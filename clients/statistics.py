@@ -191,7 +191,7 @@ def release_statistic(client: Client, fields: Fields) -> Release:
         values = share.add_to(exact, stream) if share.noise_multiplier else exact
         return statistic.unflatten(values, query)
 
-    # Noisy values are replayed to later jobs. Exact ones only limit a job to one answer per query.
+    # Noisy values are replayed to later jobs. Exact ones only limit a job to one release per query.
     job = None if mechanism.unit else client.run_name
     subject = (statistic.model_dump(), statistic.replay_key(query), job)
     arrays, origin = get_gate(client).draw_once(request.header, subject, draw)

@@ -16,8 +16,8 @@ from fedkd.federation.protocol.client_config import ClientConfig, read_allowed_q
 from fedkd.federation.protocol.fields import Fields
 from fedkd.methods.subclass.query import (
     FollowUpQuery,
-    answer_query,
     decode_membership,
+    follow_up_response,
 )
 from fedkd.models.base import Classifier
 from fedkd.models.training.embeddings import embed, head_weights
@@ -27,7 +27,7 @@ from ..client import Client
 from ..public_sets import store_array_chunk
 
 MAX_CONSENSUS_VERSIONS = 3  # Per query in a deployment. Client dropouts change the consensus.
-ANSWERED_FILE = "answered.json"
+SERVED_QUERIES_FILE = "answered.json"
 
 
 def compute_follow_up(
@@ -50,7 +50,7 @@ def compute_follow_up(
         return learned_conditionals(teacher, inputs, split.subclasses, split.beta)
     embeddings = embed(teacher, inputs)
     head = head_weights(teacher)
-    return answer_query(query, embeddings, head, config.name, config.seed)
+    return follow_up_response(query, embeddings, head, config.name, config.seed)
 
 
 def store_consensus(client: Client, fields: Fields) -> int:
@@ -83,18 +83,18 @@ def admit_query(client: Client, query: FollowUpQuery) -> None:
     A stored consensus does not name its split, so :func:`store_consensus` only limits their total.
 
     Raises:
-        PolicyError: If this split was already answered for too many versions of the consensus.
+        PolicyError: If this split was already served for too many versions of the consensus.
     """
     fields = {"kind": query.kind, **query.split.to_fields()}
     limit = MAX_CONSENSUS_VERSIONS * read_allowed_queries(client.folder).count(fields)
-    file = client.folder / "consensus" / ANSWERED_FILE
-    answered = read_json_or_none(file) or {}
-    if query.name in answered:
+    file = client.folder / "consensus" / SERVED_QUERIES_FILE
+    served = read_json_or_none(file) or {}
+    if query.name in served:
         return
-    if list(answered.values()).count(fields) >= limit:
-        message = f"This client answers a query for at most {limit} sets of ensemble soft labels."
+    if list(served.values()).count(fields) >= limit:
+        message = f"This client serves a query for at most {limit} sets of ensemble soft labels."
         raise PolicyError(message, key="consensus", hint="Submit a new job.")
-    write_json(file, answered | {query.name: fields})
+    write_json(file, served | {query.name: fields})
 
 
 def read_consensus(folder: Path, name: str) -> Float16Array:

@@ -40,7 +40,7 @@ from fedkd.topics.model.inference import evaluate_likelihood
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import TopicModelSettings, embeddings_filename, teacher_settings
-from fedkd.topics.word_queries import affordable_topics, answer_word_queries, assign_words
+from fedkd.topics.word_queries import affordable_topics, assign_words, word_query_responses
 
 from ..client import Client
 
@@ -131,11 +131,11 @@ class TopicClient:
             raise PolicyError("Masked word counts have no noise.", key="topics.vocabulary.epsilon")
         return self._frequent_words()
 
-    def answer(self, vocabulary: Vocabulary) -> Float64Array:
+    def query_words(self, vocabulary: Vocabulary) -> Float64Array:
         """Query the teacher with every word, shape (vocab_size, vocab_size).
 
-        The answers sum to the number of documents times the fraction of their words that are in the
-        vocabulary and not rare. A client with few documents or shared words thus has a low weight.
+        The responses sum to the number of documents times the fraction of their words that are in
+        the vocabulary and not rare. A client with few documents or shared words has a low weight.
         """
         folder = self._round_folder({"vocabulary_id": vocabulary.id, "round": 0})
         _check_trained(folder)
@@ -147,7 +147,7 @@ class TopicClient:
         num_tokens = max(1, sum(len(text.split()) for text in texts))
         weights = counts * is_frequent * (self.client.num_teacher_samples or 0) / num_tokens
         with single_thread():
-            return answer_word_queries(assign_words(model, weights), weights)
+            return word_query_responses(assign_words(model, weights), weights)
 
     def release_summary(self, fields: Fields) -> Release:
         """Release the mean word distribution and each topic's top words and proportion."""
@@ -201,7 +201,7 @@ class TopicClient:
 
     def _check_document_queries(self) -> None:
         if self.config.queries_words:
-            raise PolicyError("This client only answers word queries.", key="topics.queries")
+            raise PolicyError("This client only serves word queries.", key="topics.queries")
 
     def _train(self, fields: Fields) -> Metrics:
         vocabulary = Vocabulary(tuple(str(fields["vocabulary"]).split("\n")))
@@ -278,7 +278,7 @@ class TopicClient:
     ) -> Metrics:
         """Train and save a model with as many topics as the documents support, if that is two.
 
-        No data makes this fail, and the reply is public, so only the answers tell anything.
+        No data makes this fail, and the reply is public, so only the word queries reveal anything.
         """
         config = self.client.config
         num_topics = affordable_topics(documents.bags, self._settings.num_topics)

@@ -134,7 +134,7 @@ class Ensemble(ABC):
 
     @abstractmethod
     def follow_up(self, teacher_index: int, name: str) -> GenericArray:
-        """Return a teacher's answer to the ``FollowUpQuery`` with this name, NaN where missing.
+        """Return a teacher's response to the ``FollowUpQuery`` with this name, NaN where missing.
 
         Embeddings have shape (num_samples, dim), and LELP pseudo-subclass probabilities have shape
         (num_samples, num_classes, num_subclasses).
@@ -154,7 +154,7 @@ class ArrayEnsemble(Ensemble):
     Attributes:
         probs: Class probabilities, shape (num_samples, num_teachers, num_classes).
         names: Names of the teachers. By default, their indices.
-        follow_ups: Each teacher's answer to a follow-up query, by the name of the query.
+        follow_ups: Each teacher's response to a follow-up query, by the name of the query.
     """
 
     probs: FloatArray = field(kw_only=True)

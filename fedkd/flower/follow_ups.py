@@ -15,7 +15,7 @@ from fedkd.flower.replies import check_task, error_reply, read_array, read_reque
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.distillation.options import check_embeddings
 from fedkd.methods.distillation.teachers import as_names
-from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery, answer_query
+from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery, follow_up_response
 
 MAX_EMBEDDING_DIM = 16384
 MAX_SUBCLASSES = 64  # per class; the server would otherwise choose how much a client allocates
@@ -66,15 +66,15 @@ def reply_to_follow_up(
         if query.kind == "embeddings" and not allow_embeddings:
             raise PolicyError("The server asked for embeddings. Set $key.", key="allow_embeddings")
         features, head = check_embeddings(embeddings, head_weights, len(inputs))
-        answer = answer_query(query, features, head, teacher="", seed=0)
+        values = follow_up_response(query, features, head, teacher="", seed=0)
     except Exception as error:
         return error_reply(message, error)
-    arrays = ArrayRecord({query.kind: Array(answer.astype(np.float32))})
+    arrays = ArrayRecord({query.kind: Array(values.astype(np.float32))})
     return Message(RecordDict({"arrays": arrays, "task": task}), reply_to=message)
 
 
 def follow_up_request(query: FollowUpQuery, task: ConfigRecord) -> RecordDict:
-    """Return the content of the message that asks a client to answer ``query``."""
+    """Return the content of the message that asks a client for the arrays of ``query``."""
     settings = ConfigRecord({**query.split.to_fields(), "kind": query.kind})
     arrays = ArrayRecord({"membership": Array(query.membership)})
     return RecordDict({"query": settings, "arrays": arrays, "task": task})
@@ -99,7 +99,7 @@ def _read_query(message: Message, shape: tuple[int, int]) -> FollowUpQuery:
 def read_follow_up(
     reply: Message, task: ConfigRecord, query: FollowUpQuery, min_embedding_dim: int
 ) -> Float32Array:
-    """Validate an untrusted answer to a follow-up query and return it.
+    """Validate an untrusted reply to a follow-up query and return it.
 
     Args:
         reply: The client's message.
@@ -133,8 +133,8 @@ def read_follow_up(
     return values
 
 
-def missing_answer(query: FollowUpQuery) -> Float32Array:
-    """Return the all-NaN array that stands for a teacher without a valid answer."""
+def missing_follow_up(query: FollowUpQuery) -> Float32Array:
+    """Return the all-NaN array that stands for a teacher without a valid reply."""
     num_samples, num_classes = query.membership.shape
     row = (1,) if query.kind == "embeddings" else (num_classes, query.split.subclasses)
     return np.full((num_samples, *row), np.nan, np.float32)

@@ -156,7 +156,7 @@ def read_request(
 
 def error_reply(message: Message, error: Exception) -> Message:
     """Log an exception and reply with only its type, since its text can quote private data."""
-    logger.error("Could not answer the server's request.", exc_info=error)
+    logger.error("Could not reply to the server's request.", exc_info=error)
     where = f" in `{error.key}`" if isinstance(error, StructuredError) and error.key else ""
     reason = f"{type(error).__name__}{where}. See the client's log."
     return Message(Error(_CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)

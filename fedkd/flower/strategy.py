@@ -24,7 +24,7 @@ from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredErr
 from fedkd.flower.follow_ups import (
     check_num_subclasses,
     follow_up_request,
-    missing_answer,
+    missing_follow_up,
     read_follow_up,
 )
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
@@ -65,7 +65,7 @@ class DistillationStrategy(Strategy):
     """Train a student on the clients' predictions for a transfer set (Guha et al., 2019).
 
     Each round queries all connected nodes and passes the valid replies to ``fedkd.distill``. For
-    LELP and feature distillation, it then sends those nodes a ``query`` message, which they answer
+    LELP and feature distillation, it then sends those nodes a ``query`` message, which they handle
     with :func:`reply_to_follow_up`.
 
     Without public data, pass a kind of generator as ``transfer``. The first round then begins with
@@ -161,7 +161,7 @@ class DistillationStrategy(Strategy):
         if config.uses_gradients:
             trial["epochs"] = 1
         if self._needs.follow_ups:
-            trial["follow_up"] = lambda query: [missing_answer(query)]
+            trial["follow_up"] = lambda query: [missing_follow_up(query)]
         with warnings.catch_warnings(action="ignore"):
             self._distill(teachers=[uniform], **trial)
 
@@ -310,17 +310,17 @@ class DistillationStrategy(Strategy):
         return generator
 
     def _follow_up(self, nodes: Sequence[int], query: FollowUpQuery) -> list[AnyArray]:
-        """Send a query to the nodes that made predictions, and return their answers in order."""
+        """Send a query to the nodes that made predictions, and return their arrays in order."""
         assert self._grid is not None, "set by configure_train"
         content = follow_up_request(query, self._task)
         content.update(self._recipe)
         messages = [Message(content, node, "query") for node in nodes]
         replies = self._grid.send_and_receive(messages, timeout=self._timeout)
         min_dim = self._needs.min_embedding_dim
-        answers = self._read(
+        arrays = self._read(
             replies, nodes, lambda reply: read_follow_up(reply, self._task, query, min_dim)
         )
-        return [answers[node] if node in answers else missing_answer(query) for node in nodes]
+        return [arrays[node] if node in arrays else missing_follow_up(query) for node in nodes]
 
     def _read(
         self, replies: Iterable[Message], nodes: Sequence[int], read: Callable[[Message], T]

@@ -209,7 +209,7 @@ def train_student(
     Args:
         method: The distillation method.
         predictions: The teachers' transfer set predictions, with the aggregation settings applied
-            and with the answers to the method's follow-up queries, if it has any.
+            and with the responses to the method's follow-up queries, if it has any.
         space: Class names and the ground cost.
         setup: The student's model and data.
 

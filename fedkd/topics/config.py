@@ -25,7 +25,7 @@ TopicInputs = Literal["bow", "combined", "zero-shot"]
 HiddenSizes = Annotated[tuple[PositiveInt, ...], Field(min_length=1)] | Literal["vocabulary"]
 DEFAULT_NUM_TOPICS = 20
 DEFAULT_PUBLIC_FRACTION = 0.4
-# Answers to word queries take 8 bytes per pair of words: 32 MB and 134 MB at these sizes.
+# Responses to word queries take 8 bytes per pair of words: 32 MB and 134 MB at these sizes.
 DEFAULT_NUM_QUERIED_WORDS = 2000
 MAX_QUERIED_WORDS = 4096
 _NEURAL_KEYS = frozenset(
@@ -285,6 +285,6 @@ class TopicsConfig(BaseConfig):
                 f"$key must be at most {MAX_QUERIED_WORDS} with word queries, got $value.",
                 key="vocabulary.max_size",
                 value=self.vocabulary.max_size,
-                hint="Lower it: the size of the clients' answers grows with its square.",
+                hint="Lower it: the size of the clients' responses grows with its square.",
             )
         return self

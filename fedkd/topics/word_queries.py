@@ -1,17 +1,17 @@
 """Distill topic models without documents: query with words, and train on pseudo-documents.
 
-A teacher answers the query "which words accompany *w*?" for every word of a shared vocabulary.
-Answers do not depend on the type of the teacher, nor on the number or order of its topics, so they
-can be summed over clients. ``docs/methods/topics.md`` has the equations and measurements.
+A teacher responds to the query "which words accompany *w*?" for every word of a shared vocabulary.
+Responses do not depend on the type of the teacher, nor on the number or order of its topics, so
+they can be summed over clients. ``docs/methods/topics.md`` has the equations and measurements.
 
 Example:
     >>> assignments = np.array([[1.0, 0.0], [1.0, 0.0], [0.0, 1.0]])
-    >>> answers = answer_word_queries(assignments, np.array([3.0, 1.0, 2.0]))
-    >>> answers
+    >>> responses = word_query_responses(assignments, np.array([3.0, 1.0, 2.0]))
+    >>> responses
     array([[2.25, 0.75, 0.  ],
            [0.75, 0.25, 0.  ],
            [0.  , 0.  , 2.  ]])
-    >>> sample_pseudo_documents(answers, 100, np.random.default_rng(0)).shape
+    >>> sample_pseudo_documents(responses, 100, np.random.default_rng(0)).shape
     (100, 3)
 """
 
@@ -69,37 +69,37 @@ def assign_words(model: TopicModel | None, counts: Float64Array) -> Float64Array
     return assignments
 
 
-def answer_word_queries(assignments: Float64Array, counts: Float64Array) -> Float64Array:
+def word_query_responses(assignments: Float64Array, counts: Float64Array) -> Float64Array:
     """Predict the words that accompany each word, weighted by its count.
 
     Row w is counts[w] Σ_t q(t | w) p(v | t). Here p(v | t) ∝ counts[v] p(t | v), and
-    q(t | w) ∝ p(t | w)³ is sharpened so that an answer is mostly about one topic.
+    q(t | w) ∝ p(t | w)³ is sharpened so that a response is mostly about one topic.
 
     Args:
         assignments: Topic probabilities p(t | w), shape (vocab_size, num_topics).
         counts: Weight of each word, shape (vocab_size,). A zero gives a zero row and column.
 
     Returns:
-        The answers, shape (vocab_size, vocab_size). Their rows sum to ``counts``.
+        The responses, shape (vocab_size, vocab_size). Their rows sum to ``counts``.
     """
     topics = _normalize(assignments.T * counts)
-    answers: Float64Array = (counts[:, None] * _normalize(assignments**SHARPNESS)) @ topics
-    return answers
+    responses: Float64Array = (counts[:, None] * _normalize(assignments**SHARPNESS)) @ topics
+    return responses
 
 
-def word_counts_only(answers: Float64Array) -> Float64Array:
-    """Reduce answers to a single one, shape (1, vocab_size), which keeps only word frequencies."""
-    total: Float64Array = answers.sum(axis=0, keepdims=True)
+def word_counts_only(responses: Float64Array) -> Float64Array:
+    """Sum the responses over queries, shape (1, vocab_size), which keeps only word frequencies."""
+    total: Float64Array = responses.sum(axis=0, keepdims=True)
     return total
 
 
 def sample_pseudo_documents(
-    answers: Float64Array, num_documents: int, generator: np.random.Generator
+    responses: Float64Array, num_documents: int, generator: np.random.Generator
 ) -> csr_array:
-    """Draw a query by its weight for each document, then 60 words from its answer.
+    """Draw a query by its weight for each document, then 60 words from its response.
 
     Args:
-        answers: Summed non-negative answers, shape (num_queries, vocab_size).
+        responses: Summed non-negative responses, shape (num_queries, vocab_size).
         num_documents: Number of documents.
         generator: Source of randomness.
 
@@ -107,45 +107,45 @@ def sample_pseudo_documents(
         Word counts, float32 of shape (num_documents, vocab_size).
 
     Raises:
-        DataError: If all answers are zero.
+        DataError: If all responses are zero.
     """
-    weights = answers.sum(axis=1)
+    weights = responses.sum(axis=1)
     if not weights.any():
-        raise empty_answers_error()
+        raise empty_responses_error()
     repeats = generator.multinomial(num_documents, weights / weights.sum())
     words = np.concatenate(
         [
-            generator.choice(len(answer), count * DOCUMENT_LENGTH, p=answer / weight)
-            for answer, weight, count in zip(answers, weights, repeats, strict=True)
+            generator.choice(len(response), count * DOCUMENT_LENGTH, p=response / weight)
+            for response, weight, count in zip(responses, weights, repeats, strict=True)
             if count
         ]
     )
     rows = np.repeat(generator.permutation(num_documents), DOCUMENT_LENGTH)
-    shape = (num_documents, answers.shape[1])
+    shape = (num_documents, responses.shape[1])
     return csr_array((np.ones(len(words), np.float32), (rows, words)), shape)
 
 
-def answer_npmi(answers: Float64Array, model: TopicModel) -> float:
-    """Return the NPMI of a model's top words, with the answers as co-occurrence counts.
+def response_npmi(responses: Float64Array, model: TopicModel) -> float:
+    """Return the NPMI of a model's top words, with the responses as co-occurrence counts.
 
     This needs no documents, so the server can select among students with it.
 
     Args:
-        answers: Summed non-negative answers, shape (vocab_size, vocab_size).
+        responses: Summed non-negative responses, shape (vocab_size, vocab_size).
         model: A topic model over the same vocabulary.
     """
     top = top_words(topic_word_scores(model))
     first, second = (top[:, column] for column in np.triu_indices(top.shape[1], 1))
-    total = 2 * answers.sum()
-    joint = (answers[first, second] + answers[second, first]) / total + _EPSILON
-    marginal = (answers.sum(axis=0) + answers.sum(axis=1)) / total + np.sqrt(_EPSILON)
+    total = 2 * responses.sum()
+    joint = (responses[first, second] + responses[second, first]) / total + _EPSILON
+    marginal = (responses.sum(axis=0) + responses.sum(axis=1)) / total + np.sqrt(_EPSILON)
     return float(np.mean(np.log(joint / marginal[first] / marginal[second]) / -np.log(joint)))
 
 
-def empty_answers_error() -> DataError:
+def empty_responses_error() -> DataError:
     """Build the error for clients that withhold every word."""
     return DataError(
-        "No client has a vocabulary word in enough documents, so all answers are empty.",
+        "No client has a vocabulary word in enough documents, so all responses are empty.",
         code="empty_answers",
         hint="Add documents, or lower `topics.vocabulary.min_client_df`.",
     )

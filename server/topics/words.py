@@ -41,7 +41,7 @@ from fedkd.topics.model.settings import TopicModelSettings, resolve_student
 from fedkd.topics.model.text_encoder import TextEncoder, fit_text_encoder
 from fedkd.topics.word_queries import (
     NUM_RESTARTS,
-    answer_npmi,
+    response_npmi,
     sample_pseudo_documents,
     word_counts_only,
 )
@@ -56,7 +56,7 @@ Checkpoint = dict[str, Any]
 
 @dataclass(frozen=True)
 class PseudoDocumentTrainer:
-    """Train a student or the word-count control from the stored sum of the clients' answers.
+    """Train a student or the word-count control from the stored sum of the clients' responses.
 
     Attributes:
         folder: Run directory of one seed.
@@ -77,22 +77,22 @@ class PseudoDocumentTrainer:
         is_control = name == WORD_COUNT_CONTROL
         return self.folder.baselines / name if is_control else self.folder.student(name)
 
-    def answers(self) -> Float64Array:
-        """Read the summed answers, shape (vocab_size, vocab_size)."""
-        answers = read_arrays(self.folder.statistic(WORD_ANSWERS))["answers"]
+    def read_responses(self) -> Float64Array:
+        """Read the summed responses, shape (vocab_size, vocab_size)."""
+        responses = read_arrays(self.folder.statistic(WORD_ANSWERS))["answers"]
         # Under masks, nobody can check that a client's values are non-negative.
-        return np.maximum(np.asarray(answers, np.float64), 0)
+        return np.maximum(np.asarray(responses, np.float64), 0)
 
     def train(self, name: str) -> float:
         """Train and save a model unless it is cached, and return the seconds taken."""
         start = time.perf_counter()
-        answers = self.answers()
+        responses = self.read_responses()
         is_control = name == WORD_COUNT_CONTROL
         if is_control:
-            answers = word_counts_only(answers)
+            responses = word_counts_only(responses)
         public = self.folder.public_inputs("transfer")
         settings = self.settings
-        key = [answers, settings, self.vocabulary.id, self.num_documents, self.seed, public]
+        key = [responses, settings, self.vocabulary.id, self.num_documents, self.seed, public]
 
         def fit_and_save() -> None:
             with (
@@ -100,11 +100,11 @@ class PseudoDocumentTrainer:
                 checkpointing(self.folder.root, lambda: digest(key)),
                 rescope_error_key("model", "topics.student"),
             ):
-                model = self._fit(name, answers, public, 0)
+                model = self._fit(name, responses, public, 0)
                 # Gibbs sampling ends in local optima. The control has no topics to rank them by.
                 if settings.is_lda and not is_control:
-                    others = (self._fit(name, answers, public, n) for n in range(1, NUM_RESTARTS))
-                    model = max((model, *others), key=partial(answer_npmi, answers))
+                    others = (self._fit(name, responses, public, n) for n in range(1, NUM_RESTARTS))
+                    model = max((model, *others), key=partial(response_npmi, responses))
                 encoder: TextEncoder | str = settings.encoder
                 if settings.inputs != "bow":
                     encoder = fit_text_encoder(settings.encoder, public)
@@ -115,10 +115,10 @@ class PseudoDocumentTrainer:
         return time.perf_counter() - start
 
     def _fit(
-        self, name: str, answers: Float64Array, public: Sequence[str], restart: int
+        self, name: str, responses: Float64Array, public: Sequence[str], restart: int
     ) -> TopicModel:
         generator = make_rng(self.seed, "server", restart, "pseudo-documents")
-        sampled = sample_pseudo_documents(answers, self.num_documents, generator)
+        sampled = sample_pseudo_documents(responses, self.num_documents, generator)
         bags = sparse.csr_array(sparse.vstack([sampled, self.vocabulary.to_bow(public)]))
         vectors = None
         if self.settings.inputs != "bow":
@@ -148,7 +148,7 @@ class WordQueryServer:
     def run_round(
         self, draw: ClientSample, history: Sequence[PseudoDocumentTrainer]
     ) -> PseudoDocumentTrainer:
-        """Sum the teachers' answers, then train the students and the control."""
+        """Sum the teachers' responses, then train the students and the control."""
         context = self.context
         folder = context.folder
         with folder.stage("clients"):
@@ -171,48 +171,48 @@ class WordQueryServer:
         return trainer
 
     def score(self, outcome: PseudoDocumentTrainer) -> float:
-        """Return the coherence of the first student's topics according to the answers."""
+        """Return the coherence of the first student's topics according to the responses."""
         student, _ = load_topic_model(outcome.model_dir(self.students[0]))
-        return answer_npmi(outcome.answers(), student)
+        return response_npmi(outcome.read_responses(), student)
 
     def evaluate(self, history: Sequence[PseudoDocumentTrainer]) -> SeedResult:
         """Evaluate the students and the control. The server knows no single teacher."""
         trainer = history[-1]
         folder = trainer.folder
         vocabulary = trainer.vocabulary
-        answers = trainer.answers()
+        responses = trainer.read_responses()
         scorer = TopicScorer(folder, vocabulary, cross_validates=True)
         metrics = {}
         for name in (*self.students, WORD_COUNT_CONTROL):
             model, _ = load_topic_model(trainer.model_dir(name))
             with single_thread():
                 metrics[name] = scorer.score(model, trainer.settings)
-            metrics[name]["answer_npmi"] = answer_npmi(answers, model)
+            metrics[name]["answer_npmi"] = response_npmi(responses, model)
         matches: dict[str, Any] = {name: {} for name in self.students}
         write_topics(folder, metrics, vocabulary_id=vocabulary.id, matches=matches)
         sizes = read_json(folder.topics_checkpoint(0))["sizes"]
-        answered = read_arrays(folder.statistic(WORD_ANSWERS))["_clients"].tolist()
+        senders = read_arrays(folder.statistic(WORD_ANSWERS))["_clients"].tolist()
         return SeedResult(
             folder=folder,
             seed=self.context.seed,
             methods={name: metrics[name] for name in self.students},
             baselines={WORD_COUNT_CONTROL: metrics[WORD_COUNT_CONTROL]},
-            clients={name: {"num_samples": sizes[name], "teacher": "topics"} for name in answered},
+            clients={name: {"num_samples": sizes[name], "teacher": "topics"} for name in senders},
             hashes={
                 "vocabulary": vocabulary.id,
-                "teacher_predictions": digest(answers),
+                "teacher_predictions": digest(responses),
                 "student": {name: student_hash(folder, name) for name in self.students},
             },
             vocab_size=len(vocabulary.words),
         )
 
     def _query_clients(self) -> None:
-        """Agree on a vocabulary, have the teachers trained, and store the sum of their answers."""
+        """Agree on a vocabulary, have the teachers trained, and store their summed responses."""
         context = self.context
         folder = context.folder
         sizes = discover_contributors(context)
         file = folder.topics_checkpoint(0)
-        # A deployed client answers for one vocabulary only, so a resumed run must keep it.
+        # A deployed client serves one vocabulary only, so a resumed run must keep it.
         checkpoint = read_json(file) if file.is_file() else self._build_vocabulary(sizes)
         checkpoint["sizes"] = checkpoint.get("sizes", {}) | sizes
         write_json(file, checkpoint)

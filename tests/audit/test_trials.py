@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedkd.app.audit.attacks.queries import Answers, chosen_query_scores
+from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores
 from fedkd.app.audit.attacks.scoring import auc
 from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.app.audit.run import audit_seed
@@ -57,11 +57,11 @@ def test_attacks_on_statistics_find_only_real_members(is_member):
 
 def test_combined_attack_finds_what_only_the_embeddings_reveal():
     rng = np.random.default_rng(0)
-    answers = Answers(rng.dirichlet([1, 1], 400), np.ones(400))
+    outputs = TeacherOutputs(rng.dirichlet([1, 1], 400), np.ones(400))
     label = np.arange(400) % 2
     embeddings = rng.normal(size=(400, 50)) * np.repeat([1.5, 1], 200)[:, None]
     without, leaking = (
-        chosen_query_scores(answers, answers, label, 200, follow_ups)["combined"]
+        chosen_query_scores(outputs, outputs, label, 200, follow_ups)["combined"]
         for follow_ups in ([], [embeddings])
     )
     assert abs(auc(without[:200], without[200:]) - 0.5) < 0.1

@@ -1,4 +1,4 @@
-"""A server cannot get more answers by repeating a query in another budget, seed or split."""
+"""A server cannot get more releases by repeating a query in another budget, seed or split."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_exact_evaluation_is_of_one_student_per_job(tmp_path, names):
     assert (client / "state" / job.id / "1/student").is_dir()
 
 
-def test_each_lelp_split_is_answered_for_three_versions_of_the_consensus(tmp_path):
+def test_each_lelp_split_is_served_for_three_versions_of_the_consensus(tmp_path):
     root = tmp_path / "d"
     client = deploy_reviews(root)
     configure(client, teacher={"num_features": 64, "hidden_size": 32, "epochs": 2})
@@ -64,7 +64,7 @@ def test_each_lelp_split_is_answered_for_three_versions_of_the_consensus(tmp_pat
     transfer = job.public[0].transfer
     splits = {split.splitter: split for _, split in LELP().requirements.follow_ups}
 
-    def is_answered(splitter, version):
+    def is_served(splitter, version):
         split = splits[splitter]
         labels = np.random.default_rng(version).dirichlet([1, 1], len(transfer)).astype(np.float16)
         name = query_name("subclasses", split, labels)
@@ -72,5 +72,5 @@ def test_each_lelp_split_is_answered_for_three_versions_of_the_consensus(tmp_pat
         fields = {"name": name, "kind": "subclasses", "transfer_id": fingerprint(transfer)}
         return ARRAYS in ask(client, run, "query.follow_up", **fields, **split.to_fields())
 
-    assert [is_answered("pca", version) for version in range(4)] == [True, True, True, False]
-    assert is_answered("pca", 0) and is_answered("k-means", 0)
+    assert [is_served("pca", version) for version in range(4)] == [True, True, True, False]
+    assert is_served("pca", 0) and is_served("k-means", 0)

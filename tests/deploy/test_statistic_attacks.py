@@ -49,7 +49,7 @@ def approved_client(root, policy):
 
 
 @pytest.mark.parametrize("policy", [EXACT, NOISY])
-def test_one_approval_answers_one_query(tmp_path, policy):
+def test_one_approval_covers_one_query(tmp_path, policy):
     _, query = approved_client(tmp_path / "d", policy)
     first = query(word="lamp")[ARRAYS]["counts"].data
     for word in ("sofa", "absent"):  # Not even the kind of refusal depends on the data.

@@ -79,7 +79,7 @@ def test_follow_ups_are_matched_to_teachers_by_node():
         ("embeddings", np.full((40, 6), 1e300)),
     ],
 )
-def test_malformed_follow_up_costs_only_that_answer(key, array):
+def test_malformed_follow_up_costs_only_that_reply(key, array):
     def corrupt(replies):
         if key in replies[-1].content["arrays"]:
             replies[-1].content["arrays"][key] = Array(array)

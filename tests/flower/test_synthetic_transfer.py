@@ -125,7 +125,7 @@ def test_clients_regenerate_the_samples_for_follow_ups():
     grid = make_grid([train] * 2, queries=[query] * 2, statistics=statistics)
     strategy = run(grid, kind, method="lelp", num_subclasses=2, seed=3)
     assert not strategy.failures
-    # Each of the two clients answers one query per splitter.
+    # Each of the two clients gets one query per splitter.
     np.testing.assert_array_equal(seen, [strategy.generator.sample(200, seed=3)] * 4)
 
 

@@ -70,7 +70,7 @@ def test_vocabulary_is_refused_under_dp():
         check_statistics(policy, deployed=False)
 
 
-def test_only_the_plan_without_noise_is_answered_exactly(case):
+def test_only_the_plan_without_noise_is_released_exactly(case):
     statistic, query = declare(case.kind)
     statistic.check_exact(query)
     others = {"num_bins": 47, "moments": 1, "moment_dim": 11, "max_words": 127}

@@ -17,7 +17,7 @@ from fedkd.methods.base import follow_up_queries
 from fedkd.methods.kd import KD
 from fedkd.methods.lelp import LELP
 from fedkd.methods.spec import MethodSpec
-from fedkd.methods.subclass.query import answer_query
+from fedkd.methods.subclass.query import follow_up_response
 from fedkd.methods.subclass.targets import missing_subclass_warnings
 from fedkd.models.output_layout import OutputLayout
 from tests.errors import raises
@@ -287,11 +287,11 @@ def test_default_kmeans_release_is_only_the_cluster_of_each_sample(make_predicti
     embeddings = 10 * np.eye(WIDTH)[cluster] + rng.normal(size=(120, WIDTH))
     predictions = make_predictions(np.full((1, 120, NUM_CLASSES), 0.5))
     (query,) = follow_up_queries(LELP(splitter="k-means", num_subclasses=3), predictions, space)
-    answer = answer_query(query, embeddings, None, "teacher", 0)
-    assert set(np.unique(answer)) == {0, 1}
-    found = answer[:, 0].argmax(axis=1)
+    response = follow_up_response(query, embeddings, None, "teacher", 0)
+    assert set(np.unique(response)) == {0, 1}
+    found = response[:, 0].argmax(axis=1)
     np.testing.assert_array_equal(found[:, None] == found, cluster[:, None] == cluster)
-    constant = answer_query(query, np.ones((120, WIDTH)), None, "teacher", 0)
+    constant = follow_up_response(query, np.ones((120, WIDTH)), None, "teacher", 0)
     assert (constant == [1, 0, 0]).all()
 
 

@@ -1,4 +1,4 @@
-"""Word queries: the answers, pseudo-documents, and whole runs with and without masks."""
+"""Word queries: the responses, pseudo-documents, and whole runs with and without masks."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from fedkd.topics.model.lda import LDA, fold_in
 from fedkd.topics.word_queries import (
     DOCUMENT_LENGTH,
     affordable_topics,
-    answer_npmi,
-    answer_word_queries,
     assign_words,
+    response_npmi,
     sample_pseudo_documents,
+    word_query_responses,
 )
 from tests.errors import raises, run_cli
 from tests.topics.small_run import small_word_queries
@@ -31,7 +31,7 @@ from tests.topics.small_run import small_word_queries
 SOURCE = {"source": "generated:topics"}
 
 
-def test_answers_follow_their_definition_and_ignore_the_order_of_topics():
+def test_responses_follow_their_definition_and_ignore_the_order_of_topics():
     rng = np.random.default_rng(0)
     assignments, counts = rng.dirichlet(np.ones(3), 5), np.array([4.0, 0, 1, 2, 7])
     expected = np.zeros((5, 5))
@@ -40,7 +40,7 @@ def test_answers_follow_their_definition_and_ignore_the_order_of_topics():
         word = counts[v] * assignments[v, t] / (counts @ assignments[:, t])
         expected[w, v] += counts[w] * topic * word
     for order in ([0, 1, 2], [2, 0, 1]):
-        np.testing.assert_allclose(answer_word_queries(assignments[:, order], counts), expected)
+        np.testing.assert_allclose(word_query_responses(assignments[:, order], counts), expected)
 
 
 def test_lda_assigns_words_by_bayes_rule():
@@ -50,18 +50,18 @@ def test_lda_assigns_words_by_bayes_rule():
     np.testing.assert_allclose(assignments, joint / joint.sum(axis=1, keepdims=True), atol=1e-6)
 
 
-def test_pseudo_documents_follow_the_weights_and_never_mix_answers():
-    answers = np.array([[2.0, 1, 0], [0, 0, 0], [0, 0, 1]])
-    bags = sample_pseudo_documents(answers, 2000, np.random.default_rng(0)).toarray()
+def test_pseudo_documents_follow_the_weights_and_never_mix_responses():
+    responses = np.array([[2.0, 1, 0], [0, 0, 0], [0, 0, 1]])
+    bags = sample_pseudo_documents(responses, 2000, np.random.default_rng(0)).toarray()
     assert set(bags.sum(axis=1)) == {DOCUMENT_LENGTH} and set(bags[:, 2]) == {0, DOCUMENT_LENGTH}
     np.testing.assert_allclose(bags.sum(axis=0) / bags.sum(), [0.5, 0.25, 0.25], atol=0.03)
     with raises(DataError, code="empty_answers"):
-        sample_pseudo_documents(0 * answers, 10, np.random.default_rng(0))
+        sample_pseudo_documents(0 * responses, 10, np.random.default_rng(0))
 
 
-def test_answer_npmi_of_two_disjoint_topics_has_its_closed_form():
+def test_response_npmi_of_two_disjoint_topics_has_its_closed_form():
     topics = np.kron(np.eye(2), np.full(10, 0.1))
-    npmi = answer_npmi(topics.T @ topics, LDA(topics + 1e-12, np.ones(2)))
+    npmi = response_npmi(topics.T @ topics, LDA(topics + 1e-12, np.ones(2)))
     assert npmi == pytest.approx(np.log(2) / np.log(200), abs=1e-4)
 
 
@@ -71,7 +71,7 @@ def test_teacher_has_at_most_one_topic_per_ten_documents(num_documents, expected
 
 
 @pytest.mark.parametrize("value", [-1, 3 * WEIGHT_PER_DOCUMENT])
-def test_server_rejects_negative_and_overweight_answers(value):
+def test_server_rejects_negative_and_overweight_responses(value):
     with raises(ReleaseError, key="answers"):
         WordAnswers().check({"answers": np.array([[value]])}, Query(1, ()), num_samples=1)
 
@@ -97,7 +97,7 @@ def test_student_learns_topics_that_word_counts_cannot_give(run):
     assert all(0 < result["baselines"][f"teacher/client-{n}"]["accuracy"] <= 1 for n in range(3))
 
 
-def test_clients_release_only_word_counts_and_answers(run):
+def test_clients_release_only_word_counts_and_responses(run):
     kinds = [entry["kind"] for entry in read_jsonl(run.seeds[0].client(0) / "ledger.jsonl")]
     assert kinds == ["describe", "word_counts", "train", "word_answers"]
 

@@ -20,7 +20,7 @@ from fedkd._utils.seeds import make_rng
 from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.app.audit.attacks.membership import confidence_scores
-from fedkd.app.audit.attacks.queries import Answers, chosen_query_scores, word_probe_scores
+from fedkd.app.audit.attacks.queries import TeacherOutputs, chosen_query_scores, word_probe_scores
 from fedkd.app.audit.attacks.statistics import statistic_scores
 from fedkd.app.audit.probes import PROBE_MODULE
 from fedkd.app.audit.shadow_models import distilled_predictions
@@ -179,7 +179,7 @@ class _Attacker:
         if words:
             queries = queries.concat([Texts(list(words))])
         seen = self._observe(target, queries, transfer)
-        expected = self._ask(reference, queries)
+        expected = self._query(reference, queries)
         follow_ups = [
             import_app_module(PROBE_MODULE).probe_follow_up(target, transfer, kind, split)[:count]
             for kind, split in self.job.follow_ups
@@ -217,13 +217,13 @@ class _Attacker:
         own, expected = (
             confidence_scores(
                 distilled_predictions(
-                    model, transfer, answers.probs, candidates.inputs, seed=config.seed
+                    model, transfer, predictions.probs, candidates.inputs, seed=config.seed
                 ),
                 candidates.label,
             )
-            for answers in (
+            for predictions in (
                 self._observe(target, transfer, transfer),
-                self._ask(reference, transfer),
+                self._query(reference, transfer),
             )
         )
         return {"distilled-copy": own, "reference-model": own - expected}
@@ -255,24 +255,24 @@ class _Attacker:
         (folder / "cache").symlink_to(self.job.cache_dir)
         return folder
 
-    def _ask(self, client: Path, queries: Inputs) -> Answers:
+    def _query(self, client: Path, queries: Inputs) -> TeacherOutputs:
         probe = import_app_module(PROBE_MODULE)
         probs = decode(probe.probe(client, queries), self._num_classes).astype(np.float64)
-        return Answers(probs, probe.probe_odds(client, queries))
+        return TeacherOutputs(probs, probe.probe_odds(client, queries))
 
-    def _observe(self, target: Path, queries: Inputs, transfer: Inputs) -> Answers:
-        """Return the client's answers, or the weighted sum over it and its peers."""
+    def _observe(self, target: Path, queries: Inputs, transfer: Inputs) -> TeacherOutputs:
+        """Return the client's predictions, or the weighted sum over it and its peers."""
         if not self.job.peers:
-            return self._ask(target, queries)
+            return self._query(target, queries)
         sizes = [len(self.trial.train), *map(len, self._peer_data())]
         total = np.zeros((len(queries), self._num_classes))
         for client, size in zip([target, *self.job.peers], sizes, strict=True):
-            probs, odds = self._ask(client, queries)
+            probs, odds = self._query(client, queries)
             # This approximates the instance weights, which also have per-class scales.
             mean = import_app_module(PROBE_MODULE).probe_odds(client, transfer).mean()
             total += size * np.minimum(odds / mean, MAX_WEIGHT)[:, None] * probs
         weights = total.sum(axis=1).clip(1e-12)
-        return Answers(total / weights[:, None], weights / sum(sizes))
+        return TeacherOutputs(total / weights[:, None], weights / sum(sizes))
 
     def _peer_data(self) -> Iterator[Samples]:
         for peer in self.job.peers:

@@ -246,7 +246,7 @@ def _query_teachers(
     *,
     aggregated: bool,
 ) -> tuple[dict[str, AttackInputs], list[Notice]]:
-    """Return the trained teachers' answers for members and non-members, and any caveats."""
+    """Return the trained teachers' predictions for members and non-members, and any caveats."""
     manifest = read_json(folder.manifest)
     client_dirs = {name: folder.client(index) for index, name in enumerate(manifest["clients"])}
     few_shot = {

@@ -15,7 +15,7 @@ from fedkd.topics.data.vocabulary import Vocabulary
 
 
 def attack_word_counts(trials: Iterable[Trial], topics: TopicsConfig, min_frequency: int) -> Scores:
-    """Attack exact document frequencies, or else the word counts in answers to word queries.
+    """Attack exact document frequencies, or else the word counts in responses to word queries.
 
     Args:
         trials: Trials on tokenized documents.

@@ -38,7 +38,7 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     clear = sites.names(PERSONALIZED, "gains")
     total = len(sites.rows) - len(sites.names(PERSONALIZED, "not estimable"))
     subset = "" if total == len(sites.rows) else " with an estimable gain"
-    answer = {
+    conclusion = {
         "gains": "Joining pays on average",
         "loses": "On average, the sites do better alone",
     }.get(mean.verdict(PERSONALIZED, metric), "Joining brings no clear gain on average")
@@ -48,7 +48,7 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         for name in (sites.columns if sites.event else [metric])
     ]
     text = (
-        f"{answer}. On the test data of the {total} site{'s' * (total != 1)}{subset}, the "
+        f"{conclusion}. On the test data of the {total} site{'s' * (total != 1)}{subset}, the "
         f"personalized student has a mean {join_words(changes)} for the own models. It is better "
         f"beyond chance at {f'{len(clear)} of them ({_list(clear)})' if clear else 'none of them'}."
     )
@@ -158,13 +158,13 @@ def print_site(sites: SiteSummary) -> None:
     if row.limitation:
         print_notes(f"The gain of {row.name} is not estimable ({row.limitation}).")
         return
-    answer = {
+    conclusion = {
         "gains": "gains by joining",
         "may gain": "may gain by joining, but its test set is too small to tell",
         "loses": "does better alone",
     }.get(row.verdict(PERSONALIZED, metric), "gains nothing by joining")
     text = (
-        f"{row.name} {answer}. Against its own model, the gain in {noun} is "
+        f"{row.name} {conclusion}. Against its own model, the gain in {noun} is "
         f"{format_gain(row, PERSONALIZED, metric)} for the personalized student and "
         f"{format_gain(row, STUDENT, metric)} for the global one (95% intervals)."
     )

@@ -214,7 +214,7 @@ class Scenario(BaseConfig):
 
     @model_validator(mode="after")
     def _plan_word_queries(self) -> Self:
-        """Have topic models release their answers, and treat no document as public by default."""
+        """Declare the statistics of word queries, and treat no document as public by default."""
         topics = self.topics
         if topics is None or not topics.queries_words:
             return self

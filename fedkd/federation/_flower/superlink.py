@@ -70,7 +70,7 @@ class RecoveringState(InMemoryLinkState):
         self.deliveries: dict[int, Counter[str]] = {}
 
     def get_message_ins(self, node_id: int, limit: int | None, **options: Any) -> list[Message]:
-        """Deliver an unanswered request again: a client only pulls while it is idle."""
+        """Deliver a pending request again: a client only pulls while it is idle."""
         with self.lock:
             counts = self.deliveries.setdefault(node_id, Counter())
             for key in list(counts):

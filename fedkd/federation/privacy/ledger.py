@@ -59,7 +59,7 @@ class Decision(TypedDict):
     """A deployed client's decision on a job or request.
 
     Attributes:
-        outcome: "rejected" is the operator's answer to a job, and "refused" the policy's.
+        outcome: "rejected" is the operator's decision on a job, and "refused" the policy's.
         job: ID of the job, or "" if it is unknown or the decision concerns all jobs.
         by: "policy", or the name that the operator gave, which is not verified.
         user: The operating system's account that ran the operator's command, or "".

@@ -9,7 +9,7 @@ derive from these classes. Whatever they do not declare is refused.
 :mod:`~fedkd.federation.releases.statistic`     additive statistics, which plugins can add
 :mod:`~fedkd.federation.releases.generators`    the statistics behind a synthetic transfer set
 :mod:`~fedkd.federation.releases.evaluation`    the statistic behind a student's test metrics
-:mod:`~fedkd.federation.releases.word_queries`  a topic model's answers to word queries
+:mod:`~fedkd.federation.releases.word_queries`  a topic model's responses to word queries
 :mod:`~fedkd.federation.releases.replies`       scalar replies, such as metrics
 ==============================================  ================================================
 """

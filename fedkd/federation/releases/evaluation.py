@@ -16,7 +16,7 @@ class StudentEvaluation(Statistic):
 
     Its parameter is the hash of the student's weights. A masked sum is therefore over one student,
     and an earlier student's noisy values are never replayed for a new one. Without noise, a
-    deployed client answers for one student per job, since two answers could be subtracted.
+    deployed client evaluates one student per job, since two releases could be subtracted.
     """
 
     name: Literal["evaluation"] = "evaluation"

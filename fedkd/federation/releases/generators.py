@@ -1,7 +1,7 @@
 """The statistics from which the server fits a generator of synthetic transfer samples.
 
 A request carries only a generator's plan, such as its number of bins. The sensitivity holds for
-any plan. Without noise, a client accepts only the plan that follows from the job, because answers
+any plan. Without noise, a client accepts only the plan that follows from the job, because releases
 with other bins or blocks could be subtracted to undo the suppression.
 """
 
@@ -56,7 +56,7 @@ class GeneratorStatistic(Statistic):
     """
 
     protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
-    allows_query_per_seed = True  # All exact answers are parts of one table; see `check_exact`.
+    allows_query_per_seed = True  # All exact releases are parts of one table; see `check_exact`.
 
     def parameters(self, kind: GeneratorKind) -> Fields:
         """Return the request fields from which clients rebuild ``kind``."""
@@ -229,7 +229,7 @@ class Words(Statistic):
     )
     protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
     parameter_names = ("max_words", "capacity")
-    allows_query_per_seed = True  # Each answer is the start of one ranked list.
+    allows_query_per_seed = True  # Each release is the start of one ranked list.
 
     def parameters(self, sketch: WordSketch) -> Fields:
         """Return the request fields from which clients rebuild ``sketch``."""

@@ -55,8 +55,8 @@ class TopicTeacher(Protocol):
     def frequent_words(self) -> Mapping[str, int]:
         """Return the number of private documents that contain each word."""
 
-    def answer(self, vocabulary: Vocabulary) -> Float64Array:
-        """Answer word queries, shape (vocab_size, vocab_size). A document weighs at most 1."""
+    def query_words(self, vocabulary: Vocabulary) -> Float64Array:
+        """Query each word, shape (vocab_size, vocab_size). A document weighs at most 1."""
 
 
 @dataclass(frozen=True)
@@ -96,8 +96,8 @@ class Statistic(BaseConfig, Declaration):
 
     Attributes:
         parameter_names: The keys of ``Query.parameters``. Clients ignore all other values.
-        allows_query_per_seed: Whether each seed of a job may get an exact answer to another query.
-            By default they share one, since the difference of two answers could isolate a person.
+        allows_query_per_seed: Whether each seed of a job may get exact values for another query.
+            By default they share one, since the difference of two releases could isolate a person.
     """
 
     additive: ClassVar[bool] = True
@@ -130,7 +130,7 @@ class Statistic(BaseConfig, Declaration):
         """Raise ``PolicyError`` for parameters that are only safe with noise."""
 
     def replay_key(self, query: Query) -> str:
-        """Return an ID of the query. Queries with the same ID get the same noisy answer."""
+        """Return an ID of the query. Queries with the same ID get the same noisy values."""
         return fingerprint([repr(sorted(query.parameters.items()))])
 
     def parameter_digests(self, query: Query) -> dict[str, str]:
@@ -142,7 +142,7 @@ class Statistic(BaseConfig, Declaration):
         return {name: fingerprint([json.dumps(value)]) for name, value in values.items()}
 
     def conform(self, arrays: Arrays, query: Query) -> Arrays:
-        """Adapt untrusted arrays that answer an earlier query with the same :meth:`replay_key`."""
+        """Adapt untrusted arrays released for an earlier query with the same :meth:`replay_key`."""
         return arrays
 
     def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
@@ -150,7 +150,7 @@ class Statistic(BaseConfig, Declaration):
 
         Args:
             arrays: The values, which have the declared shapes.
-            query: The query that they answer.
+            query: The query that they were computed for.
             num_samples: The size that the client declared.
         """
 
@@ -166,7 +166,7 @@ class Statistic(BaseConfig, Declaration):
         By default nobody is clipped, since that would bias a total.
 
         Args:
-            query: The query that the clients answered.
+            query: The query that the clients received.
             replies: Their unmasked arrays, in the units of :meth:`compute`.
             sizes: The sizes that they declared.
             stddevs: The noise that they report in each value.
@@ -179,7 +179,7 @@ class Statistic(BaseConfig, Declaration):
         """Return the replies to sum, with any parts that the other clients contradict scaled down.
 
         Args:
-            query: The query that the clients answered.
+            query: The query that the clients received.
             replies: Their arrays, multiplied by :meth:`client_weights`.
             stddevs: The noise in each of these values.
         """

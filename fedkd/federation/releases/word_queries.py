@@ -105,7 +105,7 @@ class WordFrequencies(_VocabularyStatistic):
 class WordAnswers(_VocabularyStatistic):
     """A teacher's word distribution for each word, weighted by the client's use of that word.
 
-    See :func:`fedkd.topics.word_queries.answer_word_queries`.
+    See :func:`fedkd.topics.word_queries.word_query_responses`.
     """
 
     name: Literal["word_answers"] = "word_answers"
@@ -130,15 +130,15 @@ class WordAnswers(_VocabularyStatistic):
         return WEIGHT_PER_DOCUMENT
 
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
-        """Query the teacher, and round its answers."""
-        answers = _teacher(data).answer(self.vocabulary(query))
-        return {"answers": np.rint(WEIGHT_PER_DOCUMENT * answers).astype(np.int64)}
+        """Query the teacher, and round its responses."""
+        responses = _teacher(data).query_words(self.vocabulary(query))
+        return {"answers": np.rint(WEIGHT_PER_DOCUMENT * responses).astype(np.int64)}
 
     def check(self, arrays: Arrays, query: Query, num_samples: int) -> None:
-        """Reject answers that would cancel other clients', or outweigh the client's documents."""
-        answers = np.asarray(arrays["answers"], np.float64)
+        """Reject responses that would cancel other clients', or outweigh the client's documents."""
+        responses = np.asarray(arrays["answers"], np.float64)
         limit = 2 * WEIGHT_PER_DOCUMENT * num_samples  # Rounding at most doubles a value.
-        if answers.min() < 0 or answers.sum() > limit:
+        if responses.min() < 0 or responses.sum() > limit:
             message = f"$key must be non-negative, with a sum of at most {limit}."
             raise ReleaseError(message, key="answers")
 

@@ -189,7 +189,7 @@ def distill(
         head_weights: For LELP's null-space projection, the weight of each teacher's output layer,
             shape (num_classes, dim).
         follow_up: Instead of ``embeddings``, a function that maps a ``FollowUpQuery`` to a list of
-            the teachers' answers. The Flower strategy uses it to leave embeddings on the clients.
+            the teachers' responses. The Flower strategy uses it to leave embeddings on the clients.
         num_augmented: Number of samples that ``augment`` adds, or 0 for none. By default, it adds
             its usual number if all teachers are scikit-learn models.
         epochs: Maximum number of epochs. Training stops early based on held-out soft labels.
@@ -278,8 +278,8 @@ def distill(
         ensemble = apply_aggregation_config(ensemble, aggregation)
         space = label_space(cost, classes)
         if follow_up is not None:
-            answers = {q.name: follow_up(q) for q in follow_up_queries(method, ensemble, space)}
-            ensemble = replace(ensemble, follow_ups=answers)
+            responses = {q.name: follow_up(q) for q in follow_up_queries(method, ensemble, space)}
+            ensemble = replace(ensemble, follow_ups=responses)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
         setup = StudentSetup(
             config, len(classes), samples, student_seed(seed), roles, device=device

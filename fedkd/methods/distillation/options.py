@@ -20,11 +20,11 @@ from fedkd.data.label_space import build_label_space
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.methods import METHODS, Method
 from fedkd.methods.distillation.teachers import Names, as_names, by_teacher
-from fedkd.methods.subclass.query import FollowUpQuery, answer_query
+from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
 from fedkd.transport.ground_cost import LabelSpace
 
 FollowUp = Callable[[FollowUpQuery], Sequence[AnyArray]]
-"""Maps a query to each teacher's answer; see ``Ensemble.follow_up`` for the shapes."""
+"""Maps a query to each teacher's response; see ``Ensemble.follow_up`` for the shapes."""
 
 ROBUST_ESTIMATORS = ("median", "trimmed-mean", "geometric-median")
 
@@ -114,7 +114,7 @@ def label_space(cost: Any, classes: Names) -> LabelSpace:
 def local_follow_up(
     teachers: Mapping[Any, Any], embeddings: Any, head_weights: Any, *, num_samples: int, seed: int
 ) -> FollowUp:
-    """Return a function that answers follow-up queries from the teachers' embeddings.
+    """Return a function that serves follow-up queries from the teachers' embeddings.
 
     Args:
         teachers: The teachers by name.
@@ -124,13 +124,15 @@ def local_follow_up(
         seed: Run seed.
     """
     heads = {} if head_weights is None else by_teacher(head_weights, "head_weights", teachers)
-    answers = []
+    handlers = []
     for name, values in by_teacher(embeddings, "embeddings", teachers).items():
         features, head = check_embeddings(values, heads.get(name), num_samples)
-        answers.append(
-            partial(answer_query, embeddings=features, head=head, teacher=str(name), seed=seed)
+        handlers.append(
+            partial(
+                follow_up_response, embeddings=features, head=head, teacher=str(name), seed=seed
+            )
         )
-    return lambda query: [answer(query) for answer in answers]
+    return lambda query: [handler(query) for handler in handlers]
 
 
 def check_embeddings(

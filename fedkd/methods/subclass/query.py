@@ -44,7 +44,7 @@ class FollowUpQuery:
         return query_name(self.kind, self.split, self.membership)
 
 
-def answer_query(
+def follow_up_response(
     query: FollowUpQuery, embeddings: FloatArray, head: FloatArray | None, teacher: str, seed: int
 ) -> Float64Array:
     """Compute the pseudo-subclass probabilities or projected embeddings that a query asks for.

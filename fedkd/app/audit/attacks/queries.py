@@ -1,7 +1,7 @@
-"""Membership inference on a teacher's answers. A higher score means "more likely a member".
+"""Membership inference on a teacher's predictions. A higher score means "more likely a member".
 
-A reference model was trained like the teacher, but without any candidate. Subtracting its answers
-corrects for how easy each candidate is (Watson et al., ICLR 2022).
+A reference model was trained like the teacher, but without any candidate. Subtracting its
+predictions corrects for how easy each candidate is (Watson et al., ICLR 2022).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fedkd.generators.discriminant import normalize
 NUM_SPLITS = 5
 
 
-class Answers(NamedTuple):
+class TeacherOutputs(NamedTuple):
     """What the server sees for some queries.
 
     Attributes:
@@ -33,9 +33,9 @@ class Answers(NamedTuple):
     probs: Float64Array
     odds: Float64Array
 
-    def select(self, rows: slice) -> Answers:
-        """Return the answers to some of the queries."""
-        return Answers(self.probs[rows], self.odds[rows])
+    def select(self, rows: slice) -> TeacherOutputs:
+        """Return the predictions for some of the queries."""
+        return TeacherOutputs(self.probs[rows], self.odds[rows])
 
     @property
     def log_joint(self) -> Float64Array:
@@ -44,8 +44,8 @@ class Answers(NamedTuple):
 
 
 def chosen_query_scores(
-    target: Answers,
-    reference: Answers,
+    target: TeacherOutputs,
+    reference: TeacherOutputs,
     label: Int64Array,
     num_members: int,
     follow_ups: Sequence[Float64Array] = (),
@@ -56,8 +56,8 @@ def chosen_query_scores(
     is cross-validated, so the attacker knows the membership of other candidates only.
 
     Args:
-        target: The client's answers for the candidates.
-        reference: The reference model's answers.
+        target: The client's predictions for the candidates.
+        reference: The reference model's predictions.
         label: The candidates' classes, shape (num_candidates,).
         num_members: Number of members, which come first.
         follow_ups: Embeddings of shape (num_candidates, dim), or subclass probabilities of shape
@@ -67,9 +67,9 @@ def chosen_query_scores(
         Scores of shape (num_candidates,), by attack.
     """
     rows = np.arange(len(label))
-    own, expected = (answers.log_joint[rows, label] for answers in (target, reference))
+    own, expected = (seen.log_joint[rows, label] for seen in (target, reference))
     scores = {"chosen-queries": own, "reference-model": own - expected}
-    features = [confidence_scores(answers.probs, label) for answers in (target, reference)]
+    features = [confidence_scores(seen.probs, label) for seen in (target, reference)]
     features += [np.log(target.odds), np.log(reference.odds)]
     for values in follow_ups:
         features += _summarize_follow_up(values, label)
@@ -86,13 +86,16 @@ def chosen_query_scores(
 
 
 def word_probe_scores(
-    target: Answers, reference: Answers, words: Sequence[Sequence[int]], label: Int64Array
+    target: TeacherOutputs,
+    reference: TeacherOutputs,
+    words: Sequence[Sequence[int]],
+    label: Int64Array,
 ) -> Float64Array:
-    """Score candidates by the answers to their single words, without querying any whole text.
+    """Score candidates by the predictions for their single words, without querying any whole text.
 
     Args:
-        target: The client's answers, with one query per distinct word.
-        reference: The reference model's answers.
+        target: The client's predictions, with one query per distinct word.
+        reference: The reference model's predictions.
         words: The indices of each candidate's words among these queries.
         label: The candidates' classes, shape (num_candidates,).
 
@@ -100,7 +103,7 @@ def word_probe_scores(
         The mean gain of a candidate's words for its class, shape (num_candidates,).
     """
     gains = target.log_joint - reference.log_joint
-    gains -= np.median(gains, axis=0)  # the answer to a word that neither model knows
+    gains -= np.median(gains, axis=0)  # the gain of a word that neither model knows
     pairs = zip(words, label, strict=True)
     return np.array([gains[list(row), c].sum() / max(len(row), 1) for row, c in pairs])
 

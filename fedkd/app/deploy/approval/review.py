@@ -158,7 +158,7 @@ def _describe_exact_evaluation(plan: JobPlan) -> Iterator[str]:
     is_implied = EVALUATION in policy.served_statistics.keys() - policy.released_statistics.keys()
     if plan.seeds[0].config.student and is_allowed and is_implied:
         text = f"  {EVALUATION}: {policy.served_statistics[EVALUATION].reveals}, without noise"
-        text += ", for one student. Subtracting two jobs' answers can reveal test labels"
+        text += ", for one student. Subtracting two jobs' totals can reveal test labels"
         yield Notice(text, code="release", kind=EVALUATION)
 
 

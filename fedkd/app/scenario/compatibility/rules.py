@@ -192,8 +192,8 @@ _TOPICS = (
     Rule(f.STOP_BY_AGREEMENT, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
     Rule(f.STOP_BY_SERVER, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
     Rule(f.STOP_BY_COHERENCE, f.CENTRALIZED_TOPICS, "it would see the test documents"),
-    Rule(f.DOCUMENT_OPTIONS, f.WORD_QUERIES, "clients answer once, and only the sum is kept"),
-    Rule(f.WORD_STATISTICS, f.NO_WORD_QUERIES, "no topic model would answer"),
+    Rule(f.DOCUMENT_OPTIONS, f.WORD_QUERIES, "clients reply once, and only the sum is kept"),
+    Rule(f.WORD_STATISTICS, f.NO_WORD_QUERIES, "no topic model would be queried"),
     Rule(f.LDA_MODEL, f.DOCUMENT_QUERIES, "their loss needs neural models", _QUERY_WORDS),
     Rule(f.SYNTHETIC, f.DOCUMENT_QUERIES, "they need public documents", _QUERY_WORDS),
     Rule(

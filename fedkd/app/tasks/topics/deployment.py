@@ -153,7 +153,7 @@ class TopicClientSetup(ClientSetup):
         if words.strategy != "public":
             noise = f"noisy counts (epsilon {words.epsilon:g})" if words.epsilon else "exact counts"
             counts = f"{WordCounts.reveals}: {noise} of at least {words.min_client_df}"
-        if self.config.queries_words:  # The review describes the answers with all statistics.
+        if self.config.queries_words:  # The review lists this release with the statistics.
             return {"predict_transfer": counts, "train": "number of private documents"}
         text += f"; {counts}" if counts else ""
         train = "training metrics and which of the server's words occur in any private document"

@@ -134,7 +134,7 @@ def _check_seed(
     teachers = resolve_teachers(topics, federation)
     words, warnings = _estimate_vocabulary(topics, federation, corpus)
     if topics.queries_words:
-        word_plan.check_answers(scenario, federation, len(words))
+        word_plan.check_responses(scenario, federation, len(words))
         return federation, teachers, (*federation.warnings, *warnings)
     student = resolve_student(topics)
     _check_dataset(federation.transfer, student, words, "topics.student.num_topics", ScenarioError)
@@ -207,7 +207,7 @@ def _plan_clients(
         release = TopicOutputs.of(len(corpus.vocabulary), teacher.num_topics, top_k)
         sent_bytes = queries * len(federation.transfer) * release.payload_bytes(1)
         if not scenario.queries_transfer_set:
-            sent_bytes = word_plan.answer_bytes(scenario, len(corpus.vocabulary))
+            sent_bytes = word_plan.response_bytes(scenario, len(corpus.vocabulary))
         yield PlannedClient.of(
             client,
             len(federation.class_names),

@@ -17,7 +17,7 @@ def selection_metrics(scenario: Scenario) -> dict[str, Metric]:
     """Return the metrics available for model selection, with the recommended one first.
 
     ``transfer/…`` metrics use only public documents. ``test/…`` metrics also use test documents.
-    Without public documents, ``transfer/npmi`` is computed from the clients' summed answers.
+    Without public documents, ``transfer/npmi`` is computed from the clients' summed responses.
     """
     transfer = {f"transfer/{name}": TOPIC_METRIC_SPECS[name] for name in ("npmi", "diversity")}
     return transfer | {f"test/{name}": metric for name, metric in TOPIC_METRIC_SPECS.items()}

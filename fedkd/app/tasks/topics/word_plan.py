@@ -18,7 +18,7 @@ from fedkd.topics.model.settings import resolve_student
 from fedkd.topics.word_queries import (
     MIN_PSEUDO_DOCUMENTS,
     PSEUDO_DOCUMENTS_PER_TOPIC,
-    empty_answers_error,
+    empty_responses_error,
 )
 
 
@@ -31,25 +31,25 @@ def num_pseudo_documents(scenario: Scenario) -> int:
     return max(MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC * num_topics)
 
 
-def answer_bytes(scenario: Scenario, num_words: int) -> int:
-    """Return the size of one client's answers, if up to ``num_words`` words can be queried."""
+def response_bytes(scenario: Scenario, num_words: int) -> int:
+    """Return the size of one client's responses, if up to ``num_words`` words can be queried."""
     limit = (scenario.topics or TopicsConfig()).effective_vocabulary.max_size or num_words
     is_masked = (scenario.privacy or PrivacyConfig()).secure_aggregation
     return min(num_words, limit) ** 2 * (4 if is_masked else 8)
 
 
-def check_answers(scenario: Scenario, federation: Federation, vocab_size: int) -> None:
-    """Raise :class:`FedkdError` if the answers would be empty or too large."""
+def check_responses(scenario: Scenario, federation: Federation, vocab_size: int) -> None:
+    """Raise :class:`FedkdError` if the responses would be empty or too large."""
     topics = scenario.topics or TopicsConfig()
     privacy = scenario.privacy or PrivacyConfig()
     min_df = topics.vocabulary.min_client_df
     if not any(release_word_counts(c.train.text, min_df=min_df) for c in federation.clients):
-        raise empty_answers_error()
-    required = answer_bytes(scenario, vocab_size)
+        raise empty_responses_error()
+    required = response_bytes(scenario, vocab_size)
     is_size_known = topics.vocabulary.epsilon is None
     if is_size_known and privacy.max_bytes is not None and privacy.max_bytes < required:
         raise PolicyError(
-            f"$key is $value, but the answers to word queries need {required} bytes.",
+            f"$key is $value, but the responses to word queries need {required} bytes.",
             key="privacy.max_bytes",
             value=privacy.max_bytes,
             hint="Increase it or lower `topics.vocabulary.max_size`.",
@@ -81,7 +81,7 @@ def describe_releases(scenario: Scenario) -> tuple[PlanItem, ...]:
         texts.insert(0, f"frequent words with their document frequencies, {noise}")
     guarantee = (
         f"words in fewer than {words.min_client_df} of a client's documents are withheld; the "
-        "answers have no DP guarantee"
+        "responses have no DP guarantee"
     )
     return (*(("sends", text) for text in texts), ("privacy", guarantee))
 
