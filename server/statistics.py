@@ -192,7 +192,7 @@ def _collect_masked(
     dispatcher = context.dispatcher
     privacy = context.scenario.privacy or PrivacyConfig()
     demands = {client: dispatcher.noise_multipliers[client] for client in sizes}
-    members = _drop_demanding_clients(context, statistic.name, demands)
+    members = _drop_high_noise_clients(context, statistic.name, demands)
     num_dropped = len(sizes) - len(members)
     noise = max(demands[client] for client in members)
     settings: dict[str, Scalar] = {
@@ -224,7 +224,7 @@ def _collect_masked(
     return _decode(statistic, query, signed, _stddev(share) * len(survivors) ** 0.5, survivors)
 
 
-def _drop_demanding_clients(
+def _drop_high_noise_clients(
     context: RunContext, name: str, demands: Mapping[str, float]
 ) -> list[str]:
     """Return the clients whose required noise multiplier would not drown a masked sum."""

@@ -58,8 +58,8 @@ from fedkd.transport.ground_cost import LabelSpace
 TUNING_FRACTION = 0.25
 MIN_QUICK_TUNING_SAMPLES = 1000  # with fewer, the selection is noisy and the default does well
 MAX_TRIAL_SAMPLES = 1500  # of quick tuning
-MIN_TAUGHT_SAMPLES = 5  # a student may miss a class that the teachers predict less often
-MAX_CLEAREST_SAMPLES = 20  # per class
+MIN_CLASS_SUPPORT = 5  # a student may miss a class that the teachers predict less often
+MAX_PROBE_SAMPLES = 20  # per class
 MAX_VERIFIED_SAMPLES = 256  # on which a calibrated student is compared with the intended one
 MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
 
@@ -350,16 +350,16 @@ def _missed_classes(
     space: LabelSpace,
     setup: StudentSetup,
 ) -> tuple[Notice, ...]:
-    """Warn about classes that the student does not predict even on their clearest samples."""
+    """Warn about classes that the student does not predict even on the most confident samples."""
     train, _ = setup.samples.split(predictions)
     confidence, votes = (values.numpy()[train] for values in targets.probs.max(dim=1))
     order = np.argsort(-confidence, kind="stable")
-    taught = np.flatnonzero(np.bincount(votes) >= MIN_TAUGHT_SAMPLES)
-    if not len(taught):
+    common = np.flatnonzero(np.bincount(votes) >= MIN_CLASS_SUPPORT)
+    if not len(common):
         return ()
-    clearest = [train[order[votes[order] == label][:MAX_CLEAREST_SAMPLES]] for label in taught]
-    inputs = setup.transfer_inputs(student, np.sort(np.concatenate(clearest)))
-    missed = np.setdiff1d(taught, predict_proba(student, inputs).argmax(axis=1))
+    probes = [train[order[votes[order] == label][:MAX_PROBE_SAMPLES]] for label in common]
+    inputs = setup.transfer_inputs(student, np.sort(np.concatenate(probes)))
+    missed = np.setdiff1d(common, predict_proba(student, inputs).argmax(axis=1))
     if not len(missed):
         return ()
     names = [space.names[label] for label in missed]

@@ -57,7 +57,7 @@ def run_membership_attacks(
     seed: int,
     claimed: Mapping[str, float] = MappingProxyType({}),
     num_seeds: int = 1,
-    rehearsed: Mapping[str, Scores] = MappingProxyType({}),
+    client_scores: Mapping[str, Scores] = MappingProxyType({}),
 ) -> tuple[ClientResults, dict[str, AttackResult]]:
     """Run and evaluate all applicable membership inference attacks on each client.
 
@@ -67,7 +67,7 @@ def run_membership_attacks(
         seed: Seed of the run.
         claimed: The δ of each client's privacy guarantee, which overrides ``delta``.
         num_seeds: Number of runs audited together, for the Bonferroni correction.
-        rehearsed: The scores of further attacks, by client.
+        client_scores: The scores of further attacks, by client.
 
     Returns:
         Results by client and attack, and results by attack pooled over clients.
@@ -80,7 +80,9 @@ def run_membership_attacks(
         if 0 < data.num_members < len(data.label)
         for attack, scores in data.scores()
     ]
-    attacks += [(client, *item) for client, scores in rehearsed.items() for item in scores.items()]
+    attacks += [
+        (client, *item) for client, scores in client_scores.items() for item in scores.items()
+    ]
     for client, attack, sides in attacks:
         by_client.setdefault(client, {})[attack] = evaluate_attack(
             *sides,

@@ -9,7 +9,7 @@ import numpy as np
 
 from fedkd._utils.files import count_rows
 from fedkd._utils.progress import Progress
-from fedkd.app.audit.rehearsal import Rehearsal
+from fedkd.app.audit.client_audit import ClientAudit
 from fedkd.app.audit.trials import MIN_CANDIDATES, Scores, simulated_trials
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import Samples
@@ -50,15 +50,15 @@ def attack_clients(
     gaps: list[str] = []
     with Progress("training reference models", len(positions), stage=True) as progress:
         for name in (names[position] for position in positions):
-            rehearsal = _rehearsal(folder, scenario, name, client_dirs)
-            policy = rehearsal.policy
+            audit = _client_audit(folder, scenario, name, client_dirs)
+            policy = audit.policy
             # Only the canary audit bounds the contribution of a whole client or person.
             if (
                 get_mechanism(policy).protection != "noisy-sums"
                 or policy.protected_unit == "record"
             ):
-                scores[name] = rehearsal.attack(trials[name], folder.root)
-            gaps += rehearsal.gaps
+                scores[name] = audit.attack(trials[name], folder.root)
+            gaps += audit.gaps
             progress.advance(postfix=name)
     notes = []
     if len(scores) < len(client_dirs):
@@ -78,13 +78,13 @@ def _load(client: Path, part: str) -> Samples:
     return Samples.of(**load_dataset(client / f"{part}.jsonl", missing_ok=True))
 
 
-def _rehearsal(
+def _client_audit(
     folder: RunDirectory, scenario: Scenario, name: str, client_dirs: Mapping[str, Path]
-) -> Rehearsal:
+) -> ClientAudit:
     path = client_dirs[name]
     is_secure = scenario.privacy is not None and scenario.privacy.secure_aggregation
     methods = parse_methods(scenario.method)
-    return Rehearsal(
+    return ClientAudit(
         read_client_config(path),
         read_policy(path) or PrivacyPolicy(),
         Template.read(folder.public) if scenario.sampling else folder.public_inputs("transfer"),

@@ -181,7 +181,7 @@ def audit_seed(
     if aggregated:
         notes.append(Notice(_AGGREGATE_NOTE, code="aggregate_only"))
     inputs: dict[str, AttackInputs] = {}
-    rehearsed: dict[str, Scores] = {}
+    client_scores: dict[str, Scores] = {}
     embeddings = {}
     client_dirs = {client: folder.client(index) for index, client in enumerate(clients)}
     if all((path / "private.jsonl").is_file() for path in client_dirs.values()):
@@ -199,14 +199,19 @@ def audit_seed(
             for client, path in client_dirs.items()
             if client in senders and not is_pretrained(manifest["clients"][client]["teacher"])
         }
-        rehearsed, found = attack_clients(folder, scenario, trainable, max_samples)
+        client_scores, found = attack_clients(folder, scenario, trainable, max_samples)
         notes += found
     else:
         message = "Membership inference was skipped because the client directories are missing."
         notes.append(Notice(message, code="no_client_directories"))
     deltas = {client: g.delta for client, g in guarantees.items() if g.delta}
     membership, pooled = run_membership_attacks(
-        inputs, delta=DELTA, seed=seed, claimed=deltas, num_seeds=num_seeds, rehearsed=rehearsed
+        inputs,
+        delta=DELTA,
+        seed=seed,
+        claimed=deltas,
+        num_seeds=num_seeds,
+        client_scores=client_scores,
     )
     for client, results in canaries.items():
         membership.setdefault(client, {}).update(results)

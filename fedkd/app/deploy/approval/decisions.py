@@ -17,7 +17,7 @@ from fedkd._utils.files import (
     write_text,
 )
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
-from fedkd.app.deploy.approval.exposure import check_exposure, describe_exposure, measure_exposure
+from fedkd.app.deploy.approval.leakage import check_leakage, describe_leakage, measure_leakage
 from fedkd.app.deploy.approval.ledger_entries import (
     BY_OPERATOR,
     BY_POLICY,
@@ -110,9 +110,9 @@ def review_job(folder: Path, job_id: str, *, attack: bool = True) -> list[str]:
         plan = JobPlan(folder, job)
         lines += describe_plan(plan)
         if attack:
-            exposure = measure_exposure(plan)
-            lines += describe_exposure(plan, exposure)
-            check_exposure(plan, exposure)
+            leakage = measure_leakage(plan)
+            lines += describe_leakage(plan, leakage)
+            check_leakage(plan, leakage)
     except Exception as error:  # A crafted job must not hide the others.
         key = getattr(error, "key", None)
         return [*lines, Notice(f"Cannot be approved: {error}", code="refused", key=key)]
@@ -253,7 +253,7 @@ def _prepare_job(folder: Path, job: Job, *, automatic: bool) -> JobPlan:
         if automatic:
             _check_routine(plan)
         if plan.own_policy.approval.max_membership_auc:
-            check_exposure(plan, measure_exposure(plan), automatic=automatic)
+            check_leakage(plan, measure_leakage(plan), automatic=automatic)
         plan.write()
     return plan
 

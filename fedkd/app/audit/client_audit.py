@@ -1,6 +1,6 @@
 """Compute a client's releases for a trial's training set, and attack them as the server could.
 
-``fedkd deploy review`` and ``fedkd audit`` both use this. Stand-in clients in a temporary directory
+``fedkd deploy review`` and ``fedkd audit`` both use this. Client replicas in a temporary directory
 run the same code as real ones, but have no ledger and send nothing.
 """
 
@@ -65,7 +65,7 @@ _STATISTICS = (CLASS_SUMS, TABLE_STATISTICS, EMBEDDING_STATISTICS, TEXT_STATISTI
 
 
 @dataclass(frozen=True)
-class Rehearsal:
+class ClientAudit:
     """What one job lets the server learn from one client.
 
     Attributes:
@@ -91,7 +91,7 @@ class Rehearsal:
 
     @property
     def can_draw_queries(self) -> bool:
-        """Whether the job's generator, if any, is one that a rehearsal can fit."""
+        """Whether the job's generator, if any, is one that the audit can fit."""
         return self.config.sampling is None or self.config.sampling.statistic in ("", *_STATISTICS)
 
     @property
@@ -119,7 +119,7 @@ class Rehearsal:
             trials: The training sets and candidates.
             workspace: A directory that may hold private data. Nothing is left in it.
         """
-        with TemporaryDirectory(dir=workspace, prefix="rehearsal-") as name:
+        with TemporaryDirectory(dir=workspace, prefix="audit-") as name:
             root = Path(name).resolve()
             cache_dir = (self.cache_dir or root / "cache").resolve()
             cache_dir.mkdir(parents=True, exist_ok=True)
@@ -130,9 +130,9 @@ class Rehearsal:
 
 @dataclass(frozen=True)
 class _Attacker:
-    """Attacks one trial. The stand-in clients live in ``folder``."""
+    """Attacks one trial. The client replicas live in ``folder``."""
 
-    job: Rehearsal
+    job: ClientAudit
     trial: Trial
     folder: Path
 
@@ -172,7 +172,7 @@ class _Attacker:
         candidates = self._candidates
         count = len(candidates)
         transfer = candidates.inputs.concat([public[: max(0, MIN_BACKGROUND - count)]])
-        target, reference = self._stand_ins(transfer)
+        target, reference = self._write_replicas(transfer)
         queries = candidates.inputs
         tokens = [sorted(set(tokenize(text))) for text in queries] if _is_text(queries) else []
         words = {word: i for i, word in enumerate(sorted({w for row in tokens for w in row}))}
@@ -211,7 +211,7 @@ class _Attacker:
         else:
             generator = template.uniform_generator(self._num_classes)
         transfer, _ = template.draw(generator, config.sampling.num_samples, config.seed)
-        target, reference = self._stand_ins(transfer)
+        target, reference = self._write_replicas(transfer)
         model = open_set_config(parse_teacher(config.teacher, "teacher"), transfer)
         candidates = self._candidates
         own, expected = (
@@ -228,7 +228,7 @@ class _Attacker:
         )
         return {"distilled-copy": own, "reference-model": own - expected}
 
-    def _stand_ins(self, transfer: Inputs) -> tuple[Path, Path]:
+    def _write_replicas(self, transfer: Inputs) -> tuple[Path, Path]:
         """Return the directories of the attacked client and of the reference model."""
         job = self.job
         has_odds = job.config.instance_weights and job.policy.permits_instance_weights

@@ -26,7 +26,7 @@ LIMIT_KEY = "approval.max_membership_auc"
 
 
 @dataclass(frozen=True)
-class Exposure:
+class Leakage:
     """The outcome of attacking one job.
 
     Attributes:
@@ -45,7 +45,7 @@ class Exposure:
         return max(self.results, key=lambda attack: self.results[attack].auc)
 
 
-def measure_exposure(plan: JobPlan) -> Exposure | None:
+def measure_leakage(plan: JobPlan) -> Leakage | None:
     """Train on part of the private data and attack the releases. Return None for a job with DP."""
     if plan.mechanism.unit:
         return None
@@ -60,34 +60,34 @@ def measure_exposure(plan: JobPlan) -> Exposure | None:
             for attack, sides in scores.items()
         }
     except Exception as error:  # The job's data is untrusted, and the teacher not yet validated.
-        return Exposure(reason=f"the trial run failed ({error})")
+        return Leakage(reason=f"the trial run failed ({error})")
     gaps += _unmeasured_queries(plan)
     reason = "this client has too few samples, or sends nothing that fedkd can attack"
-    return Exposure(results, "" if results else reason, tuple(gaps))
+    return Leakage(results, "" if results else reason, tuple(gaps))
 
 
-def check_exposure(plan: JobPlan, exposure: Exposure | None, *, automatic: bool = False) -> None:
+def check_leakage(plan: JobPlan, leakage: Leakage | None, *, automatic: bool = False) -> None:
     """Raise :class:`PolicyError` unless a job is shown to be within the policy's limit, if any.
 
     The error is recorded in the ledger, so it contains no measurement.
 
     Args:
         plan: The job.
-        exposure: The result of :func:`measure_exposure`.
+        leakage: The result of :func:`measure_leakage`.
         automatic: Whether no operator will read which releases were not attacked.
     """
     limit = plan.own_policy.approval.max_membership_auc
     if limit is None:
         return
-    if exposure is None:
+    if leakage is None:
         epsilon = math.inf if plan.epsilon is None else plan.epsilon
         if plan.unmasked_epsilon and plan.own_policy.max_unmasked_epsilon is None:
             epsilon = plan.unmasked_epsilon  # The operator has not agreed to rely on the peers.
         # No test beats randomized response (Kairouz et al., ICML 2015).
         highest = min(1.0, 1 / (1 + math.exp(-epsilon)) + plan.policy.delta)
         finding = f"The job's epsilon of {epsilon:.3g} permits a membership AUC of {highest:.2f}"
-    elif exposure.results:
-        highest = max(result.high for result in exposure.results.values())
+    elif leakage.results:
+        highest = max(result.high for result in leakage.results.values())
         finding = "The attacks in `fedkd deploy review` may reach a higher membership AUC"
     else:
         message = "$key is $value, but the job cannot be measured. `fedkd deploy review` says why."
@@ -97,44 +97,44 @@ def check_exposure(plan: JobPlan, exposure: Exposure | None, *, automatic: bool 
         hint = "Ask for a job that reveals less, or replace the limit with a budget in `epsilon`."
         message = f"$key is $value. {finding}."
         raise PolicyError(message, key=LIMIT_KEY, value=limit, code="exposed", hint=hint)
-    if automatic and exposure and exposure.gaps:
-        message = f"$key does not cover {', '.join(exposure.gaps)}, so an operator must approve."
+    if automatic and leakage and leakage.gaps:
+        message = f"$key does not cover {', '.join(leakage.gaps)}, so an operator must approve."
         raise PolicyError(message, key=LIMIT_KEY, value=limit, code="partly_measured")
 
 
-def describe_exposure(plan: JobPlan, exposure: Exposure | None) -> Iterator[str]:
+def describe_leakage(plan: JobPlan, leakage: Leakage | None) -> Iterator[str]:
     """Say in plain words what the attacks found, and what they did not try."""
-    if exposure is None:
+    if leakage is None:
         return
     yield "Membership inference: could the coordinator tell whether a record is in your data?"
-    if exposure.results:
-        yield from _describe_results(exposure)
+    if leakage.results:
+        yield from _describe_results(leakage)
     else:
-        text = f"  Not estimable: {exposure.reason}. Assume that it can."
+        text = f"  Not estimable: {leakage.reason}. Assume that it can."
         yield Notice(text, code="membership_not_estimable")
-    if exposure.results and plan.seeds[0].config.secure_aggregation:
+    if leakage.results and plan.seeds[0].config.secure_aggregation:
         text = (
             "  This assumes that the coordinator can subtract the other clients from the secure "
             "sum, whose data this client lacks. Otherwise, the attacks are weaker."
         )
         yield Notice(text, code="membership_without_peers")
-    untried = [*exposure.gaps, "metrics on the test set", "several jobs combined"]
-    yield Notice(f"  Not attacked: {'; '.join(untried)}.", code="not_attacked", gaps=exposure.gaps)
+    untried = [*leakage.gaps, "metrics on the test set", "several jobs combined"]
+    yield Notice(f"  Not attacked: {'; '.join(untried)}.", code="not_attacked", gaps=leakage.gaps)
 
 
-def _describe_results(exposure: Exposure) -> Iterator[str]:
-    best = exposure.results[exposure.strongest]
+def _describe_results(leakage: Leakage) -> Iterator[str]:
+    best = leakage.results[leakage.strongest]
     yield Notice(
         f"  Given one of your records and a similar outsider, the best attack "
-        f"({exposure.strongest}) picks yours {best.auc:.0%} of the time; guessing gives 50%. "
+        f"({leakage.strongest}) picks yours {best.auc:.0%} of the time; guessing gives 50%. "
         f"That is an AUC of {best.auc:.2f} (95% interval {best.low:.2f} to {best.high:.2f}).",
         code="membership_auc",
         auc=best.auc,
         low=best.low,
         high=best.high,
-        attacks=sorted(exposure.results),
+        attacks=sorted(leakage.results),
     )
-    rates = [rate for result in exposure.results.values() if (rate := result.tpr["1pct"])]
+    rates = [rate for result in leakage.results.values() if (rate := result.tpr["1pct"])]
     if rates:
         rate = max(rates, key=lambda rate: rate.tpr)
         yield Notice(
@@ -148,7 +148,7 @@ def _describe_results(exposure: Exposure) -> Iterator[str]:
         yield Notice(text, code="tpr_not_estimable")
     yield (
         f"  These are lower bounds: better attacks may exist. fedkd tried "
-        f"{', '.join(exposure.results)} on {best.num_members} records and as many held-out ones, "
+        f"{', '.join(leakage.results)} on {best.num_members} records and as many held-out ones, "
         "as an attacker who has the candidates and knows two thirds of the training set."
     )
 
@@ -170,7 +170,7 @@ def _predicts(plan: JobPlan) -> bool:
 
 def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
     """Return the attacks' scores, and the releases that they leave out."""
-    from fedkd.app.audit.rehearsal import Rehearsal  # noqa: PLC0415
+    from fedkd.app.audit.client_audit import ClientAudit  # noqa: PLC0415
     from fedkd.app.audit.topics import attack_word_counts  # noqa: PLC0415
     from fedkd.app.audit.trials import holdout_trials  # noqa: PLC0415
 
@@ -183,7 +183,7 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
     transfer = plan.job.public[config.seed].transfer
     parse_teacher(config.teacher, "teacher").check_inputs(transfer, "teacher.model")
     methods = parse_methods(scenario.method)
-    rehearsal = Rehearsal(
+    audit = ClientAudit(
         config,
         plan.policy,
         Template.of(transfer) if config.sampling else transfer,
@@ -195,4 +195,4 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
             if "follow_up" in plan.policy.effective_requests
         ],
     )
-    return rehearsal.attack(trials, plan.state), rehearsal.gaps
+    return audit.attack(trials, plan.state), audit.gaps

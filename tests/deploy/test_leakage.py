@@ -120,7 +120,7 @@ def test_small_client_is_not_estimable_and_cannot_pass_a_limit(tmp_path):
 def test_approval_under_dp_never_attacks_the_data(
     tmp_path, monkeypatch, policy, overrides, is_approved
 ):
-    monkeypatch.setattr("fedkd.app.deploy.approval.exposure._attack", pytest.fail)
+    monkeypatch.setattr("fedkd.app.deploy.approval.leakage._attack", pytest.fail)
     for client in (deploy(tmp_path / "x"), deploy_reviews(tmp_path / "y")):
         set_policy(client, policy + LIMIT)
         job = submit(client.parents[1], *overrides, "privacy.mechanism={name='dp-sgd', steps=2}")
