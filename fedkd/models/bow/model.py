@@ -62,7 +62,7 @@ class BagOfWords(ShallowModel):
 
     The defaults were tuned on training subsets of ag_news, amazon_domains, meld, snips, clinc150,
     m10, goemotions and an emotion corpus, and the features also on banking77 and sst5. See
-    docs/performance.md for results on other datasets.
+    docs/benchmark.md for results.
     """
 
     input_types = ("text", "pair")

@@ -188,7 +188,7 @@ _TOPICS = (
             f.CLASSIFIER_OPTIONS,
         )
     ),
-    Rule(f.INSTANCE_WEIGHTS, f.TOPICS, _NO_CLASSES, "Use `weights = 'likelihood'` instead."),
+    Rule(f.INSTANCE_WEIGHTS, f.TOPICS, _NO_CLASSES),
     Rule(f.STOP_BY_AGREEMENT, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
     Rule(f.STOP_BY_SERVER, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
     Rule(f.STOP_BY_COHERENCE, f.CENTRALIZED_TOPICS, "it would see the test documents"),
