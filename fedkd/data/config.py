@@ -32,8 +32,10 @@ class TransferConfig(BaseConfig):
         "train",
         alias="from",
         description="Dataset split to treat as public, or 'synthetic' to sample from the clients' "
-        "summed statistics, or 'schema' to sample rows from the schema alone. Without `source`, "
-        "the default is 'synthetic' if the inputs allow it.",
+        "summed statistics, or 'schema' to sample rows from the schema alone. With `source`, the "
+        "default is 'train'. Inputs that cannot be generated need `source` or a split.",
+        # The scenario resolves an unset key, so the references show that value instead.
+        json_schema_extra={"default": "synthetic"},
     )
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."

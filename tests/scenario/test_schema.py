@@ -8,8 +8,10 @@ from pydantic import Field
 
 from fedkd._utils.validation import valid_keys_at
 from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.schema import format_schema
 from fedkd.config import BaseConfig
+from fedkd.data.config import TransferConfig
 
 
 class Color(BaseConfig):
@@ -43,6 +45,19 @@ def test_schema_describes_every_key_within_80_columns():
     assert max(map(len, lines)) <= 80
     assert not [line for line in lines if re.match(r"(\w+) = .*: \1$", line)]  # no description
     assert "[data.transfer]" in lines and "[[method]]" in lines
+
+
+def test_schema_shows_the_transfer_set_that_a_scenario_gets_by_default():
+    scenario = parse_scenario(
+        {
+            "name": "any",
+            "data": {"source": "generated:moods"},
+            "clients": {"count": 2},
+            "method": [{"name": "knot"}],
+        }
+    )
+    lines = list(format_schema(TransferConfig))
+    assert lines[0].startswith(f'from = "{scenario.data.transfer.from_}"')
 
 
 def test_valid_keys_at_resolves_list_indices_and_aliases():

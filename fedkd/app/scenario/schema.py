@@ -54,8 +54,13 @@ def format_key(key: str, field: FieldInfo) -> Iterator[str]:
 
 
 def format_default(field: FieldInfo) -> str:
-    """Format a key's default value as TOML, or as ``(absent)`` if it has none."""
+    """Format a key's default value as TOML, or as ``(absent)`` if it has none.
+
+    A default in ``json_schema_extra`` takes precedence, for keys that the scenario resolves.
+    """
     value = field.get_default(call_default_factory=False)
+    if isinstance(field.json_schema_extra, dict):
+        value = field.json_schema_extra.get("default", value)
     if value is PydanticUndefined or value is None:
         return "(absent)"
     if isinstance(value, bool | str):
