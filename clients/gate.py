@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -13,34 +11,20 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array, GenericArray
-from fedkd._utils.files import file_lock, read_json_or_none, write_json, write_text
-from fedkd.errors import BudgetError, PolicyError
+from fedkd._utils.files import file_lock
+from fedkd.errors import PolicyError
 from fedkd.federation._flower.serde import content_bytes, encode_content
-from fedkd.federation.privacy import laplace_threshold
-from fedkd.federation.privacy.accountant import (
-    PrivacyEvent,
-    as_gaussian,
-    compute_epsilon,
-    compute_unmasked_epsilon,
-)
 from fedkd.federation.privacy.budget import (
     LOCK_FILE,
     Budget,
-    check_coordinator_epsilon,
-    check_protected,
-    check_unit,
-    check_unmasked_epsilon,
     open_budget,
-    word_release_cost,
 )
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
-from fedkd.federation.privacy.guarantee import weakest_unit
 from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import (
     LedgerEntry,
     metrics_entry,
     release_entry,
-    training_entry,
 )
 from fedkd.federation.privacy.mechanisms import Mechanism
 from fedkd.federation.privacy.policy import (
@@ -49,7 +33,6 @@ from fedkd.federation.privacy.policy import (
     read_client_policy,
     read_policy,
 )
-from fedkd.federation.protocol.client_config import FORECAST_FILE, TRAINING_FILE
 from fedkd.federation.protocol.encoding import describe_encoding, encode, prediction_mask
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import (
@@ -63,7 +46,8 @@ from fedkd.federation.protocol.release import PrivacyCost, Release, RowRange
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
 
-from .client import RELEASES_DIR, Client
+from .accounting import ClientAccountant, teacher_origin
+from .client import Client
 from .declarations import check_arrays, check_release_kind, check_scalars
 
 
@@ -79,6 +63,11 @@ class Gate:
     client: Client
     policy: PrivacyPolicy | None
     budget: Budget
+
+    @property
+    def accountant(self) -> ClientAccountant:
+        """The privacy accounting under this policy and budget."""
+        return ClientAccountant(self.client, self.policy, self.budget)
 
     def authorize(self, kind: RequestKind, fields: Fields) -> None:
         """Raise :class:`PolicyError` if the policy forbids a request, before it is handled."""
@@ -97,12 +86,12 @@ class Gate:
             )
         check_policy(policy, self.client.num_teacher_samples)
         if kind in ("train", "codistill"):
-            event = self._unaccounted_training(get_mechanism(policy))
+            event = self.accountant.unaccounted_training(get_mechanism(policy))
             if event is not None:
-                self._check_budget(event)
+                self.accountant.check_budget(event)
         # Whether a follow-up fails depends on the teacher's weights, and a refusal is not charged.
         is_follow_up = kind == "follow_up" and self.client.config.deployed
-        if is_follow_up and self._unaccounted_training(get_mechanism(policy)):
+        if is_follow_up and self.accountant.unaccounted_training(get_mechanism(policy)):
             raise PolicyError("Request the teacher's predictions first.", code="unpaid_teacher")
         if REQUESTS[kind].spends_budget:
             row_range = int(fields.get("start", 0)), int(fields.get("stop", 0))
@@ -138,30 +127,6 @@ class Gate:
         attach_receipt(content, self.budget.record(entry, self.client.sign_entry))
         return content
 
-    def charge_training(self) -> None:
-        """Charge a DP training that is about to start, unless it resumes one that is paid for."""
-        policy = self.policy or PrivacyPolicy()
-        mechanism = get_mechanism(policy)
-        event = self._unaccounted_training(mechanism)
-        if event is None:
-            return
-        self._check_budget(event)
-        self.budget.bind_dataset(self.client.folder / "private.jsonl")
-        origin = _teacher_origin(self.client)
-        write_text(self.client.round_dir / TRAINING_FILE, origin)
-        total = compute_epsilon((*self.budget.ledger.events, event), policy.delta)
-        bound = total if math.isfinite(total) else None
-        cost = PrivacyCost(
-            mechanism.name,
-            mechanism.parameters,
-            weakest_unit({*self.budget.ledger.units, policy.protected_unit}),
-            policy.delta,
-            event.to_dict(),
-            bound,
-        )
-        entry = training_entry(self.client.config.name, origin, cost)
-        self.budget.record(self.budget.tag_entry(entry, origin), self.client.sign_entry)
-
     def _prepare_release(self, release: Release, request: str) -> tuple[RecordDict, LedgerEntry]:
         """Build the reply and ledger entry for outgoing arrays. Retries cost no extra budget."""
         name = self.client.config.name
@@ -171,7 +136,9 @@ class Gate:
         draft = self.budget.tag_entry(release_entry(name, request, release, 0), release.origin)
         existing = self.budget.ledger.find(draft)
         cost = (
-            self._account(release, draft) if existing is None else PrivacyCost.from_entry(existing)
+            self.accountant.release_cost(release, draft)
+            if existing is None
+            else PrivacyCost.from_entry(existing)
         )
         release = replace(release, privacy_cost=cost)
         content = release_content(release, request)
@@ -190,7 +157,7 @@ class Gate:
         pending = check_arrays(release, policy, len(self.client.config.class_names))
         release = replace(release, applied_mechanism=mechanism.name)
         if not mechanism.perturbs_predictions:
-            origin = release.origin or _teacher_origin(self.client.last_trained)
+            origin = release.origin or teacher_origin(self.client.last_trained)
             return replace(release, origin=origin)
         self._check_repeats(release, mechanism)
 
@@ -231,26 +198,14 @@ class Gate:
         purpose = repr((*request, mechanism.parameters, *_steps(release)))
 
         def draw_within_budget(stream: NoiseStream) -> dict[str, GenericArray]:
-            event = self._event(release, mechanism, repeated=False)
+            event = self.accountant.release_event(release, mechanism, repeated=False)
             if event and self.budget.run:
-                self._check_budget(event)  # Do not store what can never be sent.
-            if self.budget.run and (event or self._is_prepaid(mechanism)):
-                self._reserve(purpose, stop - start)
+                self.accountant.check_budget(event)  # Do not store what can never be sent.
+            if self.budget.run and (event or self.accountant.is_prepaid(mechanism)):
+                self.accountant.reserve(purpose, stop - start)
             return draw(stream)
 
         return self.client.release_once(purpose, mechanism.name, draw_within_budget)
-
-    def _reserve(self, purpose: str, count: int) -> None:
-        """Count new noisy predictions against those that the teacher's review forecast."""
-        file = self.client.teacher_dir / FORECAST_FILE
-        forecast = read_json_or_none(file)
-        if forecast:
-            forecast["drawn"][f"{self.client.round} {purpose}"] = count
-            if sum(forecast["drawn"].values()) > forecast["approved"]:
-                message = "This request exceeds the $value predictions approved for the teacher."
-                hint = "Keep the [release] settings of the earlier jobs, or use another seed."
-                raise BudgetError(message, value=forecast["approved"], code="unplanned", hint=hint)
-            write_json(file, forecast)
 
     def _encode(self, release: Release) -> Release:
         if release.kind != Probabilities.kind:
@@ -261,114 +216,6 @@ class Gate:
         processing = describe_encoding(release.mechanism, encoding, top_k, probs.shape[1])
         arrays = {**release.arrays, **encode(probs, encoding, top_k)}
         return replace(release, arrays=arrays, mechanism=processing)
-
-    def _account(self, release: Release, draft: LedgerEntry) -> PrivacyCost:
-        """Return a release's privacy cost, raising :class:`BudgetError` if it is over budget."""
-        policy = self.policy
-        ledger = self.budget.ledger
-        repeated = ledger.has_released(draft)  # The same noise on the same values is charged once.
-        if release.privacy_cost.mechanism == laplace_threshold.NAME:
-            return word_release_cost(release.privacy_cost, ledger.events, policy, repeated=repeated)
-        if policy is None:
-            return PrivacyCost()
-        mechanism = get_mechanism(policy)
-        if mechanism.unit is None:
-            return PrivacyCost(mechanism.name, mechanism.parameters)
-        name = mechanism.name
-        parameters = {**mechanism.parameters, **release.privacy_cost.parameters}
-        event = self._event(release, mechanism, repeated=repeated)
-        if event is not None:
-            self._check_budget(event)
-        cost = None if event is None else event.to_dict()
-        unit = weakest_unit({*ledger.units, policy.protected_unit})
-        if unit is None:  # An earlier unprotected release voided the guarantee.
-            return PrivacyCost(name, parameters, event=cost)
-        spent = ledger.events if event is None else (*ledger.events, event)
-        if any(other.num_honest for other in spent):
-            unmasked = compute_unmasked_epsilon(spent, policy.delta)
-            parameters["epsilon_unmasked"] = unmasked if math.isfinite(unmasked) else None
-        total = compute_epsilon(spent, policy.delta)
-        bound = total if math.isfinite(total) else None  # Vocabulary releases can exhaust delta.
-        return PrivacyCost(name, parameters, unit, policy.delta, cost, bound)
-
-    def _event(
-        self, release: Release, mechanism: Mechanism, *, repeated: bool
-    ) -> PrivacyEvent | None:
-        """Return the DP accounting event for outgoing predictions, or None if they cost nothing."""
-        if not mechanism.spends_per_release:
-            return self._unaccounted_training(mechanism)
-        if repeated or self._is_prepaid(mechanism):
-            return None
-        start, stop = release.row_range
-        event = mechanism.event(stop - start, len(self.client.config.class_names))
-        if release.privacy_cost.event:  # The client added its share of a masked sum's noise.
-            event = PrivacyEvent.from_dict(release.privacy_cost.event)
-        # A replay is free in any encoding, and whether or not it is masked.
-        is_replay = event and release.origin and self.budget.is_accounted(event, release.origin)
-        return None if is_replay else event
-
-    def _unaccounted_training(self, mechanism: Mechanism) -> PrivacyEvent | None:
-        """Return the teacher's DP training cost not yet charged to the privacy budget, or None.
-
-        This includes teachers of earlier rounds that never released anything, since each round's
-        teacher is initialized from the previous one.
-        """
-        client = self.client.last_trained
-        planned = self._planned_predictions(mechanism)
-        if planned is not None:
-            is_paid = (client.round_dir / "teacher.json").is_file() or self._is_prepaid(mechanism)
-            return None if is_paid else planned
-        cost = None
-        while True:
-            event = mechanism.training_event(client.teacher_setup)
-            if event is None or self.budget.is_accounted(event, _teacher_origin(client)):
-                return cost
-            cost = event if cost is None else _merge_events(cost, event)
-            if not client.round:
-                return cost
-            client = client.at_round(client.round - 1)
-
-    def _planned_predictions(self, mechanism: Mechanism) -> PrivacyEvent | None:
-        """Return the cost of all approved predictions, if their teacher's training has none.
-
-        They are charged when training starts, as DP-SGD is. :meth:`_reserve` allows no more.
-        """
-        if not (mechanism.trains_teacher and mechanism.spends_per_release):
-            return None
-        forecast = read_json_or_none(self.client.teacher_dir / FORECAST_FILE)
-        has_own_cost = mechanism.training_event(self.client.teacher_setup) is not None
-        if has_own_cost or not (forecast and forecast["approved"]):
-            return None
-        return mechanism.event(forecast["approved"], len(self.client.config.class_names))
-
-    def _is_prepaid(self, mechanism: Mechanism) -> bool:
-        """Return whether the teacher's noisy predictions were charged when its training started."""
-        event = self._planned_predictions(mechanism)
-        return event is not None and self.budget.is_accounted(event, _teacher_origin(self.client))
-
-    def _check_budget(self, event: PrivacyEvent) -> None:
-        policy = self.policy or PrivacyPolicy()
-        check_unit(self.budget.ledger, policy.protected_unit)
-        if policy.epsilon is not None:
-            self._check_epsilon(event, policy.epsilon, policy.delta)
-        events = (*self.budget.ledger.events, event)
-        check_unmasked_epsilon(events, policy)
-        if self.client.config.deployed:  # Jobs that were approved together add up.
-            own = read_client_policy(self.client.root.parent)
-            check_coordinator_epsilon(own, compute_epsilon(events, policy.delta))
-
-    def _check_epsilon(self, event: PrivacyEvent, epsilon: float, delta: float) -> None:
-        ledger = self.budget.ledger
-        check_protected(ledger, epsilon)
-        before = compute_epsilon(ledger.events, delta)
-        after = compute_epsilon((*ledger.events, event), delta)
-        if after > epsilon:
-            raise BudgetError(
-                f"This release would raise $key from {before:.4g} to $value, exceeding the "
-                f"client's privacy budget of {epsilon:g}.",
-                key="epsilon",
-                value=round(after, 4),
-            )
 
     def _check_repeats(self, release: Release, mechanism: Mechanism) -> None:
         """Refuse to resend predictions for the same samples with other chunking or DP settings."""
@@ -453,38 +300,12 @@ def charge_training(client: Client) -> None:
     Otherwise, a server that only asks for training could watch its duration any number of times.
     """
     if client.config.deployed:
-        get_gate(client).charge_training()
-
-
-def _teacher_origin(client: Client) -> str:
-    """Return an ID of the teacher's training run, so that its privacy cost is charged once."""
-    if not client.config.deployed:
-        return client.noise_key.stream("teacher", "origin").name if client.round else ""
-    # The ID is random: equal weights must not make a second training free, or visible.
-    file = client.round_dir / RELEASES_DIR / "origin"
-    paid = client.round_dir / TRAINING_FILE
-    is_trained = (client.round_dir / "teacher.json").is_file()
-    if not is_trained and get_mechanism(client.policy).trains_teacher:
-        return paid.read_text(encoding="utf-8") if paid.is_file() else secrets.token_hex(16)
-    if (
-        is_trained and paid.is_file()
-    ):  # Once anything may be released, training again is no longer free.
-        file.parent.mkdir(exist_ok=True)
-        paid.replace(file)
-    if not file.is_file():
-        write_text(file, secrets.token_hex(16))
-    return file.read_text(encoding="utf-8")
+        get_gate(client).accountant.charge_training()
 
 
 def _steps(release: Release) -> list[str]:
     """Return the processing that a release has had so far."""
     return [] if release.mechanism == "none" else [release.mechanism]
-
-
-def _merge_events(first: PrivacyEvent, second: PrivacyEvent) -> PrivacyEvent:
-    """Return a single event that upper-bounds the privacy cost of two training runs."""
-    noise = min(as_gaussian(first).noise, as_gaussian(second).noise)
-    return PrivacyEvent("gaussian", noise, first.count + second.count)
 
 
 def _protect(mechanism: Mechanism, probs: Float64Array, stream: NoiseStream) -> Float64Array:

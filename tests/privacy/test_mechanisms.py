@@ -11,7 +11,7 @@ from opacus.grad_sample import GradSampleModuleFastGradientClipping
 from scipy.stats import kstest, laplace, norm
 from torch.nn.utils import parameters_to_vector
 
-from clients.gate import _merge_events
+from clients.accounting import _merge_events
 from fedkd.data.types import to_inputs
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon

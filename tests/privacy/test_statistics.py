@@ -10,7 +10,7 @@ import pytest
 from dp_accounting import get_sigma_gaussian
 
 from clients import app
-from clients.gate import Gate
+from clients.accounting import ClientAccountant
 from fedkd._utils.files import read_arrays, read_json
 from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.approval.plan import JobPlan
@@ -136,12 +136,12 @@ def inflate_first_client(monkeypatch):
 
 
 def test_claiming_noise_does_not_lift_the_norm_limit(tmp_path, monkeypatch):
-    honest, claim = Gate._account, PrivacyCost(parameters={"noise_multiplier": 1e9})
+    honest, claim = ClientAccountant.release_cost, PrivacyCost(parameters={"noise_multiplier": 1e9})
 
     def account(gate, *arguments):
         return honest(gate, *arguments) if int(gate.client.folder.name) else claim
 
-    monkeypatch.setattr(Gate, "_account", account)
+    monkeypatch.setattr(ClientAccountant, "release_cost", account)
     inflate_first_client(monkeypatch)
     run = simulate(tmp_path)
     assert total(run)["classes"].tolist() == true_counts(run, ["client-0"]).tolist()
