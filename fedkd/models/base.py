@@ -74,13 +74,12 @@ from typing import (
     runtime_checkable,
 )
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.config import BaseConfig, Fraction, PositiveInt
 from fedkd.data.types.base import Inputs
-from fedkd.errors import ModelError, ScenarioError
-from fedkd.models.inputs import ModelInputs
+from fedkd.errors import ModelError
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -99,20 +98,9 @@ MaxLength = Annotated[
     PositiveInt | None,
     Field(description="Texts are truncated to this many tokens, or else to the model's own limit."),
 ]
-L2Strength = Annotated[
-    float,
-    Field(
-        ge=0,
-        description="L2 penalty of `lbfgs`. On features of unit norm, scikit-learn's `C` is the "
-        "number of classes divided by this value.",
-    ),
-]
 Precision = Literal["float32", "bfloat16", "float16"]
 
 SCHEDULE_KEYS = ("epochs", "patience", "validation_fraction", "max_steps")
-SGD_KEYS = ("epochs", "patience", "learning_rate", "weight_decay", "batch_size")
-MAX_LBFGS_ITERATIONS = 100
-OPEN_SET_ITERATIONS = 12
 MIN_OPEN_SET_EPOCHS = 8
 
 
@@ -365,62 +353,6 @@ class TrainableModel(ModelConfig):
         """Load a classifier saved by :meth:`Classifier.save`, in evaluation mode."""
 
 
-class ShallowModel(TrainableModel):
-    """Base class for a linear classifier, or one with a hidden layer, on frozen features."""
-
-    max_small_samples = 1000
-
-    solver: Literal["lbfgs", "sgd"] = Field(
-        "lbfgs",
-        description="`lbfgs` fits a linear model on the full batch with L2 regularization, for at "
-        "most `max_steps` iterations. `sgd` takes minibatch steps. It is the default if you set "
-        "`hidden_size`, `num_subclasses`, `epochs`, `patience`, `learning_rate`, `weight_decay`, "
-        "`batch_size` or `max_steps`.",
-    )
-    l2_strength: L2Strength = 0.5
-
-    @model_validator(mode="before")
-    @classmethod
-    def _default_solver(cls, settings: dict[str, Any]) -> dict[str, Any]:
-        is_linear = not (settings.get("hidden_size") or settings.get("num_subclasses"))
-        if is_linear and all(settings.get(key) is None for key in (*SGD_KEYS, "max_steps")):
-            return settings
-        return {"solver": "sgd"} | settings
-
-    @model_validator(mode="after")
-    def _check_solver(self) -> Self:
-        sgd_only = ("hidden_size", "num_subclasses", *SGD_KEYS)
-        for key in self.changed_keys(sgd_only if self.uses_lbfgs else ["l2_strength"]):
-            message = f"$key is $value, which does not apply to `solver = '{self.solver}'`."
-            hint = "Remove it, or choose the other solver."
-            raise ScenarioError(message, key=key, value=getattr(self, key), hint=hint)
-        return self
-
-    @property
-    def has_hidden_layer(self) -> bool:
-        """Whether ``hidden_size`` is set."""
-        return self.feature_dim is not None
-
-    @property
-    def uses_lbfgs(self) -> bool:
-        """Whether the model is fitted with full-batch L-BFGS instead of minibatches."""
-        return self.solver == "lbfgs"
-
-    def with_sgd(self) -> Self:
-        """Return settings that train on minibatches, so that ``epochs`` applies."""
-        return self.model_copy(update={"solver": "sgd"})
-
-    def fixed_steps(self, num_samples: int) -> int:
-        """Return the length of a fixed schedule. L-BFGS stops earlier once it has converged."""
-        return MAX_LBFGS_ITERATIONS if self.uses_lbfgs else super().fixed_steps(num_samples)
-
-    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
-        """Return the length of an open-set model's schedule."""
-        if self.uses_lbfgs:
-            return OPEN_SET_ITERATIONS
-        return super().open_set_steps(num_samples, num_classes)
-
-
 class EstimatorModel(ModelConfig):
     """Base class for teachers that fit themselves on hard labels, without fedkd's training loop."""
 
@@ -442,28 +374,6 @@ class EstimatorModel(ModelConfig):
     @abstractmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> Classifier:
         """Load a classifier saved by :meth:`Classifier.save`."""
-
-
-@dataclass(frozen=True)
-class DenseNetwork:
-    """A classifier expressed as linear layers on frozen features, for DP-SGD and L-BFGS.
-
-    Attributes:
-        layers: The network to train.
-        features: Maps inputs and indices to float32 features, shape (batch_size, num_features).
-            The tensor is sparse for a bag of words.
-    """
-
-    layers: nn.Sequential
-    features: Callable[[ModelInputs, Int64Array], Tensor]
-
-
-@runtime_checkable
-class DenseClassifier(Classifier, Protocol):
-    """A classifier that can be trained with DP-SGD."""
-
-    def as_dense(self) -> DenseNetwork:
-        """Return the linear layers of the classifier."""
 
 
 # Metadata keys of an exported ONNX model.

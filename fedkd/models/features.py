@@ -13,8 +13,8 @@ from torch.nn import functional as F
 
 from fedkd._utils.arrays import Float32Array, Int64Array
 from fedkd.data.types.embedded import Embedded
-from fedkd.models.base import DenseNetwork
 from fedkd.models.inputs import VectorInputs
+from fedkd.models.shallow import DenseNetwork
 
 
 class Head(nn.Module):

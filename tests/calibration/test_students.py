@@ -17,10 +17,10 @@ from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
 from fedkd.methods.calibration import Population, fit_calibration
 from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import decision_scores
-from fedkd.models.base import DenseNetwork
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.output_layout import OutputLayout
+from fedkd.models.shallow import DenseNetwork
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.calibration import apply_calibration
 from fedkd.models.training.trainer import predict_proba

@@ -27,8 +27,8 @@ from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.public_features import latent_basis, sample_features
 from fedkd.generators.prototypes import fit_projection, signal_to_noise
-from fedkd.models.base import DenseNetwork
 from fedkd.models.inputs import ModelInputs
+from fedkd.models.shallow import DenseNetwork
 from fedkd.models.training.checkpoints import Checkpoint
 
 logging.getLogger("opacus").setLevel(logging.WARNING)

@@ -16,9 +16,10 @@ from fedkd._utils.arrays import Float32Array
 from fedkd.errors import ModelError
 from fedkd.federation.releases.predictions import MAX_EMBEDDING_DIM
 from fedkd.models import parse_teacher
-from fedkd.models.base import DenseClassifier, DenseNetwork, TrainableModel
+from fedkd.models.base import TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import ModelInputs
+from fedkd.models.shallow import DenseClassifier, DenseNetwork
 from fedkd.models.spec import ModelSpec
 
 MAX_PUBLIC_SAMPLES = 2000

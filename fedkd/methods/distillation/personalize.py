@@ -17,12 +17,10 @@ from fedkd.methods.distillation.classifier import TrainedClassifier
 from fedkd.models import parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.coverage import save_reference
-from fedkd.models.determinism import single_thread
-from fedkd.models.personalization.blend import Blend, assign_folds, fit_blend
+from fedkd.models.personalization.blend import Blend, assign_folds
 from fedkd.models.personalization.classifier import PersonalizedClassifier
-from fedkd.models.personalization.own_model import OwnModel, min_own_weight
+from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.spec import ModelSpec
-from fedkd.models.training.trainer import predict_proba
 
 
 @dataclass(frozen=True, eq=False)
@@ -108,14 +106,10 @@ def fit_personalized(
     student: TrainedClassifier, data: Samples, recipe: OwnModel | None
 ) -> PersonalizedStudent:
     """Personalize a student on validated samples, with the site's own model if it has a recipe."""
-    blend = Blend()
-    if len(data):
-        folds = assign_folds(data.label, data.group)
-        out_of_fold = recipe.predict_out_of_fold(data, folds) if recipe else None
-        with single_thread():
-            probs = predict_proba(student.model, data.inputs)
-        floor = min_own_weight(student.model)
-        blend = fit_blend(probs, data.label, out_of_fold, folds, min_weight=floor)
+    out_of_fold = None
+    if recipe and len(data):
+        out_of_fold = recipe.predict_out_of_fold(data, assign_folds(data.label, data.group))
+    blend = blend_with_own_model(student.model, data, out_of_fold)
     own = recipe.fit(data) if recipe and blend.weight else None
     values = {field.name: getattr(student, field.name) for field in fields(TrainedClassifier)}
     values["model"] = PersonalizedClassifier(student.model, own, blend)

@@ -21,13 +21,10 @@ from fedkd.config import PositiveInt
 from fedkd.data.types.text import TextPairs
 from fedkd.models.base import (
     LOWERCASE_KEY,
-    DenseNetwork,
     Epochs,
     ExportSpec,
-    L2Strength,
     LearningRate,
     Patience,
-    ShallowModel,
     ValidationFraction,
     WeightDecay,
 )
@@ -42,6 +39,7 @@ from fedkd.models.serialization import (
     read_weights,
     save_classifier,
 )
+from fedkd.models.shallow import DenseNetwork, L2Strength, ShallowModel
 
 HIDDEN_INIT_STD = 0.1
 _SNIPPET = rf"""import re, unicodedata
@@ -164,6 +162,9 @@ class BowNetwork(SparseEmbeddingBag):
 @dataclass(frozen=True)
 class BowClassifier:
     """A bag-of-words classifier. It always runs on the CPU, which is fast and deterministic."""
+
+    # It memorizes a site's samples, so it looks better than it is when it is personalized on them.
+    min_own_weight: ClassVar[float] = 0.25
 
     num_classes: int
     features: TfIdf

@@ -24,7 +24,6 @@ from fedkd.models.base import (
     LearningRate,
     MaxLength,
     Precision,
-    ShallowModel,
     ValidationFraction,
 )
 from fedkd.models.determinism import fork_rng
@@ -37,6 +36,7 @@ from fedkd.models.hf.sentence_encoder import (
 )
 from fedkd.models.hf.tokenization import token_export_spec
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
+from fedkd.models.shallow import ShallowModel
 
 MODULES_DIR = "sentence_modules"  # a final student's own copy of its encoder
 

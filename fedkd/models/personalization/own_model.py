@@ -1,4 +1,4 @@
-"""Train the model that a site would have on its own, and predict its samples out of fold."""
+"""Train the model that a site would have on its own, and blend it with the student."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.data.samples import Samples
-from fedkd.models.base import Classifier, EstimatorModel, ShallowModel, TrainableModel
-from fedkd.models.bow.model import BowClassifier
+from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
-from fedkd.models.personalization.blend import MIN_SAMPLES
-from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.personalization.blend import MIN_SAMPLES, Blend, assign_folds, fit_blend
+from fedkd.models.runtime import classifier_option
+from fedkd.models.shallow import ShallowModel
 from fedkd.models.training import trainer
 from fedkd.models.training.linear import fit_single_class
 
@@ -89,11 +89,25 @@ class OwnModel:
         return probs
 
 
-def min_own_weight(student: Classifier) -> float:
-    """Return the lowest weight that a site's own model gets when it is blended with ``student``.
+def blend_with_own_model(
+    student: Classifier, data: Samples, out_of_fold: FloatArray | None
+) -> Blend:
+    """Fit a site's intercept and the weight of its own model.
 
     Only the own model can be cross-validated, since the student has learned from all of the site's
-    data. A bag of words remembers that data so well that it would nearly always be kept alone.
+    data. A student that memorizes samples would nearly always be kept alone, so its classifier
+    sets a lower bound on the own model's weight in the attribute ``min_own_weight``.
+
+    Args:
+        student: The global student.
+        data: The site's labeled samples.
+        out_of_fold: The result of :meth:`OwnModel.predict_out_of_fold`, shape
+            (num_samples, num_classes), or None if the site has no model.
     """
-    network = student.inner if isinstance(student, MarginalizedClassifier) else student
-    return 0.25 if isinstance(network, BowClassifier) else 0.0
+    if not len(data):
+        return Blend()
+    with single_thread():
+        probs = trainer.predict_proba(student, data.inputs)
+    folds = assign_folds(data.label, data.group)
+    min_weight = classifier_option(student, "min_own_weight") or 0.0
+    return fit_blend(probs, data.label, out_of_fold, folds, min_weight=min_weight)

@@ -18,13 +18,7 @@ from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array, Int64Array
 from fedkd._utils.progress import track
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.errors import ModelError, Notice
-from fedkd.models.base import (
-    Classifier,
-    ClassifierWrapper,
-    ShallowModel,
-    SoftLabelClassifier,
-    TrainableModel,
-)
+from fedkd.models.base import Classifier, ClassifierWrapper, SoftLabelClassifier, TrainableModel
 from fedkd.models.determinism import fork_rng
 from fedkd.models.head import LinearProbe, capture_inputs, output_layer, pool_features
 from fedkd.models.hf.encoder import EncoderModel
@@ -37,6 +31,7 @@ from fedkd.models.inputs import (
 )
 from fedkd.models.pipeline import collect_rows
 from fedkd.models.runtime import autocast, classifier_option, module_device, use_hardware
+from fedkd.models.shallow import ShallowModel
 from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.minibatches import MinibatchLoop
 

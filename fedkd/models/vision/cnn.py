@@ -16,8 +16,9 @@ from fedkd._utils.runtime import default_device
 from fedkd._utils.seeds import derive_seed
 from fedkd.config import PositiveInt
 from fedkd.models import serialization as files
-from fedkd.models.base import DenseNetwork, Epochs, LearningRate, StepConfig, TrainableModel
+from fedkd.models.base import Epochs, LearningRate, StepConfig, TrainableModel
 from fedkd.models.determinism import fork_rng
+from fedkd.models.shallow import DenseNetwork
 from fedkd.models.vision.classifier import ImageClassifier
 
 MIN_FIXED_STEPS = 300

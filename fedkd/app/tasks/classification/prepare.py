@@ -48,8 +48,9 @@ from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.training import check_student_loss
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
-from fedkd.models.base import DenseClassifier, EstimatorModel
+from fedkd.models.base import EstimatorModel
 from fedkd.models.hf.hub import local_model_files
+from fedkd.models.shallow import DenseClassifier
 from fedkd.models.spec import TeacherSpec
 from fedkd.models.teachers.base import (
     PretrainedTeacher,

@@ -30,8 +30,8 @@ from fedkd.models import Classifier, parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.classifier import load_classifier
 from fedkd.models.determinism import single_thread
-from fedkd.models.personalization.blend import Blend, assign_folds, fit_blend
-from fedkd.models.personalization.own_model import OwnModel, min_own_weight
+from fedkd.models.personalization.blend import Blend, assign_folds
+from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
     TeacherContext,
@@ -189,15 +189,7 @@ def _personalize_all(
     entries = {}
     for site, file in zip(sites, files, strict=True):
         own: dict[str, AnyArray] = read_arrays(file)
-        train = site.train
-        folds = assign_folds(train.label, train.group)
-        blend = fit_blend(
-            site.predict(student, train),
-            train.label,
-            own.get("out_of_fold"),
-            folds,
-            min_weight=min_own_weight(student),
-        )
+        blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
         probs = site.predict(student, site.test)
         entries[site.config.name] = site.compare(probs, own.get("test"), blend, positive)
     return entries

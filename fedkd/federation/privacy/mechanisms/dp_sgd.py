@@ -32,8 +32,9 @@ from fedkd.federation.privacy.accountant import PrivacyEvent, calibrate_noise
 from fedkd.federation.privacy.mechanisms.base import Mechanism, TeacherSetup, require_epsilon
 from fedkd.federation.privacy.people import person_weights
 from fedkd.models import classifier
-from fedkd.models.base import Classifier, DenseClassifier
+from fedkd.models.base import Classifier
 from fedkd.models.determinism import single_thread
+from fedkd.models.shallow import DenseClassifier
 
 PRIVACY_COST_FILE = "privacy.json"
 # A job may set these. Larger values only serve to overflow chosen records or to repeat their work.

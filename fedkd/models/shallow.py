@@ -1,0 +1,108 @@
+"""Settings and protocols of models that are a few linear layers on frozen features."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol, Self, runtime_checkable
+
+from pydantic import Field, model_validator
+
+from fedkd._utils.arrays import Int64Array
+from fedkd.errors import ScenarioError
+from fedkd.models.base import Classifier, TrainableModel
+from fedkd.models.inputs import ModelInputs
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+
+L2Strength = Annotated[
+    float,
+    Field(
+        ge=0,
+        description="L2 penalty of `lbfgs`. On features of unit norm, scikit-learn's `C` is the "
+        "number of classes divided by this value.",
+    ),
+]
+
+SGD_KEYS = ("epochs", "patience", "learning_rate", "weight_decay", "batch_size")
+MAX_LBFGS_ITERATIONS = 100
+OPEN_SET_ITERATIONS = 12
+
+
+class ShallowModel(TrainableModel):
+    """Base class for a linear classifier, or one with a hidden layer, on frozen features."""
+
+    max_small_samples = 1000
+
+    solver: Literal["lbfgs", "sgd"] = Field(
+        "lbfgs",
+        description="`lbfgs` fits a linear model on the full batch with L2 regularization, for at "
+        "most `max_steps` iterations. `sgd` takes minibatch steps. It is the default if you set "
+        "`hidden_size`, `num_subclasses`, `epochs`, `patience`, `learning_rate`, `weight_decay`, "
+        "`batch_size` or `max_steps`.",
+    )
+    l2_strength: L2Strength = 0.5
+
+    @model_validator(mode="before")
+    @classmethod
+    def _default_solver(cls, settings: dict[str, Any]) -> dict[str, Any]:
+        is_linear = not (settings.get("hidden_size") or settings.get("num_subclasses"))
+        if is_linear and all(settings.get(key) is None for key in (*SGD_KEYS, "max_steps")):
+            return settings
+        return {"solver": "sgd"} | settings
+
+    @model_validator(mode="after")
+    def _check_solver(self) -> Self:
+        sgd_only = ("hidden_size", "num_subclasses", *SGD_KEYS)
+        for key in self.changed_keys(sgd_only if self.uses_lbfgs else ["l2_strength"]):
+            message = f"$key is $value, which does not apply to `solver = '{self.solver}'`."
+            hint = "Remove it, or choose the other solver."
+            raise ScenarioError(message, key=key, value=getattr(self, key), hint=hint)
+        return self
+
+    @property
+    def has_hidden_layer(self) -> bool:
+        """Whether ``hidden_size`` is set."""
+        return self.feature_dim is not None
+
+    @property
+    def uses_lbfgs(self) -> bool:
+        """Whether the model is fitted with full-batch L-BFGS instead of minibatches."""
+        return self.solver == "lbfgs"
+
+    def with_sgd(self) -> Self:
+        """Return settings that train on minibatches, so that ``epochs`` applies."""
+        return self.model_copy(update={"solver": "sgd"})
+
+    def fixed_steps(self, num_samples: int) -> int:
+        """Return the length of a fixed schedule. L-BFGS stops earlier once it has converged."""
+        return MAX_LBFGS_ITERATIONS if self.uses_lbfgs else super().fixed_steps(num_samples)
+
+    def open_set_steps(self, num_samples: int, num_classes: int) -> int:
+        """Return the length of an open-set model's schedule."""
+        if self.uses_lbfgs:
+            return OPEN_SET_ITERATIONS
+        return super().open_set_steps(num_samples, num_classes)
+
+
+@dataclass(frozen=True)
+class DenseNetwork:
+    """A classifier expressed as linear layers on frozen features, for DP-SGD and L-BFGS.
+
+    Attributes:
+        layers: The network to train.
+        features: Maps inputs and indices to float32 features, shape (batch_size, num_features).
+            The tensor is sparse for a bag of words.
+    """
+
+    layers: nn.Sequential
+    features: Callable[[ModelInputs, Int64Array], Tensor]
+
+
+@runtime_checkable
+class DenseClassifier(Classifier, Protocol):
+    """A classifier that can be trained with DP-SGD."""
+
+    def as_dense(self) -> DenseNetwork:
+        """Return the linear layers of the classifier."""
