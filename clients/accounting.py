@@ -77,7 +77,11 @@ class ClientAccountant:
         self.budget.record(self.budget.tag_entry(entry, origin), self.client.sign_entry)
 
     def reserve(self, purpose: str, count: int) -> None:
-        """Count new noisy predictions against those that the teacher's review forecast."""
+        """Count new noisy predictions against those that the teacher's review forecast.
+
+        Raises:
+            BudgetError: If they exceed the approved number.
+        """
         file = self.client.teacher_dir / FORECAST_FILE
         forecast = read_json_or_none(file)
         if forecast:

@@ -47,6 +47,9 @@ class SecureAggregationClient:
         """Return the session of a request, if its terms are within the policy.
 
         Until the client has uploaded, the server may start over with fewer members.
+
+        Raises:
+            ReleaseError: If secure aggregation is disabled, or the terms are invalid.
         """
         if not client.config.secure_aggregation:
             raise ReleaseError("$key is not enabled on this client.", key="secure_aggregation")
@@ -97,6 +100,9 @@ class SecureAggregationClient:
         """Resolve complaints by showing the server the shares of the ``accusers``.
 
         The server may have invented them, so this happens once and for few shares.
+
+        Raises:
+            ReleaseError: If the accusers are too many, or not on the committee.
         """
         accusers: list[str] = json.loads(str(fields["accusers"]))
         shares = self.stored("dealt")["shares"]
@@ -107,7 +113,12 @@ class SecureAggregationClient:
         return {"messages": json.dumps({holder: shares[holder] for holder in accusers})}
 
     def confirm(self, fields: Fields) -> dict[str, str]:
-        """Pin and sign the ``participants``, or later the ``survivors``."""
+        """Pin and sign the ``participants``, or later the ``survivors``.
+
+        Raises:
+            ReleaseError: If the list has too few committee members, or peers whose keys were
+                withheld.
+        """
         step = "survivors" if "survivors" in fields else "participants"
         names: list[str] = json.loads(str(fields[step]))
         eligible = self.stored("participants") if step == "survivors" else self.terms.members
@@ -169,7 +180,11 @@ class SecureAggregationClient:
     def stored(
         self, name: str, create: Callable[[], Any] | None = None, *, per_job: bool = False
     ) -> Any:
-        """Load or create JSON state. ``per_job`` shares it between sessions and deployed seeds."""
+        """Load or create JSON state. ``per_job`` shares it between sessions and deployed seeds.
+
+        Raises:
+            ReleaseError: If the state does not exist and ``create`` is None.
+        """
         folder = self.client.folder
         if per_job and self.client.config.deployed:
             folder = folder.resolve().parent

@@ -204,6 +204,9 @@ def contribute_statistic(
     """Return a statistic's header and the values to mask, shape (1, num_values).
 
     They include this client's share of the noise, which is new for every sum.
+
+    Raises:
+        ReleaseError: If the query differs from the one that the peers agreed on.
     """
     request = StatisticRequest.parse(session.client, fields)
     client = request.client

@@ -323,7 +323,11 @@ def parse_round_index(request_id: str) -> int:
 
 
 def ledger_entry(request: Request, content: RecordDict) -> LedgerEntry:
-    """Build the ledger entry for a reply, matching the one in the client's ledger."""
+    """Build the ledger entry for a reply, matching the one in the client's ledger.
+
+    Raises:
+        ReleaseError: If the reply's privacy cost is malformed.
+    """
     if METADATA in content.config_records:
         release = parse_release(content, request.request_id)
         try:

@@ -67,7 +67,11 @@ class PublicSet:
 
 
 def drop_excluded_clients(folder: RunDirectory, clients: Iterable[str]) -> list[str]:
-    """Delete the copied releases of clients that ``fedkd redistill`` excludes; list the rest."""
+    """Delete the copied releases of clients that ``fedkd redistill`` excludes; list the rest.
+
+    Raises:
+        ScenarioError: If no client would remain.
+    """
     excluded = read_json(folder.origin)["excluded"]
     for client in excluded:
         for directory in (folder.transfer_predictions, folder.test_predictions):

@@ -183,7 +183,11 @@ class ClassifierClient:
         )
 
     def release_bias(self, public_id: str) -> Release:
-        """Release the teacher's class bias b_k, estimated from predictions on random inputs."""
+        """Release the teacher's class bias b_k, estimated from predictions on random inputs.
+
+        Raises:
+            ReleaseError: If the teacher made no predictions.
+        """
         config = self.client.config
         transfer = self.client.check_public_set("transfer", public_id)
         rng = make_rng(config.seed, "", 0, "random inputs")  # the same on all clients
@@ -225,6 +229,10 @@ class ClassifierClient:
         ``fields`` has the query's ``kind``, ``name`` and :class:`SubclassConfig` settings. The
         teacher's output layer weights are used but never sent. All fitting uses public samples, so
         the result is post-processing of the teacher.
+
+        Raises:
+            ReleaseError: If the query is unknown or not approved, or its soft labels are
+                incomplete.
         """
         inputs = self.client.check_public_set("transfer", public_id, row_range)
         kind = str(fields["kind"])

@@ -40,7 +40,12 @@ from .open_set import fit_class_scales, has_open_set, weigh_locally
 
 
 def release_masked(client: Client, fields: Fields) -> Release:
-    """Release the client's masked contribution to a chunk of a masked sum."""
+    """Release the client's masked contribution to a chunk of a masked sum.
+
+    Raises:
+        PolicyError: If the client has no teacher.
+        ReleaseError: If the session is for another dataset or round.
+    """
     session = SecureAggregationClient.from_request(client, fields)
     public_id = str(fields["transfer_id"])
     if "statistic" in fields:

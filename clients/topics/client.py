@@ -126,7 +126,11 @@ class TopicClient:
         return self._train(fields)
 
     def frequent_words(self) -> dict[str, int]:
-        """Return the exact document frequency of every word that is not too rare to release."""
+        """Return the exact document frequency of every word that is not too rare to release.
+
+        Raises:
+            PolicyError: If the word counts must have noise.
+        """
         if self._word_noise(self.client.num_teacher_samples or 0):
             raise PolicyError("Masked word counts have no noise.", key="topics.vocabulary.epsilon")
         return self._frequent_words()

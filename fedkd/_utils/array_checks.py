@@ -14,7 +14,11 @@ SUM_TOLERANCE = 0.02  # allows for bfloat16 and 8-bit quantization
 
 
 def as_array(name: str, values: Any) -> AnyArray:
-    """Convert a tensor or array-like to a numeric array, without copying if possible."""
+    """Convert a tensor or array-like to a numeric array, without copying if possible.
+
+    Raises:
+        TypeError: If the values are ragged or not numeric.
+    """
     if hasattr(values, "detach"):  # a tensor; avoids importing torch
         values = values.detach().cpu()
         values = (values.float() if str(values.dtype) == "torch.bfloat16" else values).numpy()
@@ -28,7 +32,11 @@ def as_array(name: str, values: Any) -> AnyArray:
 
 
 def as_non_negative(name: str, values: Any, *shapes: tuple[int, ...]) -> Float64Array:
-    """Return a float64 copy of finite, non-negative values that have one of the given shapes."""
+    """Return a float64 copy of finite, non-negative values that have one of the given shapes.
+
+    Raises:
+        ValueError: If the shape is wrong, or a value is negative or not finite.
+    """
     array = as_array(name, values).astype(np.float64)
     if array.shape not in shapes:
         message = f"$key must have shape {' or '.join(map(str, shapes))}, got $value."

@@ -231,7 +231,11 @@ def write_arrays(path: Path, arrays: Mapping[str, AnyArray], *, compress: bool =
 
 
 def read_arrays(path: Path, names: Sequence[str] | None = None) -> dict[str, GenericArray]:
-    """Return the arrays of an npz file by name, or only those of them that are in ``names``."""
+    """Return the arrays of an npz file by name, or only those of them that are in ``names``.
+
+    Raises:
+        ValueError: If the file is not an npz archive.
+    """
     loaded = np.load(path, allow_pickle=False)
     if isinstance(loaded, np.ndarray):
         raise ValueError("the file was written with np.save instead of np.savez")

@@ -9,7 +9,11 @@ from fedkd.errors import ModelError
 
 
 def import_optional(name: str, extra: str) -> Any:
-    """Import an optional dependency, naming the extra to install if it is missing."""
+    """Import an optional dependency, naming the extra to install if it is missing.
+
+    Raises:
+        ModelError: If the package is not installed.
+    """
     try:
         return import_module(name)
     except ImportError as error:

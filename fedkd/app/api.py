@@ -96,6 +96,9 @@ def redistill(
         overrides: Changes to the student, methods or aggregation, as in :func:`run`.
         exclude: Names of clients whose releases are left out.
 
+    Returns:
+        The results of the new run, as from :func:`run`.
+
     Raises:
         ValueError: If the changes need other releases, the run had several rounds, or clients are
             excluded or reweighted after secure aggregation.
@@ -117,8 +120,21 @@ def load_student(
         method: Method whose student to load from a run. Defaults to the scenario's first method.
         plugins: Python files that define custom model types.
 
+    Returns:
+        A :class:`TrainedClassifier` or a topic model, with ``predict`` and ``predict_proba``.
+
     Raises:
         ModelError: If the student does not exist or its directory is incomplete.
+
+    Example:
+        >>> from tempfile import TemporaryDirectory
+        >>> import numpy as np
+        >>> from fedkd import distill
+        >>> texts, probs = ["poor", "fine"] * 10, np.tile(np.eye(2), (10, 1))
+        >>> with TemporaryDirectory() as folder:
+        ...     _ = distill([probs], texts, class_names=["no", "yes"]).save(f"{folder}/student")
+        ...     load_student(f"{folder}/student").predict(["fine"]).tolist()
+        ['yes']
     """
     load_plugins(plugins)
     student = find_student_dir(Path(folder), method)

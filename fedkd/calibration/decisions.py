@@ -32,6 +32,9 @@ def balanced_decisions(probs: FloatArray, class_weights: ArrayLike) -> Int64Arra
         probs: Class probabilities, shape (num_samples, num_classes).
         class_weights: Shape (num_classes,), for example from :func:`fit_class_weights`.
 
+    Raises:
+        ValueError: If ``class_weights`` has the wrong shape, or a negative or non-finite value.
+
     Example:
         >>> balanced_decisions(np.array([[0.7, 0.3], [0.9, 0.1]]), [1, 4]).tolist()
         [1, 0]
@@ -47,6 +50,12 @@ def threshold_decisions(probs: FloatArray, threshold: float) -> Int64Array:
         probs: Class probabilities, shape (num_samples, 2).
         threshold: A probability.
 
+    Returns:
+        Class indices, shape (num_samples,).
+
+    Raises:
+        ValueError: If there are not exactly two classes.
+
     Example:
         >>> threshold_decisions(np.array([[0.8, 0.2], [0.95, 0.05]]), 0.1).tolist()
         [1, 0]
@@ -61,10 +70,15 @@ def threshold_decisions(probs: FloatArray, threshold: float) -> Int64Array:
 def min_cost_decisions(probs: FloatArray, cost: ArrayLike) -> Int64Array:
     """Return the class with the lowest expected cost, shape (num_samples,).
 
+    This is the Bayes decision under a cost matrix (Elkan, IJCAI 2001).
+
     Args:
         probs: Class probabilities, shape (num_samples, num_classes).
         cost: The cost of predicting the column's class if the row's is true, shape
             (num_classes, num_classes). It need not be symmetric.
+
+    Raises:
+        ValueError: If ``cost`` has the wrong shape, or a negative or non-finite value.
 
     Example:
         >>> ordinal = [[0, 1, 2], [1, 0, 1], [2, 1, 0]]
@@ -88,6 +102,11 @@ def fit_class_weights(probs: FloatArray, sample_weight: FloatArray | None = None
 
     Returns:
         Weights of shape (num_classes,), of which the most frequent class has 1.
+
+    Example:
+        >>> probs = np.repeat([[0.95, 0.05], [0.6, 0.4]], [80, 20], axis=0)
+        >>> balanced_decisions(probs[[0, -1]], fit_class_weights(probs)).tolist()
+        [0, 1]
     """
     num_samples, num_classes = probs.shape
     mass = np.ones(num_samples) if sample_weight is None else sample_weight

@@ -125,6 +125,8 @@ class Calibration:
 def fit_to_labels(probs: FloatArray, labels: Int64Array) -> Calibration:
     """Fit a temperature and intercepts by maximum likelihood, regularized toward no change.
 
+    This is bias-corrected temperature scaling (Alexandari et al., ICML 2020).
+
     Args:
         probs: Predictions on held-out samples, shape (num_samples, num_classes).
         labels: Their class indices, shape (num_samples,). The class frequencies must be those of

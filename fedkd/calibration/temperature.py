@@ -92,8 +92,9 @@ def ensemble_temperature(probs: FloatArray, lost_confidence: float = 1.0) -> flo
 def temperature_from_reference(probs: FloatArray, reference: FloatArray) -> float:
     """Estimate a two-class model's temperature from a calibrated classifier, without labels.
 
-    This is Platt scaling with the reference's probabilities as soft labels. The less the two agree,
-    the less it sharpens. It never softens, since the reference may be the weaker classifier.
+    This is Platt scaling (Platt, 1999) with the reference's probabilities as soft labels. The less
+    the two agree, the less it sharpens. It never softens, since the reference may be the weaker
+    classifier.
 
     Args:
         probs: The model's predictions on unlabeled samples, shape (num_samples, 2).

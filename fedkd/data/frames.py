@@ -54,7 +54,11 @@ class FrameWriter:
     keys: dict[str, str] = field(default_factory=dict)
 
     def save(self, source: Any, key: str, name: str = "data") -> str:
-        """Save a dataset or a dict of splits in a directory called ``name`` and return its path."""
+        """Save a dataset or a dict of splits in a directory called ``name`` and return its path.
+
+        Raises:
+            ValueError: If there is no "train" split, or a split's name is not a valid file name.
+        """
         has_splits = isinstance(source, Mapping)
         splits = source if has_splits else {"train": source}
         keys = {split: f"{key}.{split}" if has_splits else key for split in splits}

@@ -103,6 +103,9 @@ def held_out_start(num_transfer: int) -> int:
     """Return the index from which a run without a test set holds out transfer samples.
 
     The transfer set is shuffled, so its last fifth (at most ``MAX_HELD_OUT``) is a random sample.
+
+    Raises:
+        DataError: If there are fewer than five transfer samples.
     """
     if num_transfer < 5:
         message = "A run without a test set needs at least 5 distinct transfer samples, not $value."

@@ -84,7 +84,11 @@ def reply_with_statistics(
 
 
 def describe_statistics(kind: GeneratorKind, class_names: Sequence[str]) -> ConfigRecord:
-    """Return the class order and a hash of the kind, which the server and clients must share."""
+    """Return the class order and a hash of the kind, which the server and clients must share.
+
+    Raises:
+        ValueError: If the kind has another number of classes.
+    """
     if kind.num_classes != len(class_names):
         message = f"$key has $value classes, but the generator has {kind.num_classes}."
         raise ArgumentError(message, key="class_names", value=len(class_names))
@@ -117,7 +121,12 @@ def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> 
 
 
 def fit_generator(kind: GeneratorKind, replies: Iterable[Mapping[str, AnyArray]]) -> Generator:
-    """Fit a generator to the clipped sum of validated replies, whose order does not matter."""
+    """Fit a generator to the clipped sum of validated replies, whose order does not matter.
+
+    Args:
+        kind: The kind that computed the statistics.
+        replies: Each client's arrays, with the shapes of ``kind.shapes``.
+    """
     ordered = sorted(replies, key=lambda arrays: [array.tobytes() for array in arrays.values()])
     weights = clipping_weights(kind, ordered)
     return kind.fit({n: np.tensordot(weights, [r[n] for r in ordered], 1) for n in kind.shapes})

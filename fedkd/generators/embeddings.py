@@ -175,7 +175,12 @@ class EmbeddingKind(GeneratorKind):
         return normalize(embeddings)
 
     def estimate_means(self, sums: Float64Array, stddev: float) -> ClassMeans:
-        """Decode the total of the array "sums", which has noise of this standard deviation."""
+        """Decode the total of the array "sums" into class means.
+
+        Args:
+            sums: Scaled class sizes followed by the class sums, shape (num_classes, 1 + dim).
+            stddev: Standard deviation of the noise in each value.
+        """
         return ClassMeans.estimate(sums, stddev, self._sum_norm)
 
     def clean(self, inputs: Any) -> Float64Array:

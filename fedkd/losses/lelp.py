@@ -93,7 +93,11 @@ class SubclassProjection:
         return self
 
     def transform(self, embeddings: Embeddings) -> Embeddings:
-        """Return p(pseudo-subclass | class), shape (num_samples, num_classes, num_subclasses)."""
+        """Return p(pseudo-subclass | class), shape (num_samples, num_classes, num_subclasses).
+
+        Raises:
+            ValueError: If :meth:`fit` has not been called, or an argument is invalid.
+        """
         if not self._bases:
             raise ArgumentError("Call `fit` before `transform`.", code="not_fitted")
         features = _as_matrix("embeddings", embeddings, self._directions.shape[1])

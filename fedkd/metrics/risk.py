@@ -63,6 +63,8 @@ def compute_risk_scores(
 ) -> RiskScores:
     """Compute the balanced accuracy and Brier score, and all other metrics for two classes.
 
+    The calibration measures are those of clinical risk models (Van Calster et al., 2019).
+
     Args:
         probs: Predicted probabilities, shape (num_samples, num_classes).
         y_true: True labels, shape (num_samples,).

@@ -154,7 +154,11 @@ class ProbabilityWrapper(nn.Module):
 
 
 def build_graph(spec: ExportSpec, layout: OutputLayout, metadata: dict[str, str]) -> bytes:
-    """Serialize the network, its optional preprocessor and the metadata as one ONNX model."""
+    """Serialize the network, its optional preprocessor and the metadata as one ONNX model.
+
+    Raises:
+        ModelError: If PyTorch cannot export the architecture.
+    """
     axes = ("rows", "tokens")[: spec.num_dynamic_axes]
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # warns if torchvision is missing
     dims = {index: torch.export.Dim(axis) for index, axis in enumerate(axes)}

@@ -76,7 +76,11 @@ def describe_layout(layout: OutputLayout) -> str:
 
 
 def read_layout(folder: Path) -> tuple[tuple[str, ...], OutputLayout] | None:
-    """Return a saved student's classes and output layout; None without LELP pseudo-subclasses."""
+    """Return a saved student's classes and output layout; None without LELP pseudo-subclasses.
+
+    Raises:
+        ModelError: If the layout file is corrupt.
+    """
     file = folder / LAYOUT_FILE
     if not file.is_file():
         return None

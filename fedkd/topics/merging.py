@@ -65,6 +65,13 @@ def merge_topics(
     Raises:
         ValueError: If there are no models, shapes do not match, a vocabulary is a dict or has
             duplicates, a value is negative or not finite, or a topic is all zero or has size 0.
+
+    Example:
+        >>> merged = merge_topics(
+        ...     [[[3, 1]], [[1, 2, 0], [0, 0, 5]]], [["goal", "team"], ["team", "goal", "vote"]]
+        ... )
+        >>> merged.top_words(1), [indices.tolist() for indices in merged.mapping]
+        ([['goal'], ['vote']], [[0], [0, 1]])
     """
     word_lists = [_as_word_list(vocabulary) for vocabulary in vocabularies]
     inputs = list(word_probs)

@@ -155,7 +155,11 @@ def find_seeds(run: Path) -> list[RunDirectory]:
 def audit_seed(
     folder: RunDirectory, max_samples: int = MAX_SAMPLES, *, num_seeds: int = 1
 ) -> AuditResult:
-    """Run all attacks on one seed, with epsilon bounds corrected for ``num_seeds`` audited runs."""
+    """Run all attacks on one seed, with epsilon bounds corrected for ``num_seeds`` audited runs.
+
+    Raises:
+        DataError: If the run trained topic models, or has neither canaries nor a test set.
+    """
     entries = list(folder.records("ledger"))
     if any(entry["kind"] == "topics" for entry in entries):
         message = "Only classification runs can be audited, but $value is a topic modeling run."

@@ -72,7 +72,7 @@ def distilled_predictions(
         released: Those predictions, shape (num_transfer, num_classes).
         candidates: The samples to predict.
         seed: Seed for initialization and training.
-        rows: Indices of the transfer samples to train on. By default, all of them.
+        rows: Indices of the transfer samples to train on, shape (num_selected,). By default, all.
 
     Returns:
         Class probabilities, shape (num_candidates, num_classes).

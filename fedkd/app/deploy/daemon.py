@@ -31,7 +31,11 @@ SERVE_COMMAND = (sys.executable, "-P", "-m", "fedkd", "deploy", "serve")
 
 @contextmanager
 def service_process(folder: Path) -> Iterator[None]:
-    """Set this process up as the only service of a directory, given by its absolute path."""
+    """Set this process up as the only service of a directory, given by its absolute path.
+
+    Raises:
+        DeployError: If a service is already running in the directory.
+    """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     os.chdir(folder)
     os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_HOME=str(folder / "state" / "flwr"))

@@ -101,7 +101,11 @@ class Application(Document):
 
 
 def init_server(folder: Path, host: str, port: int) -> None:
-    """Create a server directory with an empty roster and a CA in ``authority/``."""
+    """Create a server directory with an empty roster and a CA in ``authority/``.
+
+    Raises:
+        DeployError: If a host name or the port is invalid.
+    """
     if not re.fullmatch(r"[A-Za-z0-9._-]+|[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*", host):
         message = "$key must be a host name or an IP address, but got $value."
         raise DeployError(message, key="--server", value=host, hint="Set the port with --port.")
@@ -118,7 +122,11 @@ def init_server(folder: Path, host: str, port: int) -> None:
 
 
 def invite(folder: Path, name: str, days: float = 7) -> Path:
-    """Write an invitation, which replaces any earlier one for this name, and return its path."""
+    """Write an invitation, which replaces any earlier one for this name, and return its path.
+
+    Raises:
+        DeployError: If the client name is invalid.
+    """
     settings = read_server_settings(folder)
     if not re.fullmatch(CLIENT_NAME_PATTERN, name):
         hint = "Use at most 100 letters, digits and the characters -_.+, as in clinic-1."

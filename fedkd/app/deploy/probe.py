@@ -63,7 +63,11 @@ def check_port_free(host: str, port: int) -> None:
 
 
 def tls_context(ca: Path) -> ssl.SSLContext:
-    """Return a TLS client context that trusts only the CA certificate ``ca``."""
+    """Return a TLS client context that trusts only the CA certificate ``ca``.
+
+    Raises:
+        DeployError: If the file is not a readable PEM certificate.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(ca)

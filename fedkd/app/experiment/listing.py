@@ -59,7 +59,11 @@ class RunInfo:
 
 
 def list_runs(folder: Path) -> tuple[RunInfo, ...]:
-    """Return the runs in a results, scenario or configuration directory, oldest first."""
+    """Return the runs in a results, scenario or configuration directory, oldest first.
+
+    Raises:
+        DataError: If the directory does not exist.
+    """
     if not folder.is_dir():
         raise DataError(
             "There is no results directory $value.",

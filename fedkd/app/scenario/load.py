@@ -42,6 +42,10 @@ def load_scenario(path: str | Path, overrides: Sequence[str] = ()) -> Scenario:
 
     Raises:
         ScenarioError: If the file is missing, or the file or an override is invalid.
+
+    Example:
+        >>> load_scenario("quickstart", ["clients.count=3"]).clients.count
+        3
     """
     return _load(path, overrides, import_plugins=True)
 
@@ -116,7 +120,11 @@ def read_values(path: str | Path) -> tuple[dict[str, Any], str]:
 
 
 def scenario_path(path: str | Path) -> Path:
-    """Resolve a file path or the name of a bundled example to a scenario file."""
+    """Resolve a file path or the name of a bundled example to a scenario file.
+
+    Raises:
+        ScenarioError: If there is no such file or example.
+    """
     file = Path(path)
     if not file.is_file():
         file = example_scenarios().get(str(path), file)

@@ -169,7 +169,11 @@ def check_resumable(scenario: Scenario) -> None:
 
 
 def task_from_results(folder: Path) -> TaskType:
-    """Detect the task of a results directory without loading plugins, which may no longer exist."""
+    """Detect the task of a results directory without loading plugins, which may no longer exist.
+
+    Raises:
+        DataError: If the directory contains no run.
+    """
     for file in folder.glob("*/scenario.toml"):
         scenario = tomllib.loads(file.read_text(encoding="utf-8"))
         return _load_task("topics" if "topics" in scenario else "classification")

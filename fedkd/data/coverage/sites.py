@@ -194,8 +194,8 @@ def find_swaps(
     extreme to count, because populations differ in both.
 
     Args:
-        own: The site's result of :func:`correlate`.
-        others: The same for the other sites.
+        own: The site's result of :func:`correlate`, both of shape (num_features, num_features).
+        others: That of the other sites, of the same shapes.
         shares: For each binary feature's index, its mean at the site and elsewhere, or None if the
             means say nothing, as for labels.
     """

@@ -88,7 +88,11 @@ class ColumnNames:
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
-        """Select the input and label columns of a ``[data]`` table, then apply ``changes``."""
+        """Select the input and label columns of a ``[data]`` table, then apply ``changes``.
+
+        Raises:
+            DataError: If one column has two of the roles input, label and group.
+        """
         schema = DataSchema.read(data.schema_) if data.schema_ else DataSchema()
         has_label = data.label_column in schema.names
         columns = cls(

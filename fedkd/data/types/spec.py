@@ -92,7 +92,12 @@ def column_names(data: Any) -> list[Any] | None:
 
 
 def select_samples(data: Any, columns: Sequence[str], key: str) -> Any:
-    """Return a dict with a DataFrame's or Dataset's ``columns``, or else a list or an array."""
+    """Return a dict with a DataFrame's or Dataset's ``columns``, or else a list or an array.
+
+    Raises:
+        ValueError: If a column is missing or occurs twice.
+        TypeError: If ``data`` is sparse, or not a collection of samples.
+    """
     data = to_pandas(data)
     if hasattr(data, "toarray"):
         message = "$key is a sparse $value, but must be dense."

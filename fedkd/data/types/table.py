@@ -90,7 +90,11 @@ class TableRows(Inputs):
 
     @classmethod
     def from_python(cls, data: Any, origin: str) -> Self:
-        """Read an array of shape (num_samples, num_columns), naming its columns x0, x1, ..."""
+        """Read an array of shape (num_samples, num_columns), naming its columns x0, x1, ...
+
+        Raises:
+            ValueError: If the array is not two-dimensional, or has no columns.
+        """
         array = np.asarray(data, None if hasattr(data, "shape") else object)
         if array.ndim != 2 or not array.shape[1]:
             message = "$key must have shape (num_samples, num_columns), got $value."
@@ -140,6 +144,9 @@ class TableRows(Inputs):
         """Give the columns the schema's order and types. Both must have the same names.
 
         Values outside a declared range or list of categories are kept, as predictions need them.
+
+        Raises:
+            DataError: If the columns differ.
         """
         if schema == self.schema:
             return self if self.raw_cells is None else replace(self, raw_cells=None)

@@ -117,7 +117,11 @@ def bits_to_uniform(bits: UInt64Array) -> Float64Array:
 
 
 def load_noise_secret(folder: Path) -> bytes:
-    """Load a deployed client's key for hashing samples, creating it on first use."""
+    """Load a deployed client's key for hashing samples, creating it on first use.
+
+    Raises:
+        PolicyError: If the key file is corrupt.
+    """
     file = folder / KEY_FILE
     if not file.is_file():
         write_secret(file, secrets.token_bytes(_KEY_BYTES))

@@ -42,6 +42,9 @@ class PredictionFiles:
         """Read consecutive rows of a client's probabilities without decoding them.
 
         For small chunks, a plain read is faster than memory mapping.
+
+        Raises:
+            EOFError: If the file is truncated.
         """
         path = f"{self.folder}/{client}/probs.npy"  # pathlib is too slow for this hot path
         dtype, shape, offset = self._header(path)

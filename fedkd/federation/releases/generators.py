@@ -89,7 +89,17 @@ class GeneratorStatistic(Statistic):
         sizes: Sequence[int],
         stddevs: Sequence[float],
     ) -> Float64Array:
-        """Clip each client to what its size and the median client's norms explain."""
+        """Clip each client to what its size and the median client's norms explain.
+
+        Args:
+            query: The query that the clients received.
+            replies: Their unmasked arrays, with the shapes of :meth:`shapes`.
+            sizes: The number of samples that each client declared.
+            stddevs: The standard deviation of the noise that each reports in its values.
+
+        Returns:
+            Factors from 0 to 1, shape (num_clients,).
+        """
         return clipping_weights(self.generator_kind(query), replies, sizes, stddevs)
 
     def trim(

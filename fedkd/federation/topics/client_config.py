@@ -46,7 +46,11 @@ def topic_client_config(topics: TopicsConfig, model: TopicModelConfig) -> TopicC
 
 
 def read_topic_client_config(folder: Path) -> TopicClientConfig:
-    """Read ``topics.json`` from a client directory."""
+    """Read ``topics.json`` from a client directory.
+
+    Raises:
+        DataError: If the file is missing or invalid.
+    """
     try:
         return TopicClientConfig.model_validate_json(
             (folder / TOPIC_CONFIG_FILE).read_text(encoding="utf-8")

@@ -22,6 +22,9 @@ def head_directions(weights: FloatArray) -> Float64Array:
 
     The (num_classes, dim) weights are centered first because softmax is shift-invariant, so the
     rank is at most num_classes − 1. A single-logit head w is treated as the two rows (0, w).
+
+    Raises:
+        ModelError: If the weights are not a finite matrix.
     """
     head = np.asarray(weights, np.float64)
     if head.ndim != 2 or not np.isfinite(head).all():

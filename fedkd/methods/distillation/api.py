@@ -201,6 +201,10 @@ def distill(
         options: Keys of the method's ``[[method]]`` table, such as ``temperature`` and ``weights``,
             and of the ``[aggregation]`` table, such as ``prior_strength`` and ``robust``.
 
+    Returns:
+        The student, with scikit-learn's ``predict`` and ``predict_proba``, and the record of its
+        training.
+
     Raises:
         ValueError: If shapes or classes mismatch, a teacher's outputs are not probabilities, the
             input column is missing, or an option is invalid or does not apply to ``method``.

@@ -53,6 +53,9 @@ def augment(
         input_column: The input column of a DataFrame or Dataset, or a list for tables.
         seed: Seed of the augmentation.
 
+    Returns:
+        The original and generated ``samples``, and ``num_augmented``, the number of generated ones.
+
     Raises:
         ValueError: If ``num_augmented`` is invalid, or the inputs cannot be augmented.
 

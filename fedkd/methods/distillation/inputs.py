@@ -60,7 +60,14 @@ def read_typed(data: Any, columns: list[str], key: str) -> tuple[Inputs, InputSp
 
 
 def read_declared(data: Any, columns: list[str], schema: DataSchema, key: str) -> TableRows:
-    """Read a DataFrame or Dataset as a schema declares, or raise ``ArgumentError``."""
+    """Read a DataFrame or Dataset as a schema declares, or raise ``ArgumentError``.
+
+    Args:
+        data: The samples.
+        columns: Names of the input columns.
+        schema: The columns' types and ranges.
+        key: Name of the argument, for errors.
+    """
     if column_names(data) is None:
         message = "$key must be a DataFrame or a Dataset, since `schema` refers to column names."
         raise ArgumentError(message, key=key)

@@ -67,6 +67,10 @@ def personalize(
         groups: The ID of each sample's person, shape (num_samples,). Folds keep them together.
         seed: Seed for training the site's own model.
 
+    Returns:
+        A classifier with the interface of ``student``. Its ``blend`` has the intercept and the
+        weight. It is as private as the site's data.
+
     Raises:
         ValueError: If a label is unknown, the lengths differ or ``teacher`` cannot be trained.
 

@@ -82,6 +82,9 @@ def oracle_subclasses(
     Args:
         predictions: The ensemble, which holds the fine-grained labels.
         consensus: Soft class labels, shape (num_samples, num_classes).
+
+    Raises:
+        ScenarioError: If the transfer set has no fine-grained labels.
     """
     if predictions.fine_labels is None:
         raise ScenarioError(

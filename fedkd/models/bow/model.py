@@ -117,7 +117,11 @@ class BagOfWords(ShallowModel):
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> BowClassifier:
-        """Load a saved bag-of-words classifier."""
+        """Load a saved bag-of-words classifier.
+
+        Raises:
+            ModelError: If it was saved with another version of the features.
+        """
         metadata = read_metadata(folder)
         tensors = read_weights(folder)
         num_classes = len(metadata.class_names)

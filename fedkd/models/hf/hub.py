@@ -100,7 +100,11 @@ def find_base_model(folder: Path) -> Path | None:
 
 
 def locate(name: str, revision: str | None = None) -> Path:
-    """Return a local directory, or download the model with this Hub ID."""
+    """Return a local directory, or download the model with this Hub ID.
+
+    Raises:
+        ModelError: If the directory does not exist, or the download fails.
+    """
     path = fetch_input(name)
     if path.is_dir():
         return path

@@ -44,7 +44,7 @@ class Blend:
 
         Args:
             student: The student's probabilities, shape (num_samples, num_classes).
-            own: Those of the site's own model, which are needed unless ``weight`` is 0.
+            own: Those of the site's own model, of the same shape. Needed unless ``weight`` is 0.
 
         Raises:
             ValueError: If ``own`` is needed but missing.

@@ -42,7 +42,11 @@ class CallableTeacher(LabelMappedTeacher):
         return () if source is None else (Path(source),)
 
     def predict_raw(self, inputs: Sequence[Any]) -> tuple[tuple[str, ...] | None, Float64Array]:
-        """Call the function and return its class names, if any, and probabilities."""
+        """Call the function and return its class names, if any, and probabilities.
+
+        Raises:
+            ModelError: If the function does not return a two-dimensional array.
+        """
         function = self._function()
         output = function(to_inputs(inputs).to_python())
         if hasattr(output, "columns"):  # a DataFrame with one column per class

@@ -33,7 +33,11 @@ Step = Callable[..., None]
 
 @contextmanager
 def replicate(step: Step, module: torch.nn.Module, count: int) -> Iterator[Step]:
-    """Yield a function that calls ``step(*arguments, accelerator)`` in ``count`` processes."""
+    """Yield a function that calls ``step(*arguments, accelerator)`` in ``count`` processes.
+
+    Raises:
+        ModelError: If a training process dies, for example because it is out of memory.
+    """
     kind = next(module.parameters()).device.type
     key = "model.num_devices"
     runtime = current_runtime().model_copy(update={"threads": max(1, num_threads() // count)})

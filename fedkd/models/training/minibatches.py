@@ -138,7 +138,13 @@ class MinibatchLoop:
         return replicate(self.step, self.classifier.module, num_devices)
 
     def step(self, index: int, batch: Int64Array, accelerator: Any = None) -> None:
-        """Take the optimizer step ``index`` at its scheduled learning rate."""
+        """Take the optimizer step ``index`` at its scheduled learning rate.
+
+        Args:
+            index: Zero-based number of the step.
+            batch: Sample indices, shape (batch_size,).
+            accelerator: The ``Accelerator`` of data-parallel training, if any.
+        """
         settings = self.settings
         config = settings.step_config
         if config.warmup_ratio is not None and not settings.max_steps:

@@ -60,7 +60,12 @@ class TargetLoss:
     targets: AnyArray
 
     def __call__(self, logits: Tensor, indices: Tensor) -> Tensor:
-        """Return the mean loss of a batch."""
+        """Return the mean loss of a batch.
+
+        Args:
+            logits: The classifier's outputs, shape (batch_size, num_outputs).
+            indices: Sample indices, shape (batch_size,).
+        """
         return self.function(logits, indices)
 
 

@@ -143,7 +143,11 @@ def is_pretokenized(source: CorpusSource) -> bool:
 def build_corpus(
     documents: TokenizedDocuments, vocabulary: Sequence[str], min_words: int = 1
 ) -> TopicCorpus:
-    """Remove out-of-vocabulary words, then drop documents shorter than ``min_words`` words."""
+    """Remove out-of-vocabulary words, then drop documents shorter than ``min_words`` words.
+
+    Raises:
+        DataError: If no document remains.
+    """
     words = frozenset(vocabulary)
     tokens = [[word for word in row if word in words] for row in documents.tokens]
     indices = [index for index, row in enumerate(tokens) if len(row) >= max(1, min_words)]

@@ -66,7 +66,11 @@ def concat_documents(parts: Sequence[TokenizedDocuments]) -> TokenizedDocuments:
 def encode_labels(
     labels: Sequence[str], declared: Sequence[str] | None, origins: Sequence[tuple[str, int]]
 ) -> tuple[Int64Array, tuple[str, ...]]:
-    """Return each document's class index (-1 if unlabeled) and the class names."""
+    """Return each document's class index (-1 if unlabeled) and the class names.
+
+    Raises:
+        DataError: If a label is not a declared class.
+    """
     matched = match_class_names(labels, declared)
     names = tuple(declared) if declared is not None else sort_class_names(matched)
     index_of = {"": -1} | {label: names.index(name) for label, name in matched.items()}

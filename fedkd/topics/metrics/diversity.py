@@ -14,6 +14,9 @@ def top_words(topics: FloatArray, top_k: int = TOP_K) -> Int64Array:
     """Return the indices of each topic's highest-scoring words, shape (num_topics, top_k).
 
     ``topics`` contains word scores, shape (num_topics, vocab_size). Ties go to the lower index.
+
+    Raises:
+        DataError: If there are no topics, or fewer words than ``top_k``.
     """
     if topics.ndim != 2 or not len(topics) or topics.shape[1] < top_k or top_k < 1:
         raise DataError(

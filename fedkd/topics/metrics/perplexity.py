@@ -8,7 +8,11 @@ from fedkd.errors import DataError
 
 
 def perplexity(log_likelihood: float, num_tokens: float) -> float:
-    """Return the per-token perplexity, given the total log-likelihood in nats."""
+    """Return the per-token perplexity, given the total log-likelihood in nats.
+
+    Raises:
+        DataError: If the log-likelihood is positive or NaN, or there are no tokens.
+    """
     if not num_tokens > 0 or not log_likelihood <= 0:
         raise DataError(
             "Perplexity needs a log-likelihood <= 0 and a positive token count, got $value.",

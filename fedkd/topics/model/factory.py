@@ -46,6 +46,9 @@ def load_embeddings(
 
     Returns:
         Embeddings of shape (num_docs, embedding_dim), or None for a bag-of-words model.
+
+    Raises:
+        DataError: If the file does not have one embedding per document.
     """
     if settings.inputs == "bow":
         return None

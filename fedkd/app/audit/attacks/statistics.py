@@ -31,8 +31,8 @@ def statistic_scores(
     Args:
         kind: The kind, which encodes the inputs.
         total: The released arrays, with the kind's shapes.
-        known: Inputs and labels of the samples in ``total`` that the attacker knows.
-        candidates: Inputs and labels of the samples to score.
+        known: The samples in ``total`` that the attacker knows, and labels of shape (num_known,).
+        candidates: The samples to score, and labels of shape (num_candidates,).
 
     Returns:
         Scores of shape (num_candidates,), by attack.

@@ -208,7 +208,11 @@ def check_client(folder: Path) -> list[str]:
 
 
 def start_new_budget(folder: Path, reason: str) -> str:
-    """Start a new privacy budget for the client's current data and describe the outcome."""
+    """Start a new privacy budget for the client's current data and describe the outcome.
+
+    Raises:
+        DeployError: If the client has not received a job yet.
+    """
     settings = load_settings(folder)
     texts = tuple[str, ...]()
     groups = tuple[str, ...]()

@@ -89,7 +89,11 @@ class ClassifierClientSetup(ClientSetup):
         ]
 
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
-        """Read a client's labeled data. The job only determines how the classes are numbered."""
+        """Read a client's labeled data. The job only determines how the classes are numbered.
+
+        Raises:
+            DataError: If the client's classes, bins or context turns do not match the job's.
+        """
         file.check_suffix(SUFFIXES)
         data = self.settings.data
         own = self.public.label_sets.get(self.settings.name)
@@ -128,7 +132,11 @@ class ClassifierClientSetup(ClientSetup):
         return Samples(table.inputs, label, table.domain, table.group), warnings
 
     def resolve_policy(self, policy: PrivacyPolicy) -> PrivacyPolicy:
-        """Allow only the server requests that the job needs."""
+        """Allow only the server requests that the job needs.
+
+        Raises:
+            PolicyError: If the job needs embeddings from another encoder than the teacher's.
+        """
         sampling = self.scenario.sampling
         encoder = sampling and sampling.encoder
         if encoder and not shares_encoder(self.settings.teacher, encoder):

@@ -28,7 +28,11 @@ def resolve_label_sets(
 
 
 def drop_unknown_classes(federation: Federation, label_sets: Mapping[str, LabelSet]) -> Federation:
-    """Remove the training samples that simulated clients have no class for, and report it."""
+    """Remove the training samples that simulated clients have no class for, and report it.
+
+    Raises:
+        DataError: If that leaves a client without samples.
+    """
     clients = list(federation.clients)
     notes = []
     names = federation.class_names

@@ -103,7 +103,7 @@ class Site:
 
         Args:
             student: The student's test probabilities, shape (num_samples, num_classes).
-            own: Those of the site's own model, if it has one.
+            own: Those of the site's own model, if it has one, of the same shape.
             blend: The site's personalization.
             positive: Index of the event among two classes.
         """

@@ -185,6 +185,9 @@ def plan_generator(
         num_samples: Total training set size that the clients declare.
         noise: The result of :func:`total_noise`.
         vocabulary: For pseudo-texts, the clients' words, the most widespread first.
+
+    Raises:
+        DataError: If a text generator's vocabulary would be empty.
     """
     if template.schema is not None:
         return TableKind.plan(template.schema, num_classes, num_samples, noise)

@@ -70,6 +70,9 @@ def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) 
         test: Inputs of the test set, which no new sample may duplicate.
         scenario: The scenario.
         seed: Seed of the run.
+
+    Raises:
+        ScenarioError: If the scenario asks to augment inputs that cannot be augmented.
     """
     count = scenario.data.transfer.num_augmented
     is_possible = not keys_ruling_out(features.AUGMENTATION, scenario)

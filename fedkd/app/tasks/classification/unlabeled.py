@@ -34,7 +34,12 @@ def check_held_out(scenario: Scenario, num_transfer: int) -> None:
 
 
 def build_unlabeled_federation(scenario: Scenario, seed: int) -> Federation:
-    """Use the distinct texts of ``data.source`` as the transfer set. Clients get no data."""
+    """Use the distinct texts of ``data.source`` as the transfer set. Clients get no data.
+
+    Raises:
+        ScenarioError: If a simulated teacher needs training, or the order of the classes is
+            undefined.
+    """
     data = scenario.data
     names = numbered_clients(scenario.clients.count)
     teachers = parse_teachers(scenario.teacher, names)

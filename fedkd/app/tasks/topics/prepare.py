@@ -92,6 +92,10 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     is relative to the whole corpus, and a synthetic transfer set needs no public documents.
     Duplicates of test documents are dropped to prevent leakage.
     With ``topics.centralized``, all documents are public and private, so metrics are in-sample.
+
+    Raises:
+        DataError: If fewer than two training documents remain.
+        ScenarioError: If none would be private, or a centralized run has several clients.
     """
     topics = scenario.topics or TopicsConfig()
     count = len(corpus.texts)
@@ -155,7 +159,11 @@ def _test_indices(
 
 
 def build_topic_federation(scenario: Scenario, corpus: TopicCorpus, seed: int) -> Federation:
-    """Sample the public documents and partition the remaining ones across clients."""
+    """Sample the public documents and partition the remaining ones across clients.
+
+    Raises:
+        ScenarioError: If the partition is by source, but the corpus has no sources.
+    """
     split = split_corpus(scenario, corpus, seed)
     dataset = corpus_to_dataset(corpus)
     clients = scenario.clients

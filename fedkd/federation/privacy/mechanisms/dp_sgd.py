@@ -102,6 +102,9 @@ class DPSGD(Mechanism):
             inputs: The client's private samples.
             label: Their class indices, shape (num_samples,).
             public: Samples of the transfer set.
+
+        Raises:
+            ModelError: If the teacher is not a ``DenseClassifier``.
         """
         from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd  # noqa: PLC0415  # imports Opacus
 

@@ -131,7 +131,11 @@ class PATE(OutputPerturbation):
         )
 
     def predict_ensemble(self, setup: TeacherSetup, inputs: Sequence[Any]) -> Float64Array:
-        """Return the sub-teachers' noise-free vote fractions, shape (num_samples, num_classes)."""
+        """Return the sub-teachers' noise-free vote fractions, shape (num_samples, num_classes).
+
+        Raises:
+            PolicyError: If the number of trained sub-teachers is not ``num_teachers``.
+        """
         folders = sorted((setup.folder / "teacher").glob("[0-9]*"))
         if len(folders) != self.num_teachers:
             raise PolicyError(

@@ -83,6 +83,9 @@ def derive_shared_keys(
         private: Its private key.
         peers: Public keys by peer name.
         context: Digest of the terms, to which the keys are bound.
+
+    Raises:
+        ReleaseError: If a peer's public key is invalid.
     """
     own = _load_private_key(private)
     keys = {}
