@@ -132,7 +132,7 @@ def load_student(
         >>> from fedkd import distill
         >>> texts, probs = ["poor", "fine"] * 10, np.tile(np.eye(2), (10, 1))
         >>> with TemporaryDirectory() as folder:
-        ...     _ = distill([probs], texts, class_names=["no", "yes"]).save(f"{folder}/student")
+        ...     distill([probs], texts, class_names=["no", "yes"]).save(f"{folder}/student")
         ...     load_student(f"{folder}/student").predict(["fine"]).tolist()
         ['yes']
     """

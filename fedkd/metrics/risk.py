@@ -6,7 +6,7 @@ that the samples do not determine, such as the AUROC of a single class, is None 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
 import numpy as np
 import scipy
@@ -40,9 +40,6 @@ class RiskScores:
     average_precision: float | None = None
     calibration_slope: float | None = None
     predicted_observed: float | None = None
-
-
-RISK_METRICS: tuple[str, ...] = tuple(field.name for field in fields(RiskScores))
 
 
 def positive_class(class_counts: Int64Array | Float64Array) -> int:

@@ -23,6 +23,7 @@ from fedkd.topics.method import TopicQuery
 from ..protocol import collect_chunks, collect_replies, collect_whole, offer_consensus
 from ..requests import Request, RequestDispatcher, require_quorum
 from ..store import FileStore, PublicSet
+from ..task import RunContext
 from .store import predictions_name
 
 
@@ -46,6 +47,12 @@ class TopicProtocol:
     public: PublicSet
     label_id: str
     quorum: int
+
+    @classmethod
+    def for_run(cls, context: RunContext) -> TopicProtocol:
+        """Return the protocol on a run's transfer set, with its overall quorum."""
+        folder = context.folder.transfer_predictions
+        return cls(context.dispatcher, folder, context.transfer, context.label_id, context.quorum)
 
     def collect_word_counts(self, clients: Sequence[str]) -> dict[str, dict[str, int]]:
         """Collect each client's words and their document frequencies."""

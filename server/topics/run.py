@@ -37,13 +37,7 @@ class TopicServer:
         self.context = context
         self.topics = context.scenario.topics or TopicsConfig()
         self.methods = parse_topic_methods(context.scenario.method)
-        self.protocol = TopicProtocol(
-            context.dispatcher,
-            context.folder.transfer_predictions,
-            context.transfer,
-            context.label_id,
-            context.quorum,
-        )
+        self.protocol = TopicProtocol.for_run(context)
 
     def run_round(self, draw: ClientSample, history: Sequence[TopicRound]) -> TopicRound:
         """Collect the teachers' topic outputs, then distill one student per method."""

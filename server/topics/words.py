@@ -137,13 +137,7 @@ class WordQueryServer:
         self.topics = context.scenario.topics or TopicsConfig()
         self.students = word_query_students(context.scenario.method)
         self.is_secure = (context.scenario.privacy or PrivacyConfig()).secure_aggregation
-        self.protocol = TopicProtocol(
-            context.dispatcher,
-            context.folder.transfer_predictions,
-            context.transfer,
-            context.label_id,
-            context.quorum,
-        )
+        self.protocol = TopicProtocol.for_run(context)
 
     def run_round(
         self, draw: ClientSample, history: Sequence[PseudoDocumentTrainer]

@@ -16,8 +16,10 @@ from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.classification.personalize import find_client, personalize_client
+from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ArgumentError, DataError
+from fedkd.models.personalization.own_model import blend_with_own_model
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
 from tests.errors import raises
@@ -59,6 +61,14 @@ def test_too_few_samples_return_the_global_student_with_a_warning(contrarian):
         local = fedkd.personalize(contrarian, texts, [7] * 10)
     assert caught[-1].message.args[0].code == "not_personalized"
     np.testing.assert_allclose(local.predict_proba(texts), contrarian(texts), atol=1e-6)
+
+
+@pytest.mark.parametrize(("kind", "model", "weight"), [("text", "bow", 0.25), ("table", MLP, 0)])
+def test_own_model_has_a_minimum_weight_only_beside_a_bag_of_words(kind, model, weight):
+    student = fedkd.distill([np.eye(2)[Y]], INPUTS[kind], model)
+    site = Samples.of(student.spec.read(INPUTS[kind], "inputs"), Y)
+    wrong = 0.1 + 0.8 * np.eye(2)[1 - Y]
+    assert blend_with_own_model(student.model, site, wrong).weight == weight
 
 
 @pytest.mark.parametrize(("labels", "value"), [([7, 4], ["4"]), ([7], 1)])

@@ -146,7 +146,7 @@ class TableRows(Inputs):
         Values outside a declared range or list of categories are kept, as predictions need them.
 
         Raises:
-            DataError: If the columns differ.
+            DataError: If the columns differ, or a cell does not have its column's type.
         """
         if schema == self.schema:
             return self if self.raw_cells is None else replace(self, raw_cells=None)
