@@ -24,7 +24,6 @@ _DocFraction = Annotated[float, Field(gt=0, le=1, strict=True)]
 TopicInputs = Literal["bow", "combined", "zero-shot"]
 HiddenSizes = Annotated[tuple[PositiveInt, ...], Field(min_length=1)] | Literal["vocabulary"]
 DEFAULT_NUM_TOPICS = 20
-DEFAULT_PUBLIC_FRACTION = 0.4
 # Responses to word queries take 8 bytes per pair of words: 32 MB and 134 MB at these sizes.
 DEFAULT_NUM_QUERIED_WORDS = 2000
 MAX_QUERIED_WORDS = 4096
@@ -216,8 +215,8 @@ class TopicsConfig(BaseConfig):
     )
     public_fraction: Fraction | None = Field(
         None,
-        description="Fraction of the documents to treat as public. Defaults to none with word "
-        "queries, and to 0.4 with document queries.",
+        description="Fraction of the documents to treat as public. By default, none is. Document "
+        "queries need this, or `data.transfer = { from = 'train', max_samples = N }`.",
     )
     centralized: bool = Field(
         False,

@@ -180,6 +180,7 @@ def test_private_texts_are_tokenized_like_the_public_corpus(tmp_path: Path) -> N
             "clients": {"count": 3},
             "topics": {
                 "queries": "documents",
+                "public_fraction": 0.4,
                 "encoder": "lsa:3",
                 "teacher": {"num_topics": 2},
                 "student": {"num_topics": 2},

@@ -6,10 +6,10 @@ import pytest
 
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.tasks.task_type import get_task, make_plan
-from fedkd.errors import FedkdError, QuorumError
+from fedkd.errors import FedkdError, QuorumError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
 from tests.errors import events, raises
-from tests.topics.small_run import small_topics
+from tests.topics.small_run import small_topics, small_word_queries
 
 CLIENTS = ["client-0", "client-1", "client-2"]
 
@@ -84,6 +84,7 @@ def test_plan_validates_every_seed_of_small_corpus(tmp_path):
     texts = (f"{words[n % 11]} {words[n * n % 11]} {words[(n // 5) % 11]}" for n in range(70))
     (tmp_path / "a.csv").write_text("text\n" + "\n".join(texts))
     topics = {"preprocessing": {"min_df": 1, "max_df": 1.0}, "encoder": "lsa:2"}
+    topics["public_fraction"] = 0.4
     tables = {"data": {"source": str(tmp_path / "a.csv")}, "clients": {"count": 1}}
 
     def plan_errors(*seeds):
@@ -104,7 +105,7 @@ def test_plan_rejects_test_set_without_in_vocabulary_words(tmp_path):
     texts = (f"{words[n % 12]} {words[n * 5 % 12]} {words[n // 9]}" for n in range(90))
     (tmp_path / "train.csv").write_text("text\n" + "\n".join(texts) + "\nseldom\n")
     (tmp_path / "test.csv").write_text("text\nseldom\nseldom seldom\n")
-    topics = {"preprocessing": {"min_df": 1}, "encoder": "lsa:2"}
+    topics = {"preprocessing": {"min_df": 1}, "encoder": "lsa:2", "public_fraction": 0.4}
     tables = {"data": {"source": str(tmp_path)}, "clients": {"count": 1}}
     with raises(FedkdError, code="empty_test_documents"):
         make_plan(small_topics(tmp_path, topics=topics, **tables))
@@ -147,3 +148,20 @@ def test_plan_rejects_privacy_policy_limits_that_the_run_would_exceed(tmp_path, 
 def test_dry_run_accepts_privacy_limits_that_the_run_meets_exactly(tmp_path):
     privacy = {"max_bytes": 14_000, "allowed_requests": ["describe", "train", "predict_transfer"]}
     make_plan(small_topics(tmp_path, privacy=privacy))
+
+
+@pytest.mark.parametrize(
+    ("build", "transfer", "fraction", "key"),
+    [
+        (small_topics, {}, None, "topics.public_fraction"),
+        (small_topics, {"max_samples": 200}, None, "topics.public_fraction"),
+        (small_word_queries, {"from": "train"}, None, "topics.public_fraction"),
+        (small_word_queries, {"max_samples": 201}, 0.1, "data.transfer.max_samples"),
+    ],
+)
+def test_no_more_documents_become_public_than_declared(tmp_path, build, transfer, fraction, key):
+    data = {"source": "generated:topics", "transfer": transfer}
+    scenario = build(tmp_path, data=data, topics={"public_fraction": fraction})
+    for function in (make_plan, run_scenario):
+        with raises(ScenarioError, key=key):
+            function(scenario)

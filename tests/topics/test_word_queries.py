@@ -102,6 +102,20 @@ def test_clients_release_only_word_counts_and_responses(run):
     assert kinds == ["describe", "word_counts", "train", "word_answers"]
 
 
+def test_plan_predicts_the_size_of_the_responses(run, tmp_path):
+    responses = read_arrays(run.seeds[0].statistic("word_answers"))["answers"]
+    plan = make_plan(small_word_queries(tmp_path))
+    assert {client.sent_bytes for client in plan.clients} == {8 * responses.size}
+    fewer = small_word_queries(tmp_path, topics={"vocabulary": {"min_client_df": 60}})
+    assert make_plan(fewer).clients[0].sent_bytes < 4 * responses.size
+
+
+def test_report_shows_the_topics_of_the_control(run):
+    topics = read_json(run.seeds[0].result)["baselines"]["word-counts"]["topics"]
+    html = run.report.read_text(encoding="utf-8")
+    assert all(" ".join(words) in html for words in topics)
+
+
 def test_saved_student_predicts_by_folding_in(run):
     folder = run.seeds[0].root / "student"
     model, words = load_topic_model(folder)
@@ -231,3 +245,5 @@ def test_init_treats_no_document_as_public(run, tmp_path):
     run_cli("init", *map(str, files), str(tmp_path / "t.toml"), "--topics", "5", "--text", "body")
     plan = make_plan(load_scenario(tmp_path / "t.toml"))
     assert (plan.num_transfer, [client.name for client in plan.clients]) == (0, ["site0", "site1"])
+    header = next(line for line in repr(plan).splitlines() if line.split()[:1] == ["client"])
+    assert header.split()[-1] == "sends"  # Unlabeled documents have no class columns.

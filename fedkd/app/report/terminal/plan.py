@@ -142,11 +142,11 @@ def _client_tables(plan: Plan) -> Iterator[str]:
         ["test", *(str(client.num_test) for client in plan.clients)],
         ["sends", *(format_bytes(client.sent_bytes) for client in plan.clients)],
     ]
-    if len(plan.class_names) <= MAX_CLASSES:
+    if 1 < len(plan.class_names) <= MAX_CLASSES:  # Unlabeled documents have one placeholder class.
         counts = zip(*(client.label_counts for client in plan.clients), strict=True)
         names = [shorten(sanitize(label), MAX_NAME_LENGTH) for label in plan.class_names]
         columns += [[name, *map(str, row)] for name, row in zip(names, counts, strict=True)]
-    else:
+    elif len(plan.class_names) > MAX_CLASSES:
         present = (sum(count > 0 for count in client.label_counts) for client in plan.clients)
         columns.append(["classes", *(f"{count} of {len(plan.class_names)}" for count in present)])
     header, *rows = zip(*columns, strict=True)

@@ -44,7 +44,7 @@ from fedkd.federation.topics.vocabulary import (
     document_frequencies,
     release_word_counts,
 )
-from fedkd.topics.config import DEFAULT_PUBLIC_FRACTION, TopicsConfig, VocabularyConfig
+from fedkd.topics.config import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.corpus import TopicCorpus
 from fedkd.topics.method import TopicMethod, distinct_queries, parse_topic_methods
 from fedkd.topics.model.settings import (
@@ -72,6 +72,7 @@ def plan(scenario: Scenario) -> Plan:
     engine = plan_placement(scenario)
     corpus, documents = _load_corpus(scenario, seed)
     clients: tuple[PlannedClient, ...] = ()
+    vocab_size = len(corpus.vocabulary)
     if run.backend == "remote":
         teacher = resolve_teacher(topics, topics.teacher.for_client(-1, "")).description
         details: tuple[PlanItem, ...] = (
@@ -81,7 +82,7 @@ def plan(scenario: Scenario) -> Plan:
         warnings = (*corpus.warnings, *documents.warnings, *baseline_warnings(topics))
         warnings += tuple(advise(topics, {}))
     else:
-        federation, teachers, warnings = _check_seed(scenario, corpus, seed)
+        federation, teachers, vocab_size, warnings = _check_seed(scenario, corpus, seed)
         if len(corpus) < SMALL_CORPUS:
             for other_seed in other_seeds:
                 with add_seed_to_errors(other_seed):
@@ -89,15 +90,19 @@ def plan(scenario: Scenario) -> Plan:
         names = [client.name for client in federation.clients]
         sampled = [rounds.sample_clients(names, seed, index) for index in range(rounds.count)]
         query_counts = [queries * sum(name in selected for selected in sampled) for name in names]
-        clients = tuple(_plan_clients(scenario, corpus, federation, teachers, query_counts))
-        details = tuple(("text", note) for note in federation.text_loss)
+        clients = tuple(_plan_clients(scenario, vocab_size, federation, teachers, query_counts))
+        is_exact = topics.vocabulary.epsilon is None
+        details = (
+            ("vocabulary", f"{'' if is_exact else 'at most '}{vocab_size:,} words are shared"),
+            *(("text", note) for note in federation.text_loss),
+        )
     if topics.queries_words:
         releases = word_plan.describe_releases(scenario)
         students = word_plan.describe_students(scenario)
     else:
         releases = (
             ("sends", f"{queries} set(s) of soft labels for the public documents"),
-            *_describe_rounds(rounds, count, clients, topics, len(corpus.vocabulary)),
+            *_describe_rounds(rounds, count, clients, topics, vocab_size),
             ("privacy", _describe_privacy(topics.vocabulary)),
         )
         students = tuple((method.key, _describe_targets(method)) for method in methods)
@@ -111,7 +116,7 @@ def plan(scenario: Scenario) -> Plan:
             ("engine", f"{run.backend}: {engine}"),
             (
                 "documents",
-                f"{len(corpus.texts):,} with a vocabulary of {len(corpus.vocabulary):,} words; "
+                f"{len(corpus.texts):,} with {len(corpus.vocabulary):,} distinct words; "
                 f"{len(documents.public):,} public, {len(documents.test):,} test",
             ),
             ("text", f"{corpus.dropped:.0%} of words dropped as stop, short, rare or common words"),
@@ -125,17 +130,23 @@ def plan(scenario: Scenario) -> Plan:
 
 def _check_seed(
     scenario: Scenario, corpus: TopicCorpus, seed: int
-) -> tuple[Federation, list[TopicModelSettings], tuple[str, ...]]:
-    """Validate one random seed's data partition; return clients, teacher settings and warnings."""
+) -> tuple[Federation, list[TopicModelSettings], int, tuple[str, ...]]:
+    """Validate one random seed's data partition.
+
+    Returns:
+        The clients, their teachers' settings, the size of the shared vocabulary (an upper bound if
+        it depends on DP noise), and any warnings.
+    """
     topics = scenario.topics or TopicsConfig()
     count = scenario.clients.count
     federation = check_encoders(topics, build_topic_federation(scenario, corpus, seed))
     build_policies(scenario, federation)
     teachers = resolve_teachers(topics, federation)
     words, warnings = _estimate_vocabulary(topics, federation, corpus)
+    vocab_size = min(len(words), topics.effective_vocabulary.max_size or len(words))
     if topics.queries_words:
-        word_plan.check_responses(scenario, federation, len(words))
-        return federation, teachers, (*federation.warnings, *warnings)
+        word_plan.check_responses(scenario, federation, vocab_size)
+        return federation, teachers, vocab_size, (*federation.warnings, *warnings)
     student = resolve_student(topics)
     _check_dataset(federation.transfer, student, words, "topics.student.num_topics", ScenarioError)
     test_texts = (text for client in federation.clients for text in client.test.text)
@@ -146,9 +157,9 @@ def _check_seed(
             hint="Lower `topics.vocabulary.min_df` or use longer documents.",
         )
     if topics.vocabulary.epsilon is None:  # Otherwise the vocabulary size depends on the noise.
-        _check_bytes(scenario, federation, teachers, len(words))
+        _check_bytes(scenario, federation, teachers, vocab_size)
     excluded = _check_clients(federation, teachers, words, scenario.clients.quorum or count)
-    return federation, teachers, (*federation.warnings, *excluded, *warnings)
+    return federation, teachers, vocab_size, (*federation.warnings, *excluded, *warnings)
 
 
 def _check_bytes(
@@ -188,15 +199,16 @@ def _load_corpus(scenario: Scenario, seed: int) -> tuple[TopicCorpus, CorpusSpli
         raise ScenarioError(
             f"There are only {public} public documents for {student.num_topics} student topics.",
             key="topics.public_fraction",
-            value=topics.public_fraction or DEFAULT_PUBLIC_FRACTION,
-            hint="Increase `topics.public_fraction` or use fewer topics.",
+            value=topics.public_fraction,
+            hint="Increase `topics.public_fraction` or `data.transfer.max_samples`, or use "
+            "fewer topics.",
         )
     return corpus, split
 
 
 def _plan_clients(
     scenario: Scenario,
-    corpus: TopicCorpus,
+    vocab_size: int,
     federation: Federation,
     teachers: list[TopicModelSettings],
     query_counts: Sequence[int],
@@ -204,10 +216,10 @@ def _plan_clients(
     """Yield each client's teacher, dataset sizes and estimated upload size for the run plan."""
     top_k = (scenario.topics or TopicsConfig()).upload.effective_top_k
     for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
-        release = TopicOutputs.of(len(corpus.vocabulary), teacher.num_topics, top_k)
+        release = TopicOutputs.of(vocab_size, teacher.num_topics, top_k)
         sent_bytes = queries * len(federation.transfer) * release.payload_bytes(1)
         if not scenario.queries_transfer_set:
-            sent_bytes = word_plan.response_bytes(scenario, len(corpus.vocabulary))
+            sent_bytes = word_plan.response_bytes(scenario, vocab_size)
         yield PlannedClient.of(
             client,
             len(federation.class_names),

@@ -19,6 +19,7 @@ from fedkd._utils.text import normalize_text
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.topics.advice import advise
 from fedkd.app.tasks.topics.scoring import REFERENCE_FILE
+from fedkd.data.config import TransferConfig
 from fedkd.data.federation import ClientDataset, Federation, source_names
 from fedkd.data.partition import partition
 from fedkd.data.samples import Samples
@@ -37,7 +38,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.hub import local_model_files
-from fedkd.topics.config import DEFAULT_PUBLIC_FRACTION, TopicsConfig, VocabularyConfig
+from fedkd.topics.config import TopicsConfig, VocabularyConfig
 from fedkd.topics.data.corpus import TopicCorpus, corpus_files, load_corpus
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 from fedkd.topics.model.settings import (
@@ -124,14 +125,13 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
             code="too_few_documents",
             hint="Add more distinct documents or lower `topics.preprocessing.min_df`.",
         )
-    fraction = topics.public_fraction or DEFAULT_PUBLIC_FRACTION
-    public_size = 0 if transfer.is_sampled else transfer.max_samples or round(fraction * count)
+    public_size = _num_public(transfer, topics.public_fraction, count)
     if public_size >= len(train):
         max_samples = transfer.max_samples
         raise ScenarioError(
             f"$key is $value, so all {len(train)} training documents would be public.",
             key="data.transfer.max_samples" if max_samples else "topics.public_fraction",
-            value=max_samples or fraction,
+            value=max_samples or topics.public_fraction,
             hint="Lower it so that the clients have private documents.",
         )
     public = np.sort(generator.permutation(train)[:public_size])
@@ -142,6 +142,36 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
         count=duplicates,
     )
     return CorpusSplit(public, test, np.setdiff1d(train, public), (warning,) if duplicates else ())
+
+
+def _num_public(transfer: TransferConfig, fraction: float | None, num_documents: int) -> int:
+    """Return how many of a corpus's documents the user has declared public.
+
+    Raises:
+        ScenarioError: If the run needs public documents, and the scenario does not say how many.
+    """
+    if transfer.is_sampled:
+        return 0
+    if fraction is None:
+        # On its own, `max_samples` may have been meant as a number of pseudo-documents.
+        if transfer.max_samples and "from_" in transfer.model_fields_set:
+            return transfer.max_samples
+        raise ScenarioError(
+            "This run needs public documents, so $key must say how many may become public.",
+            key="topics.public_fraction",
+            code="missing_key",
+            hint="Set it, for example to 0.4, or set `data.transfer = { from = 'train', "
+            "max_samples = N }`. Word queries with `data.transfer.from = 'synthetic'` need none.",
+        )
+    num_declared = round(fraction * num_documents)
+    if transfer.max_samples and transfer.max_samples > num_declared:
+        raise ScenarioError(
+            f"$key is $value, but `topics.public_fraction` makes only {num_declared} public.",
+            key="data.transfer.max_samples",
+            value=transfer.max_samples,
+            hint="Remove one of the two.",
+        )
+    return transfer.max_samples or num_declared
 
 
 def _test_indices(

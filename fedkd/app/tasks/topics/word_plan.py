@@ -31,11 +31,10 @@ def num_pseudo_documents(scenario: Scenario) -> int:
     return max(MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC * num_topics)
 
 
-def response_bytes(scenario: Scenario, num_words: int) -> int:
-    """Return the size of one client's responses, if up to ``num_words`` words can be queried."""
-    limit = (scenario.topics or TopicsConfig()).effective_vocabulary.max_size or num_words
+def response_bytes(scenario: Scenario, vocab_size: int) -> int:
+    """Return the size of one client's responses, which have a value for each pair of words."""
     is_masked = (scenario.privacy or PrivacyConfig()).secure_aggregation
-    return min(num_words, limit) ** 2 * (4 if is_masked else 8)
+    return vocab_size**2 * (4 if is_masked else 8)
 
 
 def check_responses(scenario: Scenario, federation: Federation, vocab_size: int) -> None:

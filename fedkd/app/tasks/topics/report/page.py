@@ -27,6 +27,7 @@ from fedkd.app.tasks.topics.report.summary import (
     headline,
     summarize_topics,
 )
+from fedkd.topics.method import WORD_COUNT_CONTROL
 
 MAX_COMPARED = 6
 
@@ -38,6 +39,7 @@ def write_topic_report(config_folder: Path) -> Path:
     write_summary(config_folder, summary)
     write_model_cards(results, summary)
     student = load_student_topics(results[0], summary.baseline)
+    has_control = WORD_COUNT_CONTROL in results[0].baselines
     page = render_page(
         "pages/topics.html",
         results,
@@ -47,6 +49,7 @@ def write_topic_report(config_folder: Path) -> Path:
         facts=_overview(results, student),
         scores=scores_section(summary),
         student=student,
+        control=load_student_topics(results[0], WORD_COUNT_CONTROL) if has_control else None,
         clients=student.clients[:MAX_COMPARED],
         coherence=draw_coherence(student),
         alignment=draw_alignment(student),
@@ -56,7 +59,7 @@ def write_topic_report(config_folder: Path) -> Path:
 
 
 def load_student_topics(result: SeedResult, student: str) -> StudentTopics:
-    """Load the topics of a student and of all clients from a seed's ``topics.json``."""
+    """Load a student's or control's topics, and any clients', from a seed's ``topics.json``."""
     values = read_json(result.folder.root / "topics.json")
 
     def words(model: str) -> tuple[tuple[str, ...], ...]:
@@ -77,7 +80,7 @@ def load_student_topics(result: SeedResult, student: str) -> StudentTopics:
                 np.asarray(match["similarity"], np.float64),
                 npmi(TEACHER_PREFIX + client),
             )
-            for client, match in values["matches"][student].items()
+            for client, match in values["matches"].get(student, {}).items()
         ),
     )
 
