@@ -8,10 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import fedkd
+from fedkd._utils import registry
 from fedkd._utils.files import read_json
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.scenario.load import load_scenario, read_scenario
-from fedkd.errors import ScenarioError
+from fedkd.app.tasks.task_type import get_task
+from fedkd.errors import ArgumentError, ScenarioError
 from fedkd.methods import METHODS
 from fedkd.models.teachers.callable import CallableTeacher
 from tests.errors import raises
@@ -19,6 +22,11 @@ from tests.system.small import small, write_scenario
 
 GUIDE = Path(__file__).resolve().parents[1] / "docs" / "extending.md"
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", GUIDE.read_text("utf-8"), re.DOTALL | re.MULTILINE)
+
+
+@pytest.fixture(autouse=True)
+def _own_plugins(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry, "_plugins", {})
 
 
 def scenario_with(folder: Path, code: str) -> Path:
@@ -94,3 +102,97 @@ def test_deployments_never_import_plugins_named_in_a_scenario(tmp_path: Path) ->
     with raises(ScenarioError, key="plugins"):
         load_scenario(file, ["run.backend=remote"])
     assert not trace.exists()
+
+
+def check(folder: Path, code: str, *overrides: str) -> None:
+    scenario = load_scenario(scenario_with(folder, code), overrides)
+    get_task(scenario).check(scenario)
+
+
+@pytest.mark.parametrize(
+    ("code", "name"),
+    [
+        ("class Variant(Vote): pass", "vote"),
+        ("class Mine(Vote):\n    name: Literal['knot'] = 'knot'", "knot"),
+        ("from fedkd.methods.kd import KD\nclass Mine(KD): pass", "kd"),
+    ],
+)
+def test_class_that_shares_a_name_is_refused(tmp_path: Path, code: str, name: str) -> None:
+    with raises(ScenarioError, key="plugins", value=name):
+        check(tmp_path, f"{EXAMPLES[0]}\n{code}")
+
+
+def test_base_classes_need_no_name_and_a_default_declares_one(tmp_path: Path) -> None:
+    code = "from fedkd.methods.kd import KD\nclass Base(KD): pass\nclass Mine(Base):\n"
+    check(tmp_path, f"{code}    name: str = 'mine'", "method=[{name='mine'}]")
+
+
+def test_plugin_that_was_listed_last_defines_a_name(tmp_path: Path) -> None:
+    for version in (1, 2):
+        (tmp_path / f"v{version}.py").write_text(f"{EXAMPLES[0]}\n    version: int = {version}")
+    for version in (1, 2, 1):
+        registry.load_plugins([tmp_path / f"v{version}.py"])
+        assert dict(METHODS.parse({"name": "vote"}, "method"))["version"] == version
+
+
+SUBCLASS = """
+from fedkd.methods.baselines import CrossEntropy
+class Mine(CrossEntropy):
+    name: Literal["mine"] = "mine"
+"""
+SETTINGS = {
+    "robust_rule_ignored": "aggregation.robust=median",
+    "needs_individual_teachers": "privacy.secure_aggregation=true",
+}
+
+
+@pytest.mark.parametrize("code", SETTINGS)
+def test_setting_that_would_silently_alter_a_method_is_refused(tmp_path: Path, code: str) -> None:
+    overrides = ("method=[{name='mine'}]", SETTINGS[code])
+    check(tmp_path, EXAMPLES[0] + SUBCLASS, *overrides)
+    registry._plugins.clear()
+    voting = f"{EXAMPLES[0]}{SUBCLASS}    build_targets = Vote.build_targets"
+    with raises(ScenarioError, key="method.0.name", code=code):
+        check(tmp_path, voting, *overrides)
+
+
+def test_method_must_have_its_statistics_released(tmp_path: Path) -> None:
+    with raises(ScenarioError, key="privacy.statistics", value=["class_counts"]):
+        check(tmp_path, "\n".join(EXAMPLES), "method=[{name='smoothed'}]")
+    with raises(ArgumentError, key="method", value="smoothed"):
+        fedkd.distill(np.full((2, 2, 2), 0.5), ["a", "b"], method="smoothed")
+
+
+@pytest.mark.slow
+def test_method_receives_the_total_of_its_statistic(tmp_path: Path) -> None:
+    spy = """
+class Spy(Smoothed):
+    name: Literal["spy"] = "spy"
+
+    def build_targets(self, predictions, space):
+        SEEN.append(predictions.statistics["class_counts"]["counts"].tolist())
+        return super().build_targets(predictions, space)
+SEEN = []
+"""
+    overrides = [
+        "method=[{name='spy'}]",
+        "privacy.statistics=[{name='class_counts'}]",
+        "run.baselines=false",
+    ]
+    scenario = load_scenario(scenario_with(tmp_path, "\n".join([*EXAMPLES, spy])), overrides)
+    folder = run_scenario(scenario).seeds[0]
+    clients = read_json(folder.manifest)["clients"]
+    pooled = np.sum([client["label_counts"] for client in clients.values()], axis=0).tolist()
+    (module,) = registry.plugin_modules(scenario.plugins)
+    assert len(module.SEEN) >= 2 and all(counts == pooled for counts in module.SEEN)
+    with raises(ScenarioError, key="exclude"):
+        fedkd.redistill(folder.root.parent, exclude=["client-0"])
+
+
+def test_loss_that_is_not_a_scalar_names_the_method(tmp_path: Path) -> None:
+    loss = "    def loss(self, logits, targets, indices): return logits.sum(1)"
+    (tmp_path / "plugin.py").write_text(f"{EXAMPLES[0]}\n{loss}")
+    probs = np.random.default_rng(0).dirichlet(np.ones(2), (40, 2))
+    texts = [f"word{index % 5} text" for index in range(40)]
+    with raises(ValueError, key="method", value="vote"):
+        fedkd.distill(probs, texts, method="vote", plugins=[tmp_path / "plugin.py"])

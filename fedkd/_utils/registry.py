@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import importlib.util
 import sys
+import traceback
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -92,15 +93,45 @@ class Registry(Generic[T]):
         kind = self.find(name)
         if kind is None:
             noun = self.package.rpartition(".")[2].removesuffix("s")
+            suggestion = None if name in self.hints else suggest(name, self.names())
+            hint = f"Available {noun}s: {', '.join(self.names())}."
+            if not suggestion:
+                hint += f" For your own, list its file in `plugins` and set its `{self.key}` field."
             raise ScenarioError(
                 f"Unknown {noun} $value in $key.",
                 key=key,
                 value=name,
                 code="unknown_name",
-                suggestion=None if name in self.hints else suggest(name, self.names()),
-                hint=self.hints.get(name, f"Available {noun}s: {', '.join(self.names())}."),
+                suggestion=suggestion,
+                hint=self.hints.get(name, hint),
             )
         return kind
+
+    def check_plugins(self, files: Iterable[str]) -> None:
+        """Refuse a class in these imported plugin files that shares its name with another class.
+
+        Only one of the two could be found. Base classes of other plugin classes are exempt.
+
+        Raises:
+            ScenarioError: If a class repeats or inherits the name of a built-in or plugin class.
+        """
+        modules = plugin_modules(files)
+        kinds = dict.fromkeys(kind for module in modules for kind in self._subclasses_in(module))
+        for kind in kinds:
+            others = [other for other in kinds if other is not kind]
+            is_own = any(kind.__module__ == module.__name__ for module in modules)
+            if not is_own or any(issubclass(other, kind) for other in others):
+                continue
+            taken = {name for other in others for name in self._declared_names(other)}
+            for name in self._declared_names(kind):
+                if name in taken or name in self.builtin_paths:
+                    raise ScenarioError(
+                        f"The class {kind.__name__} in $key is named $value, like another class.",
+                        key="plugins",
+                        value=name,
+                        code="duplicate_name",
+                        hint=f"Rename it: `{self.key}: Literal['my-{name}'] = 'my-{name}'`.",
+                    )
 
     def names(self) -> tuple[str, ...]:
         """Return all registered names, sorted."""
@@ -125,14 +156,19 @@ class Registry(Generic[T]):
         return {name: kind for name, kind in in_memory if issubclass(kind, self.base)} | {
             str(name): value
             for plugin in _plugins.values()
-            for value in vars(plugin.module).values()
-            if isinstance(value, type) and issubclass(value, self.base)
+            for value in self._subclasses_in(plugin.module)
             for name in self._declared_names(value)
         }
 
+    def _subclasses_in(self, module: ModuleType) -> list[type[T]]:
+        kinds = (value for value in vars(module).values() if isinstance(value, type))
+        return [kind for kind in kinds if issubclass(kind, self.base)]
+
     def _declared_names(self, kind: type) -> tuple[str, ...]:
         if issubclass(kind, BaseModel):
-            return get_args(kind.model_fields[self.key].annotation)
+            declared = kind.model_fields[self.key]
+            default = (declared.default,) if isinstance(declared.default, str) else ()
+            return get_args(declared.annotation) or default
         return (vars(kind)[self.key],) if self.key in vars(kind) else ()
 
     def _load_entry_point(self, name: str) -> type[T] | None:
@@ -167,6 +203,8 @@ def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> Co
 def load_plugins(files: Iterable[str | Path], copies: Mapping[str, str] = {}) -> tuple[str, ...]:
     """Import each plugin file, or its entry in ``copies``, once and return the absolute paths.
 
+    Their classes take precedence over any of the same name that this process loaded earlier.
+
     Raises:
         ScenarioError: If a file is missing or cannot be imported.
     """
@@ -176,6 +214,11 @@ def load_plugins(files: Iterable[str | Path], copies: Mapping[str, str] = {}) ->
         if path not in _plugins:
             _plugins[path] = _import_file(path, source)
         _plugins[path].module.__file__ = str(source)  # A Ray worker outlives a run's copies.
+    # The threads of a sweep read the dictionary, so leave it alone if the order is right.
+    latest = list(dict.fromkeys(paths))
+    if latest and list(_plugins)[-len(latest) :] != latest:
+        for path in latest:
+            _plugins[path] = _plugins.pop(path)
     return tuple(str(path) for path in paths)
 
 
@@ -223,7 +266,14 @@ def _import_file(original: Path, path: Path) -> Plugin:
         spec.loader.exec_module(module)
     except Exception as error:
         del sys.modules[name]
+        frames = traceback.extract_tb(error.__traceback__)
+        lines = [frame.lineno for frame in frames if frame.filename == spec.origin]
+        location = f" (line {lines[-1]})" if lines else ""
+        is_missing = isinstance(error, ModuleNotFoundError)
         raise ScenarioError(
-            f"Cannot import the plugin $value: {error!r}.", key="plugins", value=str(path)
+            f"Cannot import the plugin $value{location}: {error!r}.",
+            key="plugins",
+            value=str(path),
+            hint="Install that module, or add its directory to PYTHONPATH." if is_missing else None,
         ) from error
     return Plugin(module, sha256)

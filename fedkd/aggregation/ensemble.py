@@ -80,6 +80,8 @@ class Ensemble(ABC):
             their own confidence is no guide.
         reference_probs: A calibrated two-class classifier's predictions, shape (num_samples, 2), if
             students are to be sharpened toward them.
+        statistics: The totals of the statistics in the method's ``Requirements``, by name. Each has
+            its declared arrays, and the standard deviation of their DP noise as "_stddev".
     """
 
     num_samples: int
@@ -104,6 +106,7 @@ class Ensemble(ABC):
     logit_std: float | None = None
     is_synthetic: bool = False
     reference_probs: Float64Array | None = None
+    statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
 
     @property
     def num_teachers(self) -> int:

@@ -55,7 +55,7 @@ from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.config import BaseConfig
-from fedkd.errors import ArgumentError, Notice
+from fedkd.errors import Notice, ScenarioError
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery
 from fedkd.models.inputs import take_rows
@@ -114,6 +114,8 @@ class Requirements:
         follow_ups: Kind and settings of each query of a :class:`FollowUpMixin`.
         min_embedding_dim: Smallest usable dimension of the teachers' embeddings.
         one_output_per_class: Whether the student has one output per class, as warm starting needs.
+        statistics: Names of the statistics whose totals it reads from ``Ensemble.statistics``. The
+            scenario must list them in ``privacy.statistics``.
     """
 
     predictions: Literal["mean", "aggregate", "individual"] = "aggregate"
@@ -122,6 +124,7 @@ class Requirements:
     follow_ups: tuple[tuple[FollowUpKind, SubclassConfig], ...] = ()
     min_embedding_dim: int = 1
     one_output_per_class: bool = True
+    statistics: tuple[str, ...] = ()
 
     @property
     def releases(self) -> tuple[str, ...]:
@@ -270,10 +273,21 @@ def checked_targets(method: Method, predictions: Ensemble, space: LabelSpace) ->
     targets = method.build_targets(predictions, space)
     probs = getattr(targets, "probs", None)
     shape = (predictions.num_samples, predictions.num_classes)
-    if not (isinstance(probs, torch.Tensor) and probs.shape == shape and probs.min() >= 0):
-        message = f"$key $value must return `Targets` with a probability tensor of shape {shape}."
-        raise ArgumentError(message, key="method", value=method.key)
-    return targets
+    if not isinstance(probs, torch.Tensor):
+        problem = f"it returned a {type(targets if probs is None else probs).__name__}"
+    elif probs.shape != shape:
+        problem = f"the shape is {tuple(probs.shape)}"
+    elif not 0 <= probs.min() <= probs.max() < torch.inf:
+        problem = "some values are negative or not finite"
+    else:
+        return targets
+    raise ScenarioError(
+        f"`build_targets` of $key $value must return `Targets` with a probability tensor of shape "
+        f"{shape}, but {problem}.",
+        key="method",
+        value=method.key,
+        hint="Return `Targets(concat_chunks(chunks))`, with rows that sum to 1.",
+    )
 
 
 def concat_chunks(chunks: Iterable[FloatArray]) -> Tensor:

@@ -22,7 +22,7 @@ from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration, fit_to_labels
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.types.embedded import Embedded
-from fedkd.errors import ModelError, Notice
+from fedkd.errors import ModelError, Notice, ScenarioError
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
 from fedkd.methods.calibration import Population, fit_calibration
 from fedkd.methods.feature_distillation import FeatureMethod
@@ -214,7 +214,7 @@ def train_student(
         setup: The student's model and data.
 
     Raises:
-        ArgumentError: If the method returns invalid targets.
+        ScenarioError: If the method returns invalid targets, or a loss that is not a scalar.
         ModelError: If the student cannot be built or trained.
     """
     candidates = method.tuning_candidates if isinstance(method, TunableMixin) else (method,)
@@ -408,7 +408,12 @@ def fit_student(
     labeled_loss = setup.labeled_loss(result)
 
     def loss(logits: Tensor, indices: Tensor) -> Tensor:
-        return method.loss(logits, targets, indices)
+        value = method.loss(logits, targets, indices)
+        if not isinstance(value, Tensor) or value.numel() != 1:
+            message = "`loss` of $key $value must return a scalar tensor."
+            hint = "Average over the batch with `.mean()`."
+            raise ScenarioError(message, key="method", value=method.key, hint=hint)
+        return value
 
     def fit_stage(
         trained: Classifier,

@@ -78,6 +78,21 @@ def method_views(
     return {key: views[variant] for key, variant in variants.items()}
 
 
+def with_statistics(
+    predictions: TeacherPredictions, method: Method, folder: RunDirectory
+) -> TeacherPredictions:
+    """Attach the stored totals of the statistics that a method requires, if any."""
+    totals = {
+        name: {
+            key: np.asarray(array, np.float64)
+            for key, array in read_arrays(folder.statistic(name)).items()
+            if key == "_stddev" or not key.startswith("_")
+        }
+        for name in method.requirements.statistics
+    }
+    return replace(predictions, statistics=totals) if totals else predictions
+
+
 def apply_same_aggregation(
     predictions: TeacherPredictions, reference: TeacherPredictions
 ) -> TeacherPredictions | None:
@@ -97,6 +112,7 @@ def apply_same_aggregation(
         odds=None if predictions.odds is None else predictions.odds[order],
         trust_weights=reference.trust_weights,
         robust=reference.robust,
+        statistics=reference.statistics,
     )
     if reference.class_scales is not None:
         # With an off-domain transfer set, all weights of a test sample would reach the cap.

@@ -53,6 +53,7 @@ from .round import (
     method_ensembles,
     method_views,
     warn_about_untaught_classes,
+    with_statistics,
     with_true_subclasses,
 )
 from .secure_aggregation import run_secure_protocol, weigh_server_teacher
@@ -274,6 +275,7 @@ class ClassificationServer:
         views = method_views(
             predictions, all_teachers, methods, aggregation, agreement_scores=agreement
         )
+        views = {m.key: with_statistics(views[m.key], m, self.context.folder) for m in methods}
         for notice in check_variation(predictions, predictions.clients):
             folder.warn(notice)
         for view in (predictions, *(v for v in views.values() if v.trust_weights is not None)):

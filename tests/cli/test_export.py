@@ -75,7 +75,7 @@ def test_latex_table_has_one_row_per_method_and_the_best_value_in_bold(run, tmp_
     text = (tmp_path / "table.tex").read_text()
     check_latex(text)
     summary = json.loads((run / "summary.json").read_text())
-    body = re.search(r"\\midrule\n(.*)\\bottomrule", text, re.DOTALL)
+    body = re.search(r"\\midrule\n(.*)\\midrule\n(.*)\\bottomrule", text, re.DOTALL)
     assert body is not None
     rows = [line.removesuffix(r" \\").split(" & ") for line in body[1].splitlines()]
     assert len(rows) == sum("entropy-matched" not in name for name in summary["methods"])
@@ -83,6 +83,11 @@ def test_latex_table_has_one_row_per_method_and_the_best_value_in_bold(run, tmp_
     for row in rows:
         mean = summary["methods"][row[0]]["accuracy"]["mean"]
         assert row[1].startswith(r"\textbf{") == isclose(round(mean, 3), round(best, 3))
+    baselines = dict(line.split(" & ")[:2] for line in body[2].splitlines())
+    assert baselines.keys() == summary["baselines"].keys()
+    for name, cell in baselines.items():
+        expected = summary["baselines"][name]["accuracy"]["mean"]
+        assert float(cell.split()[0]) == pytest.approx(expected, abs=1e-3)
 
 
 def check_latex(text: str) -> None:

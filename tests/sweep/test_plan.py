@@ -123,6 +123,16 @@ def test_plan_sweep_rejects_invalid_settings(
         plan_sweep(file, overrides, grid=grid)
 
 
+def test_sweep_scores_the_method_whose_keys_it_varies(file: Path) -> None:
+    methods = 'method=[{name="cross-entropy"}, {name="kd"}]'
+    grid = ["method.1.temperature=[1,2]"]
+    assert plan_sweep(file, [methods], grid=grid).settings.scored_method == 1
+    with raises(ScenarioError, key="sweep.method_index", value=0):
+        plan_sweep(file, [methods, "sweep.method_index=0"], grid=grid)
+    with raises(ScenarioError, key="sweep.method_index", value=1):
+        plan_sweep(file, [methods], grid=[*grid, 'method.0.weights=["size","uniform"]'])
+
+
 def test_plan_sweep_rejects_trials_with_identical_configuration() -> None:
     with raises(ScenarioError, key="sweep.grid", code="duplicate_trials"):
         plan_sweep("quickstart", grid=["release=[{}, {encoding='float16'}]"])

@@ -71,3 +71,10 @@ def test_sweep_report_shows_summary_charts_and_best_trial_command(tmp_path: Path
     summary = describe_sweep(fake_results(tmp_path, scores, costs))
     assert "selected_on_test_set" not in codes(summary)
     assert all(sentence in Page(page).text for sentence in summary)
+
+
+def test_agreement_objective_warns_when_the_targets_are_swept(tmp_path: Path) -> None:
+    results = fake_results(tmp_path, [[0.5, 0.6], [0.7, 0.8]], [1, 1])
+    assert results.objective == "transfer/agreement"
+    assert "targets_differ" not in codes(describe_sweep(results))
+    assert "targets_differ" in codes(describe_sweep(replace(results, keys=("method.0.weights",))))

@@ -26,6 +26,7 @@ from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
+from fedkd.methods import parse_methods
 
 _SERVER_SIDE = re.compile(
     r"(name|seeds|plugins|student|method|aggregation|topics\.student"
@@ -118,7 +119,9 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
         message = "$key must be 'none', because the clients released no instance weights."
         raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
     is_summed = sends_only_statistics(old.privacy) or (old.topics and old.topics.queries_words)
-    if excluded and (is_summed or new.data.transfer.use_as_teacher):
+    methods = () if new.topics else parse_methods(new.method)
+    reads_totals = any(method.requirements.statistics for method in methods)
+    if excluded and (is_summed or reads_totals or new.data.transfer.use_as_teacher):
         message = "$key cannot remove $value, because only the sum of the statistics is stored."
         raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
     if old.privacy is not None and old.privacy.secure_aggregation:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Any, Literal, Self
 
@@ -72,8 +73,10 @@ class SweepConfig(BaseConfig):
         description="Second axis of the Pareto front: 'epsilon', 'bytes' sent by clients, student "
         "'size', 'seconds' or another metric. Defaults to the first that varies across trials.",
     )
-    method_index: Annotated[int, Field(ge=0)] = Field(
-        0, description="Zero-based index of the [[method]] whose student the sweep evaluates."
+    method_index: Annotated[int, Field(ge=0)] | None = Field(
+        None,
+        description="Zero-based index of the [[method]] whose student the sweep evaluates. "
+        "Defaults to the method whose keys are swept, or else to the first.",
     )
     name: FolderName = Field("sweep", description="Name of the sweep's report directory.")
 
@@ -87,6 +90,19 @@ class SweepConfig(BaseConfig):
     def axes(self) -> dict[str, Any]:
         """The candidate values or search range of each swept key."""
         return self.space or self.grid
+
+    @property
+    def swept_methods(self) -> dict[str, int]:
+        """The index of the method that each swept key such as ``method.2.alpha`` belongs to."""
+        matches = (re.match(r"method\.(\d+)(\.|$)", key) for key in self.axes)
+        return {match.string: int(match[1]) for match in matches if match}
+
+    @property
+    def scored_method(self) -> int:
+        """The index of the method whose student ranks the trials."""
+        if self.method_index is None:
+            return max(self.swept_methods.values(), default=0)
+        return self.method_index
 
     @model_validator(mode="after")
     def _check_axes(self) -> Self:

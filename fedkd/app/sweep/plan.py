@@ -138,20 +138,36 @@ def check_sweep(
     if not settings.space and (max_runs is None or count_trials(settings) <= max_runs):
         trials = source.check(iter_grid(settings.grid))
         check_unique(trials)
+    _check_scored_method([trial.scenario for trial in trials], settings)
     metrics = _select_metrics([trial.scenario for trial in trials], settings)
     return SweepPlan(source, scenario, settings, trials, metrics)
 
 
-def _select_metrics(scenarios: Sequence[Scenario], settings: SweepConfig) -> dict[str, Metric]:
-    """Return the sweep's objective and trade-off metrics, which every scenario must provide."""
+def _check_scored_method(scenarios: Sequence[Scenario], settings: SweepConfig) -> None:
+    """Refuse a method that does not exist, and swept keys that cannot affect its student."""
+    scored = settings.scored_method
     num_methods = min(len(scenario.method) for scenario in scenarios)
-    if settings.method_index >= num_methods:
+    if scored >= num_methods:
         raise ScenarioError(
             f"$key is $value, but it must be less than the number of methods ({num_methods}).",
             key="sweep.method_index",
-            value=settings.method_index,
+            value=scored,
             hint="The first method has index 0.",
         )
+    # Between rounds, all teachers train on the first method's consensus.
+    has_rounds = any(scenario.effective_rounds.count > 1 for scenario in scenarios)
+    for key, index in settings.swept_methods.items():
+        if index != scored and not (index == 0 and has_rounds):
+            raise ScenarioError(
+                f"$key selects method $value, whose student does not depend on `{key}`.",
+                key="sweep.method_index",
+                value=scored,
+                hint=f"Sweep the keys of one method at a time, and remove the key or use {index}.",
+            )
+
+
+def _select_metrics(scenarios: Sequence[Scenario], settings: SweepConfig) -> dict[str, Metric]:
+    """Return the sweep's objective and trade-off metrics, which every scenario must provide."""
     first, *others = (get_task(scenario).selection_metrics(scenario) for scenario in scenarios)
     costs = dict(COST_METRICS)
     if any(scenario.topics for scenario in scenarios):

@@ -44,7 +44,7 @@ def _search(plan: SweepPlan, progress: Progress) -> list[EvaluatedTrial]:
     def evaluate(params: Mapping[int, TrialParams], count: int) -> dict[int, float | None]:
         trials = [plan.source.make_trial(p).with_seeds(seeds[:count]) for p in params.values()]
         scores = {}
-        method = plan.settings.method_index
+        method = plan.settings.scored_method
         for number, outcome in zip(params, _run_trials(plan, trials, progress), strict=True):
             evaluated[number] = outcome
             values = [outcome.result.score(seed, method, objective) for seed in seeds[:count]]
@@ -85,7 +85,7 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
             keys=tuple(settings.axes),
             seeds=plan.scenario.seeds,
             metrics=plan.metrics,
-            method=settings.method_index,
+            method=settings.scored_method,
             trials=tuple(evaluated),
         )
         if not results.ranking:

@@ -15,6 +15,7 @@ from fedkd.errors import Notice
 
 MAX_TABLE_ROWS = 20
 TEACHER_KEYS = ("data", "labels", "clients", "teacher", "privacy", "adversary", "faults")
+TARGET_KEYS = ("aggregation", "method")
 
 
 def describe_best(results: SweepResults) -> str:
@@ -30,7 +31,10 @@ def describe_best(results: SweepResults) -> str:
         value = f"{interval.mean:.3f} (95% interval {low:.3f} to {high:.3f} on {size:,.0f} samples)"
     over = f"{len(results.seeds)} seeds" if len(results.seeds) > 1 else "one seed"
     noun = metric.noun or metric.title
-    text = f"The best trial is {results.trials[best].trial.name}: {noun} {value} over {over}."
+    text = (
+        f"The best trial for the {results.method_name} student is "
+        f"{results.trials[best].trial.name}: {noun} {value} over {over}."
+    )
     accuracy = results.get_stats(best, TEST_ACCURACY).interval
     if accuracy and results.objective != TEST_ACCURACY:
         text += f" Its test accuracy is {format_interval(accuracy)}."
@@ -63,6 +67,14 @@ def describe_sweep(results: SweepResults) -> list[str]:
             "objective = 'test/accuracy')."
         )
         sentences.append(Notice(text, code="teachers_differ", keys=keys))
+    keys = [key for key in results.keys if key.partition(".")[0] in TARGET_KEYS]
+    if keys and results.objective in ("transfer/agreement", "transfer/cross_entropy"):
+        text = (
+            "The objective compares students with the default ensemble, so it favors values of "
+            f"{format_truncated(keys)} that imitate it, and cannot reward a better aggregation. "
+            "For that, use labeled data ([server])."
+        )
+        sentences.append(Notice(text, code="targets_differ", keys=keys))
     if not results.uses_test_set:
         return [*sentences, "The best trial was selected without test data."]
     text = (

@@ -21,12 +21,11 @@ from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.methods import METHODS, Method
 from fedkd.methods.distillation.teachers import Names, as_names, by_teacher
 from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
+from fedkd.methods.validation import ROBUST_ESTIMATORS, check_custom_method
 from fedkd.transport.ground_cost import LabelSpace
 
 FollowUp = Callable[[FollowUpQuery], Sequence[AnyArray]]
 """Maps a query to each teacher's response; see ``Ensemble.follow_up`` for the shapes."""
-
-ROBUST_ESTIMATORS = ("median", "trimmed-mean", "geometric-median")
 
 
 def parse_method(
@@ -49,7 +48,8 @@ def parse_method(
         ArgumentTypeError: If an option is unknown.
     """
     try:
-        load_plugins([plugins] if isinstance(plugins, str | Path) else plugins)
+        files = load_plugins([plugins] if isinstance(plugins, str | Path) else plugins)
+        METHODS.check_plugins(files)
         kind, settings = _method_class(method)
         valid = {*kind.model_fields, *AggregationConfig.model_fields}
         for key in options:
@@ -61,6 +61,8 @@ def parse_method(
         shared = {key: value for key, value in options.items() if key not in own}
         parsed = parse_config(kind, settings | own, "")
         aggregation = parse_config(AggregationConfig, shared, "").for_method(parsed.aggregation)
+        if parsed.requirements.predictions != "individual":  # Those are refused below.
+            check_custom_method(parsed, "method", robust=aggregation.robust, is_summed=False)
     except ScenarioError as error:
         raise ArgumentError.from_errors([error]) from None
     _check_requirements(parsed, aggregation)
@@ -86,6 +88,9 @@ def _check_requirements(method: Method, aggregation: AggregationConfig) -> None:
         message = f"$key is $value, but {method.key} needs each teacher's own predictions."
         hint = "Use 'agreement' or 'expguard', which only reweight the teachers."
         raise ArgumentError(message, key="robust", value=aggregation.robust, hint=hint)
+    if needs.statistics:
+        message = "$key is $value, which needs statistics that only a scenario's clients release."
+        raise ArgumentError(message, key="method", value=method.name, hint="Use `fedkd.run`.")
     if needs.geometry not in (None, "onehot"):
         message = "$key only applies to scenarios. Pass the ground cost as `cost`."
         raise ArgumentError(message, key="geometry", value=needs.geometry)

@@ -10,7 +10,7 @@ import pandas as pd
 from fedkd._utils.files import write_text
 from fedkd.app.report.formatting import MINUS, format_interval, join_words
 from fedkd.app.report.metrics import Metric
-from fedkd.app.report.summary import Summary, SummaryRow
+from fedkd.app.report.summary import MAX_TEACHERS, Summary, SummaryRow
 from fedkd.metrics.scores import GAP_METRICS
 
 Cell = str | float | None
@@ -63,7 +63,7 @@ def _records(model: SummaryRow, metrics: Summary) -> Iterator[dict[str, Cell]]:
 
 
 def latex_table(metrics: Summary) -> str:
-    """Format the methods as a booktabs table with intervals and the best mean in bold."""
+    """Format the methods and then the baselines as a booktabs table, the best method in bold."""
     methods = metrics.students
     titles = {
         name: metric
@@ -72,6 +72,10 @@ def latex_table(metrics: Summary) -> str:
     }
     best = {name: _best(methods, name, metric) for name, metric in titles.items()}
     headers = [escape_latex(f"{m.title} {m.arrow}".strip()) for m in titles.values()]
+    baselines = [
+        " & ".join(_latex_cells(model, titles, {})) + r" \\"
+        for model in metrics.select_baselines(MAX_TEACHERS)
+    ]
     lines = [
         "% needs \\usepackage{booktabs}",
         "\\begin{tabular}{l" + "r" * len(titles) + "}",
@@ -79,13 +83,14 @@ def latex_table(metrics: Summary) -> str:
         " & ".join(["Method", *headers]) + r" \\",
         "\\midrule",
         *(" & ".join(_latex_cells(model, titles, best)) + r" \\" for model in methods),
+        *(["\\midrule", *baselines] if baselines else []),
         "\\bottomrule",
         "\\end{tabular}",
     ]
     seeds = f"seeds {join_words(metrics.seeds)}"
     spread = " $\\pm$ half-width of the 95 \\% interval" if len(metrics.seeds) > 1 else ""
     note = f"% {escape_latex(metrics.scenario)}, {seeds}: mean{spread}"
-    bold = "% bold: best mean, not necessarily significant"
+    bold = "% bold: best mean among the methods, not necessarily significant"
     return "\n".join([note, bold, *lines]) + "\n"
 
 
@@ -105,7 +110,7 @@ def _latex_cells(
     for name, metric in titles.items():
         interval = model.metrics[name].interval
         text = escape_latex(format_interval(interval, metric.decimals))
-        bold = interval is not None and round(interval.mean, metric.decimals) == best[name]
+        bold = interval is not None and round(interval.mean, metric.decimals) == best.get(name)
         mean, sign, spread = text.partition(r" $\pm$ ")
         yield f"\\textbf{{{mean}}}{sign}{spread}" if bold else text
 

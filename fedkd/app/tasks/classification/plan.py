@@ -343,4 +343,5 @@ def _describe_targets(method: Method, secagg: SecureAggregationPlan | None) -> s
     follow_ups = dict.fromkeys(kind for kind, _ in method.requirements.follow_ups)
     kinds = " and ".join(["probabilities", *follow_ups])
     extra = ", bias vectors" if method.weights == "bias" else ""
+    extra += "".join(f", the total of {name}" for name in method.requirements.statistics)
     return f"{kinds} of every teacher{extra}, {method.weights} weighting"

@@ -23,6 +23,7 @@ from fedkd.app.tasks.classification.baselines import (
 )
 from fedkd.app.tasks.classification.deployment import ClassifierClientSetup, server_setup
 from fedkd.app.tasks.classification.plan import plan
+from fedkd.app.tasks.classification.plugins import check_plugins
 from fedkd.app.tasks.classification.prepare import input_hashes, prepare
 from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
 from fedkd.app.tasks.classification.unlabeled import check_classes
@@ -53,6 +54,7 @@ class ClassificationTask:
         """Validate the methods, the models and their combination without loading any data."""
         check_model_specs(scenario.teacher, scenario.student)
         check_conflicts(scenario, deployed=deployed)
+        check_plugins(scenario)
         check_baselines(scenario)
         if deployed and not scenario.data.labeled:
             check_classes(scenario.labels.keep or ())

@@ -1,0 +1,39 @@
+"""Check a scenario's plugin classes and custom methods before any data is loaded."""
+
+from __future__ import annotations
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.errors import ScenarioError
+from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyConfig
+from fedkd.federation.privacy.mechanisms import MECHANISMS
+from fedkd.federation.releases import EVALUATION, STATISTICS
+from fedkd.methods import METHODS, parse_methods
+from fedkd.methods.validation import check_custom_method
+from fedkd.models import MODELS
+
+_REGISTRIES = (METHODS, MODELS, MECHANISMS, STATISTICS)
+
+
+def check_plugins(scenario: Scenario) -> None:
+    """Raise :class:`ScenarioError` if a class is shadowed, or a method lacks what it needs."""
+    for registry in _REGISTRIES:
+        registry.check_plugins(scenario.plugins)
+    # Class sums and evaluations are consumed by fedkd, and their totals are not stored.
+    released = (scenario.privacy or PrivacyConfig()).released_statistics
+    available = released.keys() - {CLASS_SUMS, EVALUATION}
+    for index, method in enumerate(parse_methods(scenario.method)):
+        missing = [name for name in method.requirements.statistics if name not in available]
+        if missing:
+            raise ScenarioError(
+                f"The method {method.key!r} needs the statistics $value, which $key must release.",
+                key="privacy.statistics",
+                value=missing,
+                hint=f"Add `{{ name = {missing[0]!r} }}`. Methods cannot read {CLASS_SUMS!r} or "
+                f"{EVALUATION!r}.",
+            )
+        check_custom_method(
+            method,
+            f"method.{index}.name",
+            robust=scenario.aggregation.for_method(method.aggregation).robust,
+            is_summed=scenario.secure_plan is not None,
+        )

@@ -1,0 +1,83 @@
+"""Test on toy predictions whether a custom method works as its ``Requirements`` declare.
+
+A wrong declaration raises no error during a run. The method just computes something else.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from fedkd._utils.arrays import FloatArray
+from fedkd.aggregation.ensemble import ArrayEnsemble, Ensemble
+from fedkd.errors import ScenarioError
+from fedkd.methods import METHODS
+from fedkd.methods.base import Method, checked_targets
+from fedkd.transport.ground_cost import LabelSpace
+
+ROBUST_ESTIMATORS = ("median", "trimmed-mean", "geometric-median")
+_NUM_SAMPLES = 32
+_NUM_TEACHERS = 5
+_SPACE = LabelSpace(("a", "b", "c"), "onehot", 1 - np.eye(3), coordinates=None)
+_TOLERANCE = 1e-3  # well above the effect of the probability floor and of float32
+
+
+def check_custom_method(method: Method, key: str, *, robust: str, is_summed: bool) -> None:
+    """Refuse a custom method whose targets a setting would silently change, or fail to protect.
+
+    Built-in methods are not tested, nor are those that are random or cannot run on toy predictions.
+
+    Args:
+        method: The distillation method.
+        key: The setting or argument that names it, for errors.
+        robust: Its value of ``aggregation.robust``.
+        is_summed: Whether secure aggregation replaces the teachers by their weighted mean.
+
+    Raises:
+        ScenarioError: If the targets ignore a robust estimator, or depend on more than the mean
+            although only that is available.
+    """
+    is_robust = robust in ROBUST_ESTIMATORS
+    if not (is_robust or is_summed) or type(method).__module__.startswith(METHODS.package):
+        return
+    probs = np.random.default_rng(0).dirichlet(np.ones(3), (_NUM_SAMPLES, _NUM_TEACHERS))
+    teachers = _as_ensemble(probs)
+    uniform = method.model_copy(update={"weights": "uniform"})
+    ensembles = (
+        teachers,
+        teachers,
+        replace(teachers, robust="median"),
+        _as_ensemble(probs.mean(axis=1, keepdims=True)),
+    )
+    try:
+        first, *others = (checked_targets(uniform, item, _SPACE).probs for item in ensembles)
+    except Exception:  # It may need real classes, embeddings or statistics. A run reports bugs.
+        return
+    is_repeatable, ignores_median, needs_only_mean = (
+        first.allclose(other, atol=_TOLERANCE) for other in others
+    )
+    if is_robust and ignores_median:
+        raise ScenarioError(
+            f"$key is $value, whose `build_targets` ignores `robust = {robust!r}`.",
+            key=key,
+            value=method.name,
+            code="robust_rule_ignored",
+            hint="Average with `fedkd.aggregation.means.mixture`, or set `robust` to 'agreement', "
+            "'expguard' or 'none' for this method.",
+        )
+    if is_summed and is_repeatable and not needs_only_mean:
+        raise ScenarioError(
+            "$key is $value, which declares that it only needs the teachers' mean, but builds "
+            "other targets from that. Secure aggregation would change the method.",
+            key=key,
+            value=method.name,
+            code="needs_individual_teachers",
+            hint="Turn off `privacy.secure_aggregation`, or apply your rule after averaging.",
+        )
+
+
+def _as_ensemble(probs: FloatArray) -> Ensemble:
+    """Wrap predictions of equally large teachers, shape (num_samples, num_teachers, 3)."""
+    num_samples, num_teachers, num_classes = probs.shape
+    return ArrayEnsemble(num_samples, num_classes, np.ones(num_teachers), probs=probs)
