@@ -36,6 +36,7 @@ def scenario_with(folder: Path, code: str) -> Path:
     return write_scenario(folder / "s.toml", scenario)
 
 
+@pytest.mark.usefixtures("blank_charts")
 def test_documented_plugins_run_alongside_builtin_methods(tmp_path: Path) -> None:
     overrides = [
         'teacher={model="quick"}',
@@ -164,6 +165,7 @@ def test_method_must_have_its_statistics_released(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
 def test_method_receives_the_total_of_its_statistic(tmp_path: Path) -> None:
     spy = """
 class Spy(Smoothed):
@@ -177,7 +179,7 @@ SEEN = []
     overrides = [
         "method=[{name='spy'}]",
         "privacy.statistics=[{name='class_counts'}]",
-        "run.baselines=false",
+        "run.baselines=true",  # The ensemble is then also built for the test set.
     ]
     scenario = load_scenario(scenario_with(tmp_path, "\n".join([*EXAMPLES, spy])), overrides)
     folder = run_scenario(scenario).seeds[0]

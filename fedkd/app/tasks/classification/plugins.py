@@ -18,9 +18,8 @@ def check_plugins(scenario: Scenario) -> None:
     """Raise :class:`ScenarioError` if a class is shadowed, or a method lacks what it needs."""
     for registry in _REGISTRIES:
         registry.check_plugins(scenario.plugins)
-    # Class sums and evaluations are consumed by fedkd, and their totals are not stored.
-    released = (scenario.privacy or PrivacyConfig()).released_statistics
-    available = released.keys() - {CLASS_SUMS, EVALUATION}
+    listed = {spec.name for spec in (scenario.privacy or PrivacyConfig()).statistics}
+    available = listed - {CLASS_SUMS, EVALUATION}  # The totals of these two are not stored.
     for index, method in enumerate(parse_methods(scenario.method)):
         missing = [name for name in method.requirements.statistics if name not in available]
         if missing:
