@@ -144,7 +144,8 @@ def test_student_is_retrained_after_teacher_is_refitted_in_place(by_name, monkey
         assert list(result.student.predict(FRAME)) == labels
 
 
-def test_plugin_edited_after_import_is_refused():
+def test_plugin_edited_after_import_is_refused(monkeypatch):
+    monkeypatch.setattr("fedkd._utils.registry._plugins", {})  # It would enter later cache keys.
     Path("plugin.py").write_text("")
     resolve(BASE, {"plugins": ["plugin.py"]})
     Path("plugin.py").write_text("edited = True")

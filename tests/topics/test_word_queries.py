@@ -148,9 +148,10 @@ def test_redistilling_contacts_no_client_and_cannot_exclude_one(run):
 
 @pytest.mark.slow
 def test_secure_aggregation_gives_the_same_student_from_masked_releases(run, tmp_path):
-    folder = run_scenario(small_word_queries(tmp_path, privacy={"secure_aggregation": True})).seeds[
-        0
-    ]
+    scenario = small_word_queries(tmp_path, privacy={"secure_aggregation": True})
+    folder = run_scenario(scenario).seeds[0]
+    sent = read_json(folder.result)["bytes"]["client-0"]["up"]
+    assert make_plan(scenario).clients[0].sent_bytes == pytest.approx(sent, rel=0.05)
     assert read_json(folder.result)["hashes"] == read_json(run.seeds[0].result)["hashes"]
     ledger = read_jsonl(folder.client(0) / "ledger.jsonl")
     masked = [entry["kind"] for entry in ledger if "masked" in str(entry.get("processing"))]

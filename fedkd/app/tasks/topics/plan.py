@@ -219,7 +219,7 @@ def _plan_clients(
         release = TopicOutputs.of(vocab_size, teacher.num_topics, top_k)
         sent_bytes = queries * len(federation.transfer) * release.payload_bytes(1)
         if not scenario.queries_transfer_set:
-            sent_bytes = word_plan.response_bytes(scenario, vocab_size)
+            sent_bytes = word_plan.upload_bytes(scenario, vocab_size)
         yield PlannedClient.of(
             client,
             len(federation.class_names),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from fedkd.app.report.terminal.plan import Plan, PlanItem
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.topics.prepare import DEFAULT_CLASS_NAME, baseline_warnings, check_lsa_corpus
@@ -10,7 +12,7 @@ from fedkd.errors import DataError, PolicyError
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
-from fedkd.federation.releases.word_queries import WEIGHT_PER_DOCUMENT
+from fedkd.federation.releases.word_queries import SKETCH, WEIGHT_PER_DOCUMENT
 from fedkd.federation.topics.vocabulary import release_word_counts
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.method import WORD_COUNT_CONTROL, word_query_students
@@ -35,6 +37,13 @@ def response_bytes(scenario: Scenario, vocab_size: int) -> int:
     """Return the size of one client's responses, which have a value for each pair of words."""
     is_masked = (scenario.privacy or PrivacyConfig()).secure_aggregation
     return vocab_size**2 * (4 if is_masked else 8)
+
+
+def upload_bytes(scenario: Scenario, vocab_size: int) -> int:
+    """Return the size of one client's responses and of any masked sketch of its words."""
+    statistics = (scenario.privacy or PrivacyConfig()).released_statistics
+    sketch_bytes = 4 * math.prod(SKETCH.shape) if "topic_words" in statistics else 0
+    return response_bytes(scenario, vocab_size) + sketch_bytes
 
 
 def check_responses(scenario: Scenario, federation: Federation, vocab_size: int) -> None:
