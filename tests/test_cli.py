@@ -207,8 +207,9 @@ def test_schema_lists_keys_with_defaults(tmp_path):
 def test_cli_predict_prints_one_line_per_text_and_rejects_unknown_distillation_method(workspace):
     result = fedkd("predict", "runs/tiny", "so glad", "so sad", cwd=workspace)
     assert result.returncode == 0, result.stderr
-    lines = result.stdout.strip().splitlines()
-    assert len(lines) == 2 and lines[0].endswith("so glad")
+    header, *lines = result.stdout.strip().splitlines()
+    assert header.split() == ["prediction", "probability", "input"]
+    assert len(lines) == 2 and lines[0][header.index("input") :] == "so glad"
     other = fedkd("predict", "runs/tiny", "so glad", "--method", "cross-entropy", cwd=workspace)
     assert other.returncode == 0, other.stderr
     with raises(ModelError, key="method", value="magic", mentions="cross-entropy"):

@@ -203,7 +203,8 @@ class Generator(ABC):
             text = (
                 f"Only {self.signal:.0%} of the differences between the classes' statistics are "
                 "not noise, so the student may be close to guessing. Raise `privacy.epsilon`, "
-                "enable `privacy.secure_aggregation`, or use more samples or fewer features."
+                "use more samples or fewer features, or set `privacy.secure_aggregation` if it "
+                "is off."
             )
             return [Notice(text, code="weak_signal", signal=self.signal)]
         absent = np.flatnonzero(self.class_counts == 0).tolist()

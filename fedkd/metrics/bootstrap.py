@@ -81,10 +81,22 @@ class BayesianBootstrap:
             distance = self._sums(y_true, errors)[present] / true_weight[present]
             replicates["semantic_distance"] = distance.mean(axis=0)
         if self.coordinates is not None and self.target is not None:
-            errors = expected_values(probs, self.coordinates[:, 0]) - self.target
-            replicates["mae"] = self._sums(one_group, np.abs(errors))[0] / total
-            replicates["rmse"] = np.sqrt(self._sums(one_group, np.square(errors))[0] / total)
+            residuals = expected_values(probs, self.coordinates[:, 0]) - self.target
+            replicates |= self.replicate_regression(residuals)
         return replicates | replicate_risk_scores(probs, y_true, self.weights)
+
+    def replicate_regression(self, residuals: Float64Array) -> dict[str, Float64Array]:
+        """Compute the MAE and RMSE once per resample, each of shape (num_resamples,).
+
+        Args:
+            residuals: Predicted minus true values, shape (num_samples,).
+        """
+        one_group = np.zeros_like(self.y_true)
+        total = self._sums(one_group)[0]
+        return {
+            "mae": self._sums(one_group, np.abs(residuals))[0] / total,
+            "rmse": np.sqrt(self._sums(one_group, np.square(residuals))[0] / total),
+        }
 
     def _sums(self, group: Int64Array, values: Float64Array | None = None) -> Float64Array:
         """Return the weighted sum of ``values`` per group, shape (num_groups, num_resamples)."""

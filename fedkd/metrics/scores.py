@@ -82,7 +82,7 @@ def compute_scores(
 
 
 def regression_scores(
-    probs: Float64Array, target: Float64Array, values: Float64Array
+    probs: FloatArray, target: Float64Array, values: Float64Array
 ) -> dict[str, float]:
     """Compute the MAE and RMSE of the expected value, in the unit of a continuous target.
 

@@ -11,14 +11,14 @@ from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd.metrics.bootstrap import make_bootstrap, paired_bootstrap_errors
 from fedkd.metrics.intervals import NORMAL_QUANTILE
 from fedkd.metrics.risk import compute_risk_scores, replicate_risk_scores
-from fedkd.metrics.scores import accuracy
+from fedkd.metrics.scores import REGRESSION_METRICS, accuracy, expected_values, regression_scores
 
 OWN = "own"
 STUDENT = "student"
 PERSONALIZED = "personalized"
 MIN_EVENTS = 5  # samples outside the largest class
 MIN_TEST_SAMPLES = 20  # or groups
-_MEANS = ("accuracy", "brier")  # the metrics that any test set determines
+_MEANS = ("accuracy", "brier", *REGRESSION_METRICS)  # the metrics that any test set determines
 
 ByModel = Mapping[str, Mapping[str, float]]
 
@@ -29,7 +29,8 @@ class SiteComparison:
 
     Attributes:
         num_samples: Size of the test set.
-        scores: Accuracy and the fields of :class:`~fedkd.metrics.risk.RiskScores`.
+        scores: Accuracy and the fields of :class:`~fedkd.metrics.risk.RiskScores`. For a
+            continuous target, also the MAE and RMSE.
         errors: Half-widths of their 95% confidence intervals.
         paired_errors: The same for their differences from the site's own model.
         limitation: Why there are no intervals, or "".
@@ -48,11 +49,13 @@ def compare_on_site(
     *,
     positive: int | None = None,
     groups: Sequence[str] = (),
+    bin_values: Sequence[float] = (),
+    target: Float64Array | None = None,
 ) -> SiteComparison:
     """Score models on one site's test set, with paired Bayesian bootstrap intervals.
 
     With one class, under 5 samples outside the largest class or under 20 samples, a bootstrap is
-    misleading. Only the accuracy and Brier score are then given, without intervals.
+    misleading. Only the accuracy, Brier score, MAE and RMSE are then given, without intervals.
 
     Args:
         predictions: Probabilities by model, each of shape (num_samples, num_classes). Differences
@@ -60,6 +63,8 @@ def compare_on_site(
         y_true: True labels, shape (num_samples,).
         positive: Index of the event among two classes.
         groups: The ID of each sample's person, if any. Their samples are resampled together.
+        bin_values: The value of each class, if the classes are bins of a continuous target.
+        target: That target, shape (num_samples,). By default, the value of each sample's bin.
 
     Example:
         >>> compare_on_site({"own": np.full((30, 2), 0.5)}, np.zeros(30, int)).limitation
@@ -69,13 +74,26 @@ def compare_on_site(
     if not num_samples:
         return SiteComparison(0, limitation="no test data")
     scores = {name: _score(probs, y_true, positive) for name, probs in predictions.items()}
+    residuals = {}
+    if len(bin_values):
+        centers = np.asarray(bin_values, np.float64)
+        target = centers[y_true] if target is None else target
+        for name, probs in predictions.items():
+            scores[name] |= regression_scores(probs, target, centers)
+            residuals[name] = expected_values(probs, centers) - target
     limitation = _find_limitation(y_true, len(set(groups)) or num_samples)
     if limitation:
-        means = {name: {key: values[key] for key in _MEANS} for name, values in scores.items()}
+        means = {
+            name: {key: values[key] for key in _MEANS if key in values}
+            for name, values in scores.items()
+        }
         return SiteComparison(num_samples, means, limitation=limitation)
     ids = np.unique(groups, return_inverse=True)[1] if len(groups) else None
-    weights = make_bootstrap(y_true, np.empty((0, 0)), None, groups=ids).weights
+    bootstrap = make_bootstrap(y_true, np.empty((0, 0)), None, groups=ids)
+    weights = bootstrap.weights
     replicates = {name: _replicate(p, y_true, weights, positive) for name, p in predictions.items()}
+    for name, differences in residuals.items():
+        replicates[name] |= bootstrap.replicate_regression(differences)
     errors = {
         name: {key: NORMAL_QUANTILE * float(v.std(ddof=1)) for key, v in values.items()}
         for name, values in replicates.items()

@@ -14,9 +14,12 @@ from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import atomic_open, read_arrays, write_arrays
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.synthetic import embed, plan_generator, total_noise
+from fedkd.data.samples import format_truncated
 from fedkd.data.server_config import GENERATOR_BASELINE, GENERATOR_TEACHER
 from fedkd.data.types import to_inputs
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
+from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.protocol.fields import Fields, Scalar
@@ -34,6 +37,7 @@ from .store import insert_teacher
 
 MIN_ACCURACY_GAIN = 0.002
 MIN_NLL_GAIN = 0.02  # relative
+MIN_MAE_GAIN = 0.01  # relative
 MIN_COVERED_FRACTION = 0.5  # of the samples, after suppression
 
 
@@ -106,6 +110,8 @@ def sample_transfer_set(context: RunContext) -> FittedGenerator | None:
     # Students of a run that moves to another machine keep training on the same bits.
     inputs = folder.public_inputs("transfer")
     context.transfer = replace(context.transfer, inputs=inputs, sampled_id=sampled_id)
+    for notice in check_constant_columns(inputs):
+        folder.warn(notice)
     return fitted
 
 
@@ -222,15 +228,48 @@ def _check_signal(generator: Generator, num_samples: int) -> Iterator[Notice]:
         yield Notice(text, code="suppressed_statistics", fraction=fraction)
 
 
-def check_teacher_gain(result: SeedResult) -> Iterator[Notice]:
-    """Say so if no student beats the generator's own classifier in test accuracy or NLL."""
-    own = result.baselines[GENERATOR_BASELINE]
-    accuracy = max(scores["accuracy"] for scores in result.methods.values())
-    nll = min(scores["nll"] for scores in result.methods.values())
-    if accuracy <= own["accuracy"] + MIN_ACCURACY_GAIN and nll >= own["nll"] * (1 - MIN_NLL_GAIN):
+def check_constant_columns(inputs: Inputs) -> Iterator[Notice]:
+    """Name the columns of synthetic rows that have one value, as when rare ones are suppressed."""
+    if not isinstance(inputs, TableRows):
+        return
+    columns = inputs.summarize()["columns"]
+    names = [
+        name
+        for name, column in columns.items()
+        # A column with one value is still informative if that value is sometimes missing.
+        if column["distinct"] + (column["present"] < column["total"]) == 1
+    ]
+    if names:
         text = (
-            f"The teachers add nothing here: the classifier from the statistics alone has accuracy "
-            f"{own['accuracy']:.3f}, and the best student {accuracy:.3f}. With "
+            f"The synthetic samples do not vary in {format_truncated(names)}, so the student "
+            "cannot learn from these columns. Without DP, a client withholds any value that fewer "
+            "than five people of a class have. If such values matter, use fewer classes or bins, "
+            "or provide public data."
+        )
+        yield Notice(text, code="constant_synthetic_columns", columns=names)
+
+
+def check_teacher_gain(result: SeedResult) -> Iterator[Notice]:
+    """Say so if no student beats the generator's own classifier on the test set.
+
+    A continuous target is judged by the MAE, and classes by the accuracy and the NLL.
+    """
+    own = result.baselines[GENERATOR_BASELINE]
+    students = result.methods.values()
+    if "mae" in own:
+        metric, noun = "mae", "MAE"
+        best = min(scores["mae"] for scores in students)
+        has_gain = best < own["mae"] * (1 - MIN_MAE_GAIN)
+    else:
+        metric, noun = "accuracy", "accuracy"
+        best = max(scores["accuracy"] for scores in students)
+        nll = min(scores["nll"] for scores in students)
+        is_more_accurate = best > own["accuracy"] + MIN_ACCURACY_GAIN
+        has_gain = is_more_accurate or nll < own["nll"] * (1 - MIN_NLL_GAIN)
+    if not has_gain:
+        text = (
+            f"The teachers add nothing here: the classifier from the statistics alone has {noun} "
+            f"{own[metric]:.3f}, and the best student {best:.3f}. With "
             "`privacy.statistics_only = true`, clients send no predictions and reveal less."
         )
-        yield Notice(text, code="teachers_add_nothing")
+        yield Notice(text, code="teachers_add_nothing", metric=metric)

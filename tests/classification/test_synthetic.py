@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import fedkd
@@ -14,17 +15,19 @@ from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import read_result
+from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.calibration import Calibration
+from fedkd.data.types import to_inputs
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.protocol.sampling import encode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
+from server.classification.synthetic import check_constant_columns, check_teacher_gain
 from tests.deploy.reviews import reviews, write_csv
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
@@ -259,6 +262,20 @@ def test_run_says_when_teachers_add_nothing(tmp_path):
     flipped = {"adversary": [{"kind": "flip", "clients": [0, 1, 2]}], "run.baselines": False}
     warnings = run(hospitals(tmp_path, **flipped)).warnings
     assert any("statistics_only" in warning for warning in warnings)
+
+
+@pytest.mark.parametrize(("mae", "accuracy", "expected"), [(0.9, 0.3, 0), (1.1, 0.7, 1)])
+def test_teachers_of_a_continuous_target_are_judged_by_the_mae(mae, accuracy, expected):
+    student = {"mae": mae, "accuracy": accuracy, "nll": 1.0}
+    baselines = {"generator-classifier": {"mae": 1.0, "accuracy": 0.5, "nll": 1.0}}
+    result = SeedResult(None, 0, {"knot": student}, baselines)
+    assert len(list(check_teacher_gain(result))) == expected
+
+
+def test_constant_synthetic_columns_are_named():
+    columns = {"age": [40.0, 50.0], "smoker": ["no", "no"], "dose": [1.0, np.nan]}
+    (notice,) = check_constant_columns(to_inputs(pd.DataFrame(columns)))
+    assert notice.details["columns"] == ["smoker"]
 
 
 def test_client_that_declines_statistics_still_predicts(tmp_path):

@@ -125,6 +125,21 @@ def test_init_lists_what_it_leaves_out_and_drafts_a_schema(capsys):
         init_table(frame, label="event")
 
 
+@pytest.mark.parametrize("name", ["PID", "studyid", "chart_no"])
+def test_patient_numbers_and_the_site_column_are_not_inputs(name, capsys):
+    ids = np.random.default_rng(0).choice(10**6, (3, 60), replace=False)
+    sites = [patients(60, seed).assign(center=f"C{seed}", **{name: ids[seed]}) for seed in range(3)]
+    assert init_sites(sites).data.input_columns == FEATURES
+    assert left_out(capsys) == {name, "center"}
+
+
+def test_column_removed_from_the_schema_gives_one_warning_for_all_sites():
+    scenario = init_sites([patients(60, seed) for seed in range(3)])
+    DataSchema.read(scenario.data.schema_).select(FEATURES[1:]).write(Path(scenario.data.schema_))
+    warnings = fedkd.plan("sites.toml").warnings
+    assert [w.details["column"] for w in warnings if w.code == "schema_extra"] == ["age"]
+
+
 def test_init_lists_the_columns_beside_a_text(capsys):
     init_table(with_notes(patients(100)), text="notes", label="outcome")
     assert left_out(capsys) == set(FEATURES)

@@ -14,6 +14,7 @@ from fedkd.app.report.charts.clients import draw_partition, project_labels
 from fedkd.app.report.charts.svg import draw_svg
 from fedkd.app.report.layout import write_page
 from fedkd.app.report.page import write_report
+from fedkd.app.report.parts import mark_code
 from fedkd.app.report.results import load_labels, load_predictions, load_results
 from fedkd.app.report.summary_text import describe_outliers
 from fedkd.transport.ground_cost import LabelSpace
@@ -195,3 +196,7 @@ def test_label_projection_preserves_planar_distances() -> None:
 
 def test_label_projection_is_none_for_uniform_cost() -> None:
     assert project_labels(LabelSpace(("a", "b", "c"), "onehot", 1 - np.eye(3), None)) is None
+
+
+def test_backticks_become_code_and_everything_stays_escaped() -> None:
+    assert mark_code("<i> `a <b>` `") == "&lt;i&gt; <code>a &lt;b&gt;</code> `"

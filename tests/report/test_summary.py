@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from scipy import stats
 
-from fedkd.app.report.page import compare_with_controls
+from fedkd.app.report.page import client_tables, compare_with_controls
 from fedkd.app.report.results import load_results, mean_bytes_sent
 from fedkd.app.report.summary import summarize, summary_to_dict
 from fedkd.app.report.summary_text import headline
@@ -116,6 +116,29 @@ def test_headline_gives_gain_of_first_student_over_local_training(tmp_path, loca
     write_seed(tmp_path, 0, students, baselines=teachers | local)
     assert headline_details(tmp_path) == {"student_accuracy": {"gain": pytest.approx(gain)}}
     assert "0.600" in headline(summarize(load_results(tmp_path)))[0]
+
+
+@pytest.mark.parametrize(("mae", "is_better"), [(0.8, True), (0.95, False), (1.2, False)])
+def test_headline_says_if_predicting_the_mean_is_as_good(tmp_path, mae, is_better) -> None:
+    constant = {"mae": 1.0, "rmse": 1.0, "paired_bootstrap_error": {"mae": 0.1}}
+    student = scores(None) | {"mae": mae, "rmse": mae}
+    write_seed(tmp_path, 0, {"knot": student}, baselines={"predict-mean": constant})
+    assert headline_details(tmp_path)["student_error"] == {"beats_constant": is_better}
+
+
+@pytest.mark.parametrize(("auroc", "is_better"), [(0.7, True), (0.55, False)])
+def test_headline_says_if_the_auroc_is_within_chance(tmp_path, auroc, is_better) -> None:
+    student = scores(None) | {"auroc": auroc, "bootstrap_error": {"auroc": 0.1}}
+    write_seed(tmp_path, 0, {"knot": student})
+    assert headline_details(tmp_path)["pooled_scores"] == {"beats_constant": is_better}
+
+
+def test_table_of_a_client_shows_its_own_teacher(tmp_path: Path) -> None:
+    row = scores(None) | {"clients": {"a": scores(None), "b": scores(None)}}
+    write_seed(tmp_path, 0, {"knot": row}, baselines={"teacher/a": row, "teacher/b": row})
+    tables = client_tables(summarize(load_results(tmp_path)))
+    names = {table.title: [row.name for row in table.rows] for table in tables}
+    assert names == {"a": ["knot", "teacher/a"], "b": ["knot", "teacher/b"]}
 
 
 def test_topic_headline_names_only_significant_effects_of_the_teachers(tmp_path: Path) -> None:

@@ -74,6 +74,30 @@ def test_headline_does_not_count_a_gain_within_chance():
     assert details["site_gain"]["count"] == 0 and details["sites_may_gain"]["sites"] == ["a"]
 
 
+@pytest.mark.parametrize(("student", "is_chance"), [(0.01 * NOISE - 1, True), (SIGNAL - 1, False)])
+def test_gain_of_a_student_that_ranks_at_chance_is_qualified(student, is_chance):
+    site = entry(own=3 * NOISE, student=student, personalized=student)
+    sites = summarize_sites([{"positive": 1, "clients": {"a": site}}], ["alive", "dead"])
+    details = {notice.code: notice.details for notice in site_headline(sites)}
+    assert details["site_gain"]["count"] == 1
+    assert ("site_chance_level" in details) == is_chance
+
+
+@pytest.mark.parametrize("target", [10 * Y + NOISE, None])
+def test_continuous_target_is_judged_by_its_absolute_error(target, capsys):
+    models = {"own": probs(NOISE), "student": probs(SIGNAL - 1), "personalized": probs(SIGNAL - 1)}
+    site = vars(compare_on_site(models, Y, bin_values=[0, 10], target=target)) | {"weight": 0}
+    sites = summarize_sites([{"positive": 1, "clients": {"a": site}}], ["low", "high"])
+    truth = 10 * Y if target is None else target
+    gains = np.abs(10 * expit(NOISE) - truth) - np.abs(10 * expit(SIGNAL - 1) - truth)
+    gain = sites.mean.gain("personalized", sites.metric)
+    assert (sites.event, gain.mean) == (None, pytest.approx(gains.mean()))
+    assert gain.half_width == pytest.approx(1.96 * gains.std() / np.sqrt(3000), rel=0.15)
+    print_site(sites)
+    print_sites(sites)
+    assert max(map(len, capsys.readouterr().out.splitlines())) <= 80
+
+
 def test_sites_without_gain_or_events_are_named_within_80_columns(capsys):
     good, poor = SIGNAL - 1, NOISE
     rare = (np.arange(3000) < 4) * 1

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from sklearn.metrics import brier_score_loss
+from sklearn.metrics import brier_score_loss, mean_absolute_error
 from typer.testing import CliRunner
 
 import fedkd
@@ -16,6 +16,7 @@ from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.classification.personalize import find_client, personalize_client
+from fedkd.data.federation import split_federation
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ArgumentError, DataError
@@ -23,7 +24,7 @@ from fedkd.models.personalization.own_model import blend_with_own_model
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.reviews import deploy_reviews
 from tests.errors import raises
-from tests.patients import patients
+from tests.patients import patients, stays
 
 MLP = {"model": "mlp", "hidden_sizes": [], "max_steps": 25, "learning_rate": 0.1}
 RNG = np.random.default_rng(0)
@@ -141,3 +142,37 @@ def test_deployed_client_without_a_teacher_personalizes_and_releases_nothing(tmp
     assert hash_directory(client, "state") == before
     output = CliRunner().invoke(app, ["predict", str(tmp_path / "local"), "a good film"])
     assert output.exit_code == 0
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_regression_is_compared_with_the_mean_and_with_each_sites_own_error(tmp_path):
+    files = [str(tmp_path / f"{name}.csv") for name in ("north", "south")]
+    for seed, file in enumerate(files):
+        stays(150, seed).to_csv(file, index=False)
+    data = {"source": files, "input_type": "table", "label_column": "target"}
+    values = {
+        "name": "stays",
+        "seeds": [0],
+        "data": data | {"transfer": {"from": "train", "max_samples": 60}},
+        "labels": {"bins": [-2, 4, 7, 13]},
+        "teacher": MLP,
+        "student": MLP,
+        "method": [{"name": "cross-entropy"}],
+        "run": {"output_dir": str(tmp_path / "runs")},
+    }
+    scenario = parse_scenario(values)
+    results = run_scenario(scenario)
+    result = read_result(results.seeds[0])
+    clients = split_federation(scenario.data, scenario.labels, scenario.clients, 0).clients
+    mean = np.concatenate([client.train.target for client in clients]).mean()
+    test = np.concatenate([client.test.target for client in clients])
+    expected = mean_absolute_error(test, np.full_like(test, mean))
+    assert results.metrics.mae["predict-mean"] == pytest.approx(expected)
+    south = result.sites["clients"]["south"]["scores"]
+    central = result.methods["cross-entropy"]["clients"]["south"]["mae"]
+    assert south["student"]["mae"] == pytest.approx(central, abs=1e-4)
+    personalize_client(find_client(results.folder, "south", None), tmp_path / "local")
+    predicted = fedkd.load_student(tmp_path / "local").predict_expected(clients[1].test.inputs)
+    expected = mean_absolute_error(clients[1].test.target, predicted)
+    assert south["personalized"]["mae"] == pytest.approx(expected, abs=1e-4)

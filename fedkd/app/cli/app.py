@@ -218,7 +218,7 @@ def predict(
         load_plugins(plugin or ())
         with report_corruption(run_folder):
             if output is None:
-                lines = predict_arguments(run_folder, inputs, method, column)
+                lines = predict_arguments(run_folder, inputs, method, column, header=True)
             else:
                 lines = write_predictions(run_folder, inputs, output, method=method, text=column)
     for line in lines:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from fedkd.app.report.terminal.plan import Plan
     from fedkd.data.readers.sources import ResolvedSource
 
-_MAX_COLUMNS_LENGTH = 160
+_MAX_COLUMNS_LENGTH = 480
 
 
 def init(

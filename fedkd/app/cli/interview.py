@@ -113,7 +113,7 @@ def _check_columns(tables: Tables, columns: Columns, given: ColumnRoles) -> None
 def _choose_features(
     tables: Tables, columns: Columns, roles: ColumnRoles
 ) -> tuple[ColumnRoles, dict[str, str]]:
-    """Use the columns that at least half of the files have, except those that leak the label."""
+    """Use the columns that at least half of the files have, unless they leak the label or site."""
     questions.refuse_survival(columns, roles.label, roles.label)
     usable = infer_column_roles(columns, ColumnRoles("", roles.label, roles.domain or "")).features
     left_out = {}
@@ -123,11 +123,20 @@ def _choose_features(
             left_out[name] = f"only in {format_truncated(holders)}"
             if twins := similar_columns(name, usable):
                 left_out[name] += f"; rename it if it is {twins[0]!r}"
+        elif _identifies_files(name, tables):
+            left_out[name] = "one value per file, so it only names the site"
     time, event = questions.find_survival_columns(columns) or (None, None)
     if time and event == roles.label:
         left_out[time] = "a follow-up time, which reveals the label; censoring is not modeled"
     features = tuple(name for name in usable if name not in (*left_out, roles.group))
     return replace(roles, features=features), left_out
+
+
+def _identifies_files(name: str, tables: Tables) -> bool:
+    """Return whether each of several files has its own single value in a column."""
+    values = [set(map(str, table.get(name, ()))) for table in tables.values()]
+    is_constant = all(len(distinct) == 1 for distinct in values)
+    return is_constant and 1 < len(values) == len(set().union(*values))
 
 
 def explain_unused(tables: Tables, profile: DataProfile, skip: Collection[str]) -> dict[str, str]:

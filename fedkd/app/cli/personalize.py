@@ -31,5 +31,7 @@ def personalize(
     sites = summarize_sites([comparison], result.class_names)
     assert sites is not None
     print_site(sites)
+    if sites.is_continuous and files.test_target is None:
+        print_notes("Errors are measured against the value of each sample's bin.")
     print_notes(f"{result.blend.describe()} Nothing was released.")
     typer.echo(f"student  {target}")

@@ -43,7 +43,12 @@ class Part:
 
 
 def predict_arguments(
-    run: Path, arguments: Sequence[str], method: str | None = None, text: str | None = None
+    run: Path,
+    arguments: Sequence[str],
+    method: str | None = None,
+    text: str | None = None,
+    *,
+    header: bool = False,
 ) -> list[str]:
     """Format a student's predictions for data files, or for one value per input column.
 
@@ -52,6 +57,7 @@ def predict_arguments(
         arguments: Paths of data files and literal values, in any order.
         method: Name of the method whose student predicts, or None for the first method.
         text: Name of the files' text column, if it differs from the student's.
+        header: Whether a classifier's lines start with the column titles.
 
     Returns:
         The lines to print, followed by the coverage check's warnings as ``Notice`` objects.
@@ -62,7 +68,8 @@ def predict_arguments(
     student = find_student_dir(run, method)
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
-    return task_from_student(student).format_predictions(student, inputs, _by_origin(parts))
+    task = task_from_student(student)
+    return task.format_predictions(student, inputs, _by_origin(parts), header=header)
 
 
 def write_predictions(

@@ -93,7 +93,7 @@ def write_federation(
         folder,
         federation,
         tests,
-        truth={"client": owner, **_fine_labels(federation)},
+        truth={"client": owner, **_fine_labels(federation), **_target_mean(federation)},
         clients=_client_statistics(scenario, federation),
         inputs=get_task(scenario).input_hashes(scenario),
     )
@@ -111,7 +111,7 @@ def write_server_files(
     data: Federation | PublicSets,
     tests: Sequence[Samples],
     *,
-    truth: Mapping[str, Int64Array],
+    truth: Mapping[str, AnyArray],
     clients: Mapping[str, Mapping[str, Any]],
     inputs: Mapping[str, str] | None = None,
 ) -> None:
@@ -122,7 +122,7 @@ def write_server_files(
         data: The transfer set and the description of the classes.
         tests: Labeled splits, whose concatenation is the test set.
         truth: Further annotations to store with the labels, by name, such as the client of each
-            test sample. Each has shape (num_samples,) of the set that it annotates.
+            test sample. Each is a scalar or has shape (num_samples,) of the set that it annotates.
         clients: Teacher type and, in a simulation, dataset statistics of each client.
         inputs: Hash of each input file, or None in a deployment.
     """
@@ -257,6 +257,13 @@ def environment_info() -> dict[str, object]:
         "threads": num_threads(),
         "packages": {name: _package_version(name) for name in _PACKAGES},
     }
+
+
+def _target_mean(federation: Federation) -> dict[str, AnyArray]:
+    """Return the training mean of a continuous target, which only a baseline reads."""
+    targets = [c.train.target for c in federation.clients if c.train.target is not None]
+    values = np.concatenate([np.empty(0), *targets])
+    return {"target_mean": np.array(values.mean())} if len(values) else {}
 
 
 def _fine_labels(federation: Federation) -> dict[str, Int64Array]:

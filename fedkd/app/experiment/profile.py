@@ -41,6 +41,7 @@ MAX_LEVELS = 11  # a scale from 0 to 10
 MAX_CLASSES = 200
 MAX_GUESSED_CLASSES = 30
 _MAX_DOMAINS = 20
+_MIN_ROW_NUMBERS = 30  # Fewer measurements, such as "fluid", can all differ by chance.
 _SENTENCE_LENGTH = 6  # in words
 
 
@@ -206,15 +207,16 @@ def _is_image(cell: object) -> bool:
 def is_identifier(name: str, count: Counter[str]) -> bool:
     """Return whether a column numbers the rows, or has too many distinct strings to learn from."""
     values = [value for value in count if value]
-    is_named = matches(name, TABLE_NAMES["identifier"]) and len(values) > min(
-        100, count.total() / 2
-    )
+    has_many_values = len(values) > min(100, count.total() / 2)
+    is_named = has_many_values and matches(name, TABLE_NAMES["identifier"], NAMES["person"])
     numbers = np.array([n for n in map(parse_number, values) if n is not None])
     if len(numbers) < MIN_PARSED_FRACTION * len(values):
         is_distinct = len(values) > (count.total() - count[""]) / 2
         # Dates, amounts and free text are mostly distinct too.
         return is_named or (is_distinct and infer_type(name, values).kind == "category")
     is_unique = MAX_LEVELS < len(numbers) == count.total()
+    if is_unique and len(numbers) >= _MIN_ROW_NUMBERS:
+        is_named = is_named or matches(name, TABLE_NAMES["row_number"])
     is_counter = is_unique and (np.diff(np.sort(numbers)) == 1).all()
     return bool(is_counter or (is_named and np.array_equal(numbers, numbers.round())))
 

@@ -35,7 +35,15 @@ from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import measured_metrics, scores_section
 from fedkd.app.report.sections.sites import sites_section
 from fedkd.app.report.sections.subclasses import subclass_section
-from fedkd.app.report.summary import METRIC_SPECS, Summary, SummaryRow, summarize, write_summary
+from fedkd.app.report.summary import (
+    METRIC_SPECS,
+    REGRESSION_SPECS,
+    TEACHER_PREFIX,
+    Summary,
+    SummaryRow,
+    summarize,
+    write_summary,
+)
 from fedkd.app.report.summary_text import (
     describe_outliers,
     headline,
@@ -48,6 +56,7 @@ from fedkd.metrics.calibration import calibration_curve
 from fedkd.metrics.scores import GAP_METRICS, METRIC_NAMES
 from fedkd.metrics.sharpness import CONTROL_PREFIX
 
+_SPECS = REGRESSION_SPECS | METRIC_SPECS
 _CONTROL_METRICS = ("semantic_distance", "w1", "accuracy", "nll")
 
 
@@ -99,8 +108,8 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         results,
         gaps=[METRIC_SPECS[name] for name in GAP_METRICS],
         students=_distillation_gaps(summary),
-        metrics=[METRIC_SPECS[name] for name in measured_metrics(summary, METRIC_NAMES)],
-        clients=_clients(summary),
+        metrics=[_SPECS[name] for name in _client_metrics(summary)],
+        clients=client_tables(summary),
         controlled=[METRIC_SPECS[name] for name in measured_metrics(summary, _CONTROL_METRICS)],
         controls=compare_with_controls(summary),
         reliability={name: calibration_curve(p.probs, p.y_true) for name, p in predictions.items()},
@@ -154,7 +163,7 @@ def _score_row(
 ) -> ScoreRow:
     """Format the named metrics, with their differences from ``control`` if it is given."""
     gains = compare_rows(stats, control.metrics) if control else {}
-    cells = tuple(score_cell(METRIC_SPECS[name], stats[name], gains.get(name)) for name in names)
+    cells = tuple(score_cell(_SPECS[name], stats[name], gains.get(name)) for name in names)
     return ScoreRow(row.name, cells, "control" if row.is_control else "")
 
 
@@ -166,13 +175,25 @@ def _distillation_gaps(summary: Summary) -> ScoreGroup | None:
     return ScoreGroup("", tuple(_score_row(row, row.metrics, GAP_METRICS) for row in rows))
 
 
-def _clients(summary: Summary) -> list[ScoreGroup]:
-    """Tabulate all models on each client's local test set, unless there are too many clients."""
+def _client_metrics(summary: Summary) -> list[str]:
+    regression = [name for name in REGRESSION_SPECS if name in summary.titles]
+    return measured_metrics(summary, (*regression, *METRIC_NAMES))
+
+
+def client_tables(summary: Summary) -> list[ScoreGroup]:
+    """Tabulate the shared models and each client's own teacher on that client's test set.
+
+    The result is empty if there are too many clients.
+    """
     tables: dict[str, list[ScoreRow]] = {}
-    names = measured_metrics(summary, METRIC_NAMES)
-    for row in (*summary.methods_in_order, *summary.select_baselines(0)):
+    names = _client_metrics(summary)
+    for row in summary.models:
+        # `align_teachers` joins the names of a client that differs between seeds.
+        name = row.name.removeprefix(TEACHER_PREFIX)
+        owners = (name, *name.split(" or "))
         for client, stats in row.clients.items():
-            tables.setdefault(client, []).append(_score_row(row, stats, names))
+            if client in owners or not row.name.startswith(TEACHER_PREFIX):
+                tables.setdefault(client, []).append(_score_row(row, stats, names))
         if len(tables) > MAX_CLIENTS:
             return []
     return [ScoreGroup(client, tuple(rows)) for client, rows in tables.items()]

@@ -26,6 +26,7 @@ _MAX_WORD_LENGTH = 24
 _CSV_SUFFIXES = ("", " ±", " difference", " difference ±")
 # Allow line breaks after separators and inside overlong words.
 _BREAKS = re.compile(rf"[/_]+|[^\s/_-]{{{_MAX_WORD_LENGTH}}}")
+_CODE = re.compile(r"`([^`]+)`")
 _FORMULA = re.compile(r"[=+\-@\t\r](?![\d.])")
 
 
@@ -45,7 +46,7 @@ def _environment() -> Environment:
         keep_trailing_newline=True,
     )
     environment.filters.update(breakable=add_word_breaks, number=format_number, shorten=shorten)
-    environment.filters.update(interval=format_interval, sanitize=sanitize)
+    environment.filters.update(interval=format_interval, sanitize=sanitize, code=mark_code)
     environment.globals.update(csv_data_uri=csv_data_uri, score_rows=score_rows)
     return environment
 
@@ -56,6 +57,13 @@ def add_word_breaks(text: object) -> Markup:
         return text
     ends = [match.end() for match in _BREAKS.finditer(str(text))]
     return Markup("<wbr>").join(str(text)[start:end] for start, end in pairwise([0, *ends, None]))
+
+
+def mark_code(text: str) -> Markup:
+    """Escape a message, and show the commands and keys between backticks as code."""
+    parts = _CODE.split(text)
+    code = Markup("<code>{}</code>")
+    return Markup().join(code.format(p) if index % 2 else p for index, p in enumerate(parts))
 
 
 def csv_data_uri(rows: Iterable[Sequence[object]]) -> str:

@@ -9,11 +9,13 @@ from statistics import fmean, stdev
 from typing import Any, Literal
 
 from fedkd.metrics.intervals import NORMAL_QUANTILE, Interval
+from fedkd.metrics.scores import REGRESSION_METRICS
 from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
 
 MODELS = {OWN: "Own model", STUDENT: "Student", PERSONALIZED: "Personalized"}
-LOWER_IS_BETTER = ("brier",)
+LOWER_IS_BETTER = ("brier", *REGRESSION_METRICS)
 CALIBRATED_RATIOS = (0.8, 1.25)  # of predicted over observed events
+CHANCE_AUROC = 0.5
 _TIE = 5e-5  # a gain that would be displayed as zero
 
 Verdict = Literal["gains", "may gain", "no gain", "loses", "not estimable"]
@@ -57,6 +59,11 @@ class SiteRow:
             return "gains" if gain.mean > 0 else "loses"
         return "may gain" if gain.mean > _TIE else "no gain"
 
+    def may_rank_at_chance(self, model: str) -> bool:
+        """Whether a model's AUROC has an interval that does not lie above 0.5."""
+        auroc = self.score(model, "auroc")
+        return auroc is not None and auroc.mean - (auroc.half_width or 0.0) <= CHANCE_AUROC
+
     def is_miscalibrated(self, model: str) -> bool:
         """Whether a model predicts clearly too many or too few events, beyond chance."""
         ratio = self.score(model, "predicted_observed")
@@ -75,21 +82,27 @@ class SiteSummary:
     Attributes:
         rows: One row per site.
         method: The method of the student.
-        event: Name of the positive class, or None with more than two classes.
+        event: Name of the positive class, or None unless there are two classes.
+        is_continuous: Whether the classes are bins of a continuous target.
     """
 
     rows: tuple[SiteRow, ...]
     method: str
     event: str | None
+    is_continuous: bool = False
 
     @property
     def metric(self) -> str:
         """The metric that decides whether a site gains."""
+        if self.is_continuous:
+            return "mae"
         return "accuracy" if self.event is None else "brier"
 
     @property
     def columns(self) -> tuple[str, str]:
         """The two metrics to show first, ending with :attr:`metric`."""
+        if self.is_continuous:
+            return ("rmse", self.metric)
         return ("brier" if self.event is None else "auroc", self.metric)
 
     @property
@@ -118,8 +131,10 @@ def summarize_sites(
         _site_row(name, [seed["clients"][name] for seed in seeds if name in seed["clients"]])
         for name in names
     )
-    event = class_names[seeds[0]["positive"]] if len(class_names) == 2 else None
-    return SiteSummary(rows, seeds[0].get("method", ""), event)
+    is_continuous = any(row.score(STUDENT, "mae") for row in rows)
+    is_binary = len(class_names) == 2 and not is_continuous
+    event = class_names[seeds[0]["positive"]] if is_binary else None
+    return SiteSummary(rows, seeds[0].get("method", ""), event, is_continuous)
 
 
 def _site_row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SiteRow:

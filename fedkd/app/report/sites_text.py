@@ -12,13 +12,13 @@ from fedkd.app.report.formatting import (
     join_words,
     shorten,
 )
-from fedkd.app.report.sites import MODELS, SiteRow, SiteSummary
-from fedkd.app.report.summary import METRIC_SPECS, RISK_SPECS
+from fedkd.app.report.sites import CALIBRATED_RATIOS, MODELS, SiteRow, SiteSummary
+from fedkd.app.report.summary import METRIC_SPECS, REGRESSION_SPECS, RISK_SPECS
 from fedkd.app.report.terminal.table import print_notes, print_table
 from fedkd.errors import Notice
 from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
 
-SITE_SPECS = RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
+SITE_SPECS = REGRESSION_SPECS | RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
 MAX_NAMES = 5
 SLOPE_TOLERANCE = 0.25
 MAX_TERMINAL_ROWS = 24
@@ -53,13 +53,13 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
         f"beyond chance at {f'{len(clear)} of them ({_list(clear)})' if clear else 'none of them'}."
     )
     notice = Notice(text, code="site_gain", gain=gain.mean, count=len(clear), total=total)
-    return (notice, *_exceptions(sites))
+    return (notice, *_describe_chance(sites), *_exceptions(sites))
 
 
 def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
-    """Say at which sites the predicted number of events is off. Empty for many classes."""
+    """Say at which sites the predicted number of events is off. Empty unless binary."""
     rows = [row for row in sites.rows if row.score(STUDENT, "predicted_observed")]
-    if not rows:
+    if not rows or sites.event is None:
         return ()
     off = {
         model: [row for row in rows if row.is_miscalibrated(model)]
@@ -75,17 +75,34 @@ def describe_calibration(sites: SiteSummary) -> tuple[str, ...]:
         )
 
     subject = f"rate of class “{sites.event}”"
+    mean_ratio = sites.mean.score(STUDENT, "predicted_observed")
+    low, high = CALIBRATED_RATIOS
     if off[PERSONALIZED]:
-        text = (
-            f"Even when personalized, the predicted {subject} is off at {ratios(PERSONALIZED)}. "
-            "There, use the risks only for ranking."
-        )
+        text = f"Even when personalized, the predicted {subject} is off at {ratios(PERSONALIZED)}."
+        if not any(row.may_rank_at_chance(PERSONALIZED) for row in off[PERSONALIZED]):
+            text += " There, use the risks only for ranking."
     elif off[STUDENT]:
         text = f"Personalize before using the risks: the {subject} is off at {ratios(STUDENT)}."
+    elif mean_ratio and not low <= mean_ratio.mean <= high:
+        text = (
+            f"The global student’s predicted {subject} may be off ({mean_ratio.mean:.2f}× the "
+            "observed one), but there are too few test samples to be sure."
+        )
     else:
         text = f"Where it can be estimated, the predicted {subject} is not clearly off."
     names = {model: [row.name for row in found] for model, found in off.items()}
     return (Notice(text, code="site_calibration", **names), *_describe_slope(sites))
+
+
+def _describe_chance(sites: SiteSummary) -> Iterator[str]:
+    """Warn if the AUROC is within chance, since even a constant beats an overfitted own model."""
+    auroc = sites.mean.score(PERSONALIZED, "auroc")
+    if sites.event and auroc and sites.mean.may_rank_at_chance(PERSONALIZED):
+        text = (
+            "The personalized student does not clearly rank better than chance (AUROC "
+            f"{format_interval(auroc)}), so any gain may only come from predicting the base rate."
+        )
+        yield Notice(text, code="site_chance_level", auroc=auroc.mean)
 
 
 def _describe_slope(sites: SiteSummary) -> Iterator[str]:
@@ -93,11 +110,17 @@ def _describe_slope(sites: SiteSummary) -> Iterator[str]:
     slope = sites.mean.score(PERSONALIZED, "calibration_slope")
     if slope and abs(slope.mean - 1) > max(slope.half_width or 0.0, SLOPE_TOLERANCE):
         fault = "extreme" if slope.mean < 1 else "moderate"
-        text = (
-            f"The personalized risks are too {fault} (calibration slope {slope.mean:.2f}). Run "
-            "`fedkd calibrate` on labeled data before personalizing, or use them only for ranking."
-        )
+        value = format_number(slope.mean, 2)
+        text = f"The personalized risks are too {fault} (calibration slope {value})."
+        if not sites.mean.may_rank_at_chance(PERSONALIZED):  # Otherwise, neither remedy helps.
+            text += " Run `fedkd calibrate` on labeled data before personalizing, or use them only"
+            text += " for ranking."
         yield Notice(text, code="site_slope", slope=slope.mean)
+
+
+def site_metrics(sites: SiteSummary) -> list[str]:
+    """Return the keys of ``SITE_SPECS`` that apply to the kind of target."""
+    return [name for name in SITE_SPECS if (name in REGRESSION_SPECS) == sites.is_continuous]
 
 
 def format_score(row: SiteRow, model: str, metric: str, missing: str = NOT_ESTIMABLE) -> str:
@@ -148,7 +171,7 @@ def print_sites(sites: SiteSummary) -> None:
 def print_site(sites: SiteSummary) -> None:
     """Print all metrics of a single site for its operator, and the verdict."""
     (row,) = sites.rows
-    names = [name for name in SITE_SPECS if sites.event or row.score(STUDENT, name)]
+    names = [name for name in site_metrics(sites) if sites.event or row.score(STUDENT, name)]
     if row.scores:
         lines = [[SITE_SPECS[n].title, *(format_score(row, m, n) for m in MODELS)] for n in names]
         print_table([f"{row.num_samples:,.0f} test samples", *MODELS.values()], lines)
@@ -168,7 +191,7 @@ def print_site(sites: SiteSummary) -> None:
         f"{format_gain(row, PERSONALIZED, metric)} for the personalized student and "
         f"{format_gain(row, STUDENT, metric)} for the global one (95% intervals)."
     )
-    print_notes(text, *describe_calibration(sites))
+    print_notes(text, *_describe_chance(sites), *describe_calibration(sites))
 
 
 def _exceptions(sites: SiteSummary) -> Iterator[str]:

@@ -55,6 +55,7 @@ AGREEMENT_SPECS = {  # for runs without a test set
 }
 AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, teacher errors go unnoticed."
 MAJORITY_BASELINE = "majority-class"
+MEAN_BASELINE = "predict-mean"
 
 
 @dataclass(frozen=True)

@@ -20,11 +20,13 @@ from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_b
 from fedkd.app.report.results import SeedResult, load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
+from fedkd.app.report.sites import CHANCE_AUROC
 from fedkd.app.report.sites_text import describe_calibration, print_sites, site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     MAJORITY_BASELINE,
     MAX_TEACHERS,
+    MEAN_BASELINE,
     Summary,
     SummaryRow,
     summarize,
@@ -36,7 +38,7 @@ from fedkd.errors import Notice
 _MAX_NAMES = 10
 ECE_WARNING_THRESHOLD = 0.1
 _BINARY_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
-_REFERENCES = (GENERATOR_BASELINE, "fedavg", "fedprox", "centralized")
+_REFERENCES = (GENERATOR_BASELINE, "fedavg", "fedprox", "centralized", MEAN_BASELINE)
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
@@ -44,11 +46,11 @@ def headline(summary: Summary) -> tuple[str, ...]:
     student = summary.students[0]
     if summary.primary_metric == "agreement":
         return _agreement_sentences(summary, student)
-    if summary.primary_metric == "mae":
-        return _regression_sentences(summary, student)
     if summary.sites:  # A local model's score on the other sites' samples would inflate the gain.
         pooled = _pooled_sentence(summary, student)
         return (*site_headline(summary.sites), *describe_calibration(summary.sites), pooled)
+    if summary.primary_metric == "mae":
+        return _regression_sentences(summary, student)
     accuracy = student.metrics["accuracy"]
     seeds = "on one seed" if len(summary.seeds) == 1 else f"over {len(summary.seeds)} seeds"
     value = format_interval(accuracy.interval)
@@ -68,7 +70,9 @@ def headline(summary: Summary) -> tuple[str, ...]:
 
 def _pooled_sentence(summary: Summary, student: SummaryRow) -> str:
     names = [name for name in _BINARY_METRICS if name in summary.titles]
-    if "auroc" not in names:
+    if summary.primary_metric == "mae":
+        names = ["mae", "rmse"]
+    elif "auroc" not in names:
         names = ["accuracy"]
     values = [
         f"{summary.titles[name].noun} {format_number(mean, summary.titles[name].decimals)}"
@@ -76,7 +80,26 @@ def _pooled_sentence(summary: Summary, student: SummaryRow) -> str:
         if (mean := student.mean(name)) is not None
     ]
     text = f"Over all test samples, the {student.name} student has {join_words(values)}."
-    return Notice(text, code="pooled_scores")
+    doubt = _compare_with_constant(summary, student)
+    return Notice(f"{text} {doubt}".rstrip(), code="pooled_scores", beats_constant=not doubt)
+
+
+def _compare_with_constant(summary: Summary, student: SummaryRow) -> str:
+    """Return a sentence if the AUROC or MAE is within chance of a constant's, and else ""."""
+    auroc = student.metrics["auroc"].interval if "auroc" in summary.titles else None
+    if auroc and auroc.bootstrap_error and auroc.mean - auroc.bootstrap_error <= CHANCE_AUROC:
+        error = format_number(auroc.bootstrap_error)
+        return f"That AUROC is not clearly better than chance (95% test-set interval ± {error})."
+    constant = summary.row(MEAN_BASELINE)
+    if constant is None:
+        return ""
+    gain = compare_to_baseline(constant.metrics["mae"], student.metrics["mae"])
+    # The stored interval is paired with the baseline method, whose errors are like any student's.
+    margin = max_bootstrap_error(filter(None, [constant.paired.get("mae")])) or 0.0
+    if gain is None or gain.interval.mean > margin:
+        return ""
+    mae = format_interval(constant.metrics["mae"].interval)
+    return f"That is not clearly better than always predicting the mean (MAE {mae})."
 
 
 def _risks(summary: Summary) -> tuple[str, ...]:
@@ -110,7 +133,9 @@ def _regression_sentences(summary: Summary, student: SummaryRow) -> tuple[str, .
     rows = filter(None, (local_baseline(summary), *map(summary.row, _REFERENCES)))
     others = [f"{row.name} has {format_interval(row.metrics['mae'].interval)}" for row in rows]
     context = [f"For comparison, {join_words(others)} (MAE)."] if others else []
-    return (Notice(text, code="student_error"), *context)
+    doubt = _compare_with_constant(summary, student)
+    lead = Notice(f"{text} {doubt}".rstrip(), code="student_error", beats_constant=not doubt)
+    return (lead, *context)
 
 
 def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:
@@ -228,7 +253,8 @@ def _caveats(summary: Summary) -> Iterator[str]:
     student = summary.students[0]
     error = max_bootstrap_error([student.metrics[summary.primary_metric]])
     if error and not summary.sites:
-        yield f"Its 95% test-set confidence interval is ± {format_number(error)}."
+        subject = "The MAE’s" if summary.primary_metric == "mae" else "Its"
+        yield f"{subject} 95% test-set confidence interval is ± {format_number(error)}."
     ece = student.metrics["ece"].interval
     # Small test sets inflate the ECE by chance.
     if ece and ece.mean - (ece.bootstrap_error or 0.0) >= ECE_WARNING_THRESHOLD:

@@ -102,11 +102,12 @@ class TaskType(Protocol):
         """Load a saved student for inference."""
 
     def format_predictions(
-        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], /
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], /, *, header: bool
     ) -> list[str]:
         """Format a saved student's predictions for ``inputs`` as lines of terminal output.
 
         ``parts`` holds the same inputs by file. Warnings about them come last, as ``Notice``.
+        With ``header``, column titles come first, unless the lines name their own fields.
         """
 
     def tabulate_predictions(

@@ -54,12 +54,12 @@ SENTINEL = Problem(
 MOSTLY_MISSING = Problem(
     "mostly_missing",
     "Mostly missing",
-    "Models may learn where a column is missing; consider removing it from the inputs.",
+    "Models may learn where a column is missing; consider training without it.",
 )
 IGNORED = Problem(
     "ignored_column",
     f"Varying, but constant or empty in {REFERENCE}",
-    "The student cannot learn from such a column. Add transfer samples in which it varies.",
+    "The student cannot learn from such a column, unless the transfer set has its other values.",
 )
 UNKNOWN = Problem(
     "unknown_categories",
@@ -74,7 +74,8 @@ OUT_OF_RANGE = Problem(
 UNSEEN_MISSING = Problem(
     "unseen_missing_values",
     f"Missing, but never in {REFERENCE}",
-    "The student reads them as typical values. Add transfer samples with missing cells.",
+    "The student has not learned what that means. Fill in the cells, or retrain it on a transfer "
+    "set with missing cells.",
 )
 UNDECLARED = Problem(
     "outside_schema",

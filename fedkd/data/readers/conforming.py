@@ -46,6 +46,7 @@ def conform_sources(
         return list(sources)
     results: list[Source] = []
     errors = []
+    ignored: set[str] = set()  # One warning per column suffices, however many files have it.
     for source in sources:
         tables = dict(source.tables)
         warnings = list(source.warnings)
@@ -55,6 +56,8 @@ def conform_sources(
             try:
                 check_shared_columns(table.inputs, schema, table.origin)
                 rows, findings = table.inputs.apply(schema, repair=data.repairs_cells)
+                findings = [f for f in findings if f.kind != "extra" or f.column not in ignored]
+                ignored.update(f.column for f in findings if f.kind == "extra")
                 warnings += report_findings(findings, table.origin, repaired=data.repairs_cells)
                 warnings += _find_renamed_columns(table, schema)
                 tables[split] = replace(table, inputs=rows)

@@ -76,7 +76,7 @@ class Finding:
         if self.kind == "absent":
             return f"{origin} lacks the column {self.column!r}, so it is missing in every row."
         if self.kind == "extra":
-            return f"The column {self.column!r} of {origin} is not an input, so it is ignored."
+            return f"The column {self.column!r} is not an input, so it is ignored."
         problem = {
             "missing_code": "with a code that counts as missing",
             "other_category": "outside its frequent categories, which models cannot tell apart",

@@ -8,7 +8,7 @@ from fedkd.app.report.formatting import NOT_ESTIMABLE, format_interval, format_n
 from fedkd.app.report.metrics import ScoreCell, ScoreGroup, ScoreRow
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.sites import LOWER_IS_BETTER, MODELS, SiteRow, SiteSummary
-from fedkd.app.report.sites_text import SITE_SPECS, format_gain, format_score
+from fedkd.app.report.sites_text import SITE_SPECS, format_gain, format_score, site_metrics
 from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT
 
 _RATIO = "predicted_observed"
@@ -37,7 +37,7 @@ def sites_section(sites: SiteSummary | None) -> str:
     csv = [["Site", "Verdict", "Gain", *header, "Test samples"]]
     for row, values in cells:
         csv.append([row.name, *(cell.text for cell in values for _ in range(cell.span))])
-    names = [name for name in SITE_SPECS if any(row.score(STUDENT, name) for row in sites.rows)]
+    names = [n for n in site_metrics(sites) if any(row.score(STUDENT, n) for row in sites.rows)]
     return render_template(
         "sections/sites.html",
         sites=sites,

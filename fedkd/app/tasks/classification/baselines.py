@@ -5,14 +5,18 @@ They need data that a real server never sees, so they are only computed in simul
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean
+from typing import Any
 
 import numpy as np
 
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, read_json, write_arrays, write_json
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.app.report.results import read_result
+from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.scenario.baselines import BaselineConfig
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
@@ -23,11 +27,18 @@ from fedkd.data.types.table import TableRows
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.training import student_seed
-from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
+from fedkd.metrics.bootstrap import (
+    PAIRED_BOOTSTRAP_ERROR,
+    BayesianBootstrap,
+    compute_bootstrap_errors,
+    make_bootstrap,
+    paired_bootstrap_errors,
+)
 from fedkd.metrics.scores import (
     decision_scores,
     get_baseline_method,
     per_class_scores,
+    regression_scores,
     score_by_client,
 )
 from fedkd.models import parse_model
@@ -53,6 +64,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """Train the supervised baselines and add their metrics and predictions to the result.
 
     One is trained on the pooled private data, and one on the transfer set if it is fully labeled.
+    A continuous target also gets a baseline that always predicts its training mean.
     """
     if not scenario.data.has_test_set:
         return
@@ -98,12 +110,11 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     target = annotations.get("target")
     methods = list(result.methods)
     baseline = get_baseline_method(methods)
-    errors = compute_bootstrap_errors(
-        {baseline: predictions[f"probs/{baseline}"].astype(np.float64), **baselines},
-        methods,
-        make_bootstrap(y_true, cost, coordinates, **annotations),
-    )
+    reference = predictions[f"probs/{baseline}"].astype(np.float64)
+    bootstrap = make_bootstrap(y_true, cost, coordinates, **annotations)
+    errors = compute_bootstrap_errors({baseline: reference, **baselines}, methods, bootstrap)
     scores = dict(result.baselines)
+    scores |= _score_mean_baseline(folder, list(result.clients), bootstrap, reference)
     per_class = dict(result.per_class)
     if local:  # the mean of the clients' scores, not the score of their ensemble
         rows = [
@@ -136,6 +147,39 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
     sites = compare_sites(scenario, folder, result)
     replace(result, baselines=scores, per_class=per_class, sites=sites).write()
+
+
+def _score_mean_baseline(
+    folder: RunDirectory,
+    clients: Sequence[str],
+    bootstrap: BayesianBootstrap,
+    reference: Float64Array,
+) -> dict[str, dict[str, Any]]:
+    """Return the MAE and RMSE of predicting the training mean, or {} without a continuous target.
+
+    Args:
+        folder: Run directory of this seed.
+        clients: The clients' names.
+        bootstrap: The reweighted test set.
+        reference: Test probabilities of the method from which paired differences are taken, shape
+            (num_samples, num_classes).
+    """
+    truth = read_arrays(folder.test_labels)
+    if "target_mean" not in truth or bootstrap.target is None:
+        return {}
+    mean = np.array([truth["target_mean"]], np.float64)
+    target = bootstrap.target
+
+    def score(values: Float64Array) -> dict[str, Any]:
+        return regression_scores(np.ones((len(values), 1)), values, mean)
+
+    parts = {name: target[truth["client"] == index] for index, name in enumerate(clients)}
+    scores = score(target)
+    scores["clients"] = {name: score(part) for name, part in parts.items() if len(part)}
+    scores[PAIRED_BOOTSTRAP_ERROR] = paired_bootstrap_errors(
+        bootstrap.replicate_regression(mean - target), bootstrap.replicate(reference)
+    )
+    return {MEAN_BASELINE: scores}
 
 
 def pool_private_data(folder: RunDirectory, num_clients: int) -> Samples:

@@ -11,10 +11,11 @@ from typing import Any
 
 import numpy as np
 
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import check_writable, read_json_or_none
 from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.settings import STATE_DIR
-from fedkd.app.tasks.classification.sites import Site
+from fedkd.app.tasks.classification.sites import Site, read_test_targets
 from fedkd.errors import DataError, ModelError, rescope_error_key
 from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.run_directory import completed_seeds
@@ -34,12 +35,14 @@ class ClientFiles:
         student: Directory of the global student.
         base: The directory that paths in the client's settings are relative to.
         cache: Directory for the features of private samples.
+        test_target: In a simulation, the test set's unbinned target, shape (num_samples,).
     """
 
     data: Path
     student: Path
     base: Path
     cache: Path
+    test_target: Float64Array | None = None
 
 
 def find_client(folder: Path, name: str | None, student: Path | None) -> ClientFiles:
@@ -57,8 +60,10 @@ def find_client(folder: Path, name: str | None, student: Path | None) -> ClientF
             message = "$key must name a simulated client of this run, but it is $value."
             hint = f"Clients: {', '.join(names)}. In a deployment, pass the client's directory."
             raise DataError(message, key="--client", value=name, hint=hint)
-        data = seed.client(names.index(name))
-        return ClientFiles(data, student or seed.root / "student", Path.cwd(), seed.cache.root)
+        index = names.index(name)
+        student = student or seed.root / "student"
+        target = read_test_targets(seed).get(index)
+        return ClientFiles(seed.client(index), student, Path.cwd(), seed.cache.root, target)
     marker = CLIENT_CONFIG_FILE if student else "student"
     found = sorted((folder / STATE_DIR).glob(f"*/*/{marker}"), key=lambda p: p.stat().st_mtime_ns)
     if not found:
@@ -98,7 +103,7 @@ def personalize_client(
         if config.label_set or student.class_names != tuple(config.class_names):
             message = "The student's classes are $value, but this client's data has other ones."
             raise ModelError(message, key="student", value=list(student.class_names))
-        site = Site.read(files.data, student.spec, files.cache)
+        site = Site.read(files.data, student.spec, files.cache).with_test_target(files.test_target)
         recipe = site.own_model
         result = fit_personalized(student, site.train, recipe)
         own = None
@@ -107,7 +112,8 @@ def personalize_client(
         elif len(site.test):
             own = site.predict(result.model.own or recipe.fit(site.train), site.test)
         positive = positive_class(np.bincount(site.train.label, minlength=2))
-        entry = site.compare(site.predict(student.model, site.test), own, result.blend, positive)
+        probs = site.predict(student.model, site.test)
+        entry = site.compare(probs, own, result.blend, positive, student.bins)
         result.save(staging)
         shutil.rmtree(target, ignore_errors=True)
         shutil.copytree(staging, target)  # with the directory's mode, which is owner-only

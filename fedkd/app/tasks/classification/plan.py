@@ -83,7 +83,7 @@ def plan(scenario: Scenario) -> Plan:
         )
         for purpose, size in (
             ("for the transfer set", rounds.num_queries(num_transfer)),
-            ("for the public test set", num_test if predicts_test else 0),
+            ("for the test set", num_test if predicts_test else 0),
         )
     }
     if secagg is None and needs_bias(methods, scenario.aggregation):
@@ -116,7 +116,7 @@ def plan(scenario: Scenario) -> Plan:
     placement = plan_placement(scenario)
     evaluation = f"{num_test} test samples"
     if not num_test:
-        byte_counts.pop("for the public test set", None)
+        byte_counts.pop("for the test set", None)
         num_queried = rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
         evaluation = f"no test set, so {num_held_out} are held out to measure teacher agreement"
@@ -249,7 +249,7 @@ def _label_skew_advice(
 def _describe_instance_weights(count: int, num_clients: int) -> Notice:
     text = (
         f"{count} of {num_clients} clients use open-set instance weights, which reveal their class "
-        "distribution and which public samples resemble their data"
+        "distribution and which transfer samples resemble their data"
         if count
         else "no instance weights; they are disabled, or need private data and no privacy mechanism"
     )

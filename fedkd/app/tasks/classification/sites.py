@@ -18,6 +18,7 @@ from fedkd._utils.seeds import teacher_seed
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.app.report.results import SeedResult
 from fedkd.app.scenario.config import Scenario
+from fedkd.data.bins import Bins
 from fedkd.data.samples import Samples
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset
@@ -66,6 +67,10 @@ class Site:
         config = read_client_config(folder)
         return cls(config, read_samples("private"), read_samples("test"), cache_dir)
 
+    def with_test_target(self, target: Float64Array | None) -> Site:
+        """Add the unbinned target of the test set, shape (num_samples,), which its file lacks."""
+        return replace(self, test=replace(self.test, target=target))
+
     @property
     def own_model(self) -> OwnModel | None:
         """The recipe of the site's own model, or None if it has nothing to train."""
@@ -97,7 +102,12 @@ class Site:
         return probs if (mapped_mass > 0).all() else None
 
     def compare(
-        self, student: FloatArray, own: FloatArray | None, blend: Blend, positive: int
+        self,
+        student: FloatArray,
+        own: FloatArray | None,
+        blend: Blend,
+        positive: int,
+        bins: Bins | None,
     ) -> dict[str, Any]:
         """Return the site's entry in ``SeedResult.sites``.
 
@@ -106,12 +116,20 @@ class Site:
             own: Those of the site's own model, if it has one, of the same shape.
             blend: The site's personalization.
             positive: Index of the event among two classes.
+            bins: The student's bins, if the target is continuous.
         """
         predictions = {STUDENT: student, PERSONALIZED: blend.apply(student, own)}
         if own is not None:
             predictions[OWN] = own
         test = self.test
-        comparison = compare_on_site(predictions, test.label, positive=positive, groups=test.group)
+        comparison = compare_on_site(
+            predictions,
+            test.label,
+            positive=positive,
+            groups=test.group,
+            bin_values=bins.values if bins else (),
+            target=test.target,
+        )
         return asdict(comparison) | {"weight": blend.weight if blend.intercept else None}
 
     @property
@@ -125,7 +143,7 @@ def compare_sites(scenario: Scenario, folder: RunDirectory, result: SeedResult) 
     Clients with their own label sets are left out, since their models solve another task.
     """
     is_natural = scenario.clients.partition.by in NATURAL_PARTITIONS
-    if not is_natural or scenario.labels.bins or not 1 < scenario.clients.count <= MAX_SITES:
+    if not is_natural or not 1 < scenario.clients.count <= MAX_SITES:
         return {}
     method = next(iter(result.methods))
     student = folder.student(method)
@@ -149,15 +167,26 @@ def compare_sites(scenario: Scenario, folder: RunDirectory, result: SeedResult) 
     )
     list(run_tasks(own_tasks))
     files = [folder.root / _own_file(index) for index in sites]
+    targets = read_test_targets(folder)
+    scored = [site.with_test_target(targets.get(index)) for index, site in sites.items()]
     task = Task(
         _personalize_all,
-        (list(sites.values()), files, folder, student, positive),
+        (scored, files, folder, student, positive),
         name=f"seed {result.seed}, personalization",
         model=scenario.student.settings,
         reads=[student, *files],
     )
     (clients,) = run_tasks([task])
     return {"method": method, "positive": positive, "clients": clients} if clients else {}
+
+
+def read_test_targets(folder: RunDirectory) -> dict[int, Float64Array]:
+    """Return a simulation's unbinned test targets by client index, each of shape (num_samples,)."""
+    truth = read_arrays(folder.test_labels) if folder.test_labels.is_file() else {}
+    if "target" not in truth:
+        return {}
+    target = truth["target"].astype(np.float64)
+    return {int(index): target[truth["client"] == index] for index in np.unique(truth["client"])}
 
 
 def predict_own_model(site: Site, folder: RunDirectory, output: str) -> None:
@@ -186,12 +215,13 @@ def _personalize_all(
     sites: list[Site], files: list[Path], folder: RunDirectory, student_dir: Path, positive: int
 ) -> dict[str, dict[str, Any]]:
     student = load_classifier(student_dir, folder.cache.root)
+    bins = Bins.load(student_dir)
     entries = {}
     for site, file in zip(sites, files, strict=True):
         own: dict[str, AnyArray] = read_arrays(file)
         blend = blend_with_own_model(student, site.train, own.get("out_of_fold"))
         probs = site.predict(student, site.test)
-        entries[site.config.name] = site.compare(probs, own.get("test"), blend, positive)
+        entries[site.config.name] = site.compare(probs, own.get("test"), blend, positive, bins)
     return entries
 
 

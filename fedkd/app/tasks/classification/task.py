@@ -80,23 +80,29 @@ class ClassificationTask:
         return TrainedClassifier.load(folder)
 
     def format_predictions(
-        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs]
+        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs], *, header: bool
     ) -> list[str]:
         """Return ``label  probability  text or name`` for each sample, and then any warnings.
 
-        For a continuous target, each line starts with the expected value.
+        For a continuous target, each line starts with the expected value. With ``header``, the
+        column titles come first.
         """
         model = self.load_student(student)
         probs = replace(model, reference=None).output_probabilities(inputs)
         chosen = model.rule.decide(probs)
-        width = max(cell_len(model.class_names[index]) for index in chosen)
-        lines = [
-            f"{pad(model.class_names[index], width)}  {row[index]:.3f}  {sanitize(text)}"
-            for index, row, text in zip(chosen, probs, inputs.display_names(), strict=True)
-        ]
+        labels = [model.class_names[index] for index in chosen]
+        columns = {"prediction": labels}
         if model.bins is not None:
-            expected = probs @ model.bins.values
-            lines = [f"{value:<11.6g}  {line}" for value, line in zip(expected, lines, strict=True)]
+            expected = [f"{value:.6g}" for value in probs @ model.bins.values]
+            columns = {"expected value": expected, "bin": labels}
+        columns["probability"] = [f"{row[k]:.3f}" for row, k in zip(probs, chosen, strict=True)]
+        lines = list(map(sanitize, inputs.display_names()))
+        if header:
+            lines.insert(0, "input")
+        for title, values in reversed(columns.items()):
+            cells = [title, *values] if header else values
+            width = max(map(cell_len, cells))
+            lines = [f"{pad(cell, width)}  {line}" for cell, line in zip(cells, lines, strict=True)]
         return [*lines, *model.check_coverage(parts)]
 
     def tabulate_predictions(

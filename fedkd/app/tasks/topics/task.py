@@ -56,7 +56,9 @@ class TopicTask:
         """Summarize each model's metrics across completed seeds."""
         return summarize_topics(load_results(folder))
 
-    def format_predictions(self, student: Path, texts: Sequence[str], _: object) -> list[str]:
+    def format_predictions(
+        self, student: Path, texts: Sequence[str], _: object, **_options: bool
+    ) -> list[str]:
         """Format the largest topics of each text for the terminal."""
         return predict.format_predictions(predict.load_predictor(student), texts)
 
