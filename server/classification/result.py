@@ -24,6 +24,7 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import (
+    REGRESSION_METRICS,
     compute_scores,
     decision_scores,
     distillation_gap,
@@ -39,7 +40,7 @@ from ..task import RunContext
 from .client_evaluation import ClientEvaluation
 from .round import RoundOutcome
 
-LOCAL_TOLERANCE = 0.01
+LOCAL_TOLERANCE = 0.01  # relative for the MAE and RMSE
 MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
 
 
@@ -124,18 +125,26 @@ def evaluate_classifiers(
 
 
 def check_against_local(metrics: Mapping[str, Mapping[str, Any]], key: str) -> Iterator[Notice]:
-    """Warn if student ``key`` trails the median teacher in both test accuracy and macro-F1."""
-    names = ("accuracy", "macro_f1")
+    """Warn if student ``key`` trails the median teacher in both test accuracy and macro-F1.
+
+    For a continuous target, it must trail in both MAE and RMSE.
+    """
+    is_continuous = "mae" in metrics[key]
+    names = REGRESSION_METRICS if is_continuous else ("accuracy", "macro_f1")
     teachers = [[m[n] for n in names] for k, m in metrics.items() if k.startswith("teacher/")]
     if len(teachers) < 2:  # a student is expected to trail its only teacher
         return
     local = np.median(teachers, axis=0)
-    student = [metrics[key][name] for name in names]
-    if (local - student > LOCAL_TOLERANCE).all():
+    student = np.array([metrics[key][name] for name in names])
+    if is_continuous:
+        is_worse = student > local * (1 + LOCAL_TOLERANCE)
+    else:
+        is_worse = local - student > LOCAL_TOLERANCE
+    if is_worse.all():
         yield Notice(
-            f"The {key} student (accuracy {student[0]:.3f}) is worse than the median local teacher "
-            f"({local[0]:.3f}). Add in-domain transfer samples, raise "
-            "`data.transfer.num_augmented` or use one 'encoder' for teachers and student.",
+            f"The {key} student ({'MAE' if is_continuous else 'accuracy'} {student[0]:.3f}) is "
+            f"worse than the median local teacher ({local[0]:.3f}). Use a larger or more "
+            "representative transfer set or, for texts, one 'encoder' for teachers and student.",
             code="worse_than_local",
         )
 

@@ -14,6 +14,7 @@ from clients.public_sets import accept_generator
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_arrays
 from fedkd.app.experiment.redistill import redistill_run
+from fedkd.app.experiment.results import run_warnings
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import SeedResult, read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
@@ -260,8 +261,9 @@ def test_generator_joins_the_teachers_of_tables_by_default(tmp_path, make, chang
 
 def test_run_says_when_teachers_add_nothing(tmp_path):
     flipped = {"adversary": [{"kind": "flip", "clients": [0, 1, 2]}], "run.baselines": False}
-    warnings = run(hospitals(tmp_path, **flipped)).warnings
-    assert any("statistics_only" in warning for warning in warnings)
+    result = run(hospitals(tmp_path, **flipped))
+    assert any("statistics_only" in warning for warning in result.warnings)
+    assert set(run_warnings([result.folder])) >= set(result.warnings)  # `fedkd run` prints them
 
 
 @pytest.mark.parametrize(("mae", "accuracy", "expected"), [(0.9, 0.3, 0), (1.1, 0.7, 1)])

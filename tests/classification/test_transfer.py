@@ -123,3 +123,11 @@ def test_student_is_compared_with_the_median_teacher(accuracy, f1, count):
     metrics = {f"teacher/{v}": {"accuracy": v, "macro_f1": v} for v in (0.0, 0.6, 0.9)}
     metrics["knot"] = {"accuracy": accuracy, "macro_f1": f1}
     assert codes(check_against_local(metrics, "knot")) == ["worse_than_local"] * count
+
+
+@pytest.mark.parametrize(("error", "accuracy", "count"), [(450, 0.1, 0), (550, 0.9, 1)])
+def test_continuous_target_is_compared_with_the_teachers_by_its_errors(error, accuracy, count):
+    teacher = {"mae": 500, "rmse": 500, "accuracy": 0.5, "macro_f1": 0.5}
+    student = {"mae": error, "rmse": error, "accuracy": accuracy, "macro_f1": accuracy}
+    metrics = {"teacher/a": teacher, "teacher/b": teacher, "knot": student}
+    assert codes(check_against_local(metrics, "knot")) == ["worse_than_local"] * count

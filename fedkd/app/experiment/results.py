@@ -114,10 +114,12 @@ def open_results(run: Path) -> Iterator[tuple[TaskType, Path]]:
 
 
 def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
-    """Return the distinct data and runtime warnings of the seeds, up to ``MAX_WARNINGS``."""
+    """Return the seeds' distinct data, runtime and result warnings, up to ``MAX_WARNINGS``."""
     manifests = [read_json_or_none(seed.manifest) or {} for seed in seeds]
     inputs = [text for manifest in manifests for text in manifest.get("warnings", ())]
     inputs += [text for seed in seeds for text in seed.warnings()]
+    results = [read_json_or_none(seed.result) or {} for seed in seeds]
+    inputs += [text for result in results for text in result.get("warnings", ())]
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
         text = "Another version of fedkd computed these results. Update them with --fresh."
         inputs.insert(0, Notice(text, code="code_changed"))

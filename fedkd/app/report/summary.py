@@ -46,8 +46,8 @@ DECISION_SPECS = {  # The costs need a ground cost.
     "min_cost": Metric("Cost, min-cost rule", False, "min cost", "mean cost of the min-cost rule"),
 }
 REGRESSION_SPECS = {  # for a continuous target, in its unit
-    "mae": Metric("MAE", False, "MAE", "mean absolute error"),
-    "rmse": Metric("RMSE", False, "RMSE", "root mean squared error"),
+    "mae": Metric("MAE", False, "MAE", "MAE"),
+    "rmse": Metric("RMSE", False, "RMSE", "RMSE"),
 }
 AGREEMENT_SPECS = {  # for runs without a test set
     "agreement": Metric("Teacher agreement", True, "agreement", "teacher agreement"),
