@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 
 import numpy as np
-import pandas as pd
 import pytest
 
 import fedkd
@@ -22,7 +21,7 @@ from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.calibration import Calibration
-from fedkd.data.types import to_inputs
+from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.protocol.sampling import encode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
@@ -275,8 +274,9 @@ def test_teachers_of_a_continuous_target_are_judged_by_the_mae(mae, accuracy, ex
 
 
 def test_constant_synthetic_columns_are_named():
-    columns = {"age": [40.0, 50.0], "smoker": ["no", "no"], "dose": [1.0, np.nan]}
-    (notice,) = check_constant_columns(to_inputs(pd.DataFrame(columns)))
+    columns = {"age": [40.0, 50.0], "smoker": [0.0, 0.0], "dose": [1.0, np.nan]}
+    rows = TableRows.from_arrays({name: np.array(cells) for name, cells in columns.items()})
+    (notice,) = check_constant_columns(rows)
     assert notice.details["columns"] == ["smoker"]
 
 
