@@ -135,7 +135,7 @@ def rotate_key(
 
 @app.command()
 def check(folder: Folder) -> None:
-    """Validate the settings and find their files. Data rows are checked by `review`."""
+    """Validate the settings, and on a client also its policy and data files."""
     for warning in deploy.certificates.check_expiry(folder):
         typer.echo(warning)
     if deploy.settings.is_server(folder):

@@ -86,17 +86,19 @@ def mechanism_label(name: str) -> str:
 def describe_guarantee(policy: PrivacyPolicy) -> str:
     """Describe a policy's privacy guarantee, including its budget and privacy unit."""
     mechanism = get_mechanism(policy)
-    unit = policy.protected_unit
-    if unit is None:
+    if policy.protected_unit is None:
         claim = "No formal privacy guarantee is claimed (mechanism: none, epsilon: none)."
         if mechanism.protection is None:
             return claim
         return f"{claim} Post-processing: {mechanism.name} (predictions {mechanism.description})."
+    return f"{mechanism.name}, {describe_limit(policy)}. Method: {mechanism.rationale}."
+
+
+def describe_limit(policy: PrivacyPolicy) -> str:
+    """Describe the budget and the privacy unit of a policy that has a DP mechanism."""
+    assert policy.protected_unit is not None
     budget = "no epsilon limit" if policy.epsilon is None else f"epsilon {policy.epsilon:g}"
-    return (
-        f"{mechanism.name}, {budget} at delta {policy.delta:g}, "
-        f"for {_UNITS[unit]}. Method: {mechanism.rationale}."
-    )
+    return f"{budget} at delta {policy.delta:g}, for {_UNITS[policy.protected_unit]}"
 
 
 def describe_group_privacy(max_records: int) -> Notice:

@@ -16,6 +16,7 @@ from fedkd._utils.files import (
     read_text_or_none,
     write_text,
 )
+from fedkd.app.deploy.approval.client_check import check_setup
 from fedkd.app.deploy.approval.data_version import current_version, load_settings
 from fedkd.app.deploy.approval.leakage import check_leakage, describe_leakage, measure_leakage
 from fedkd.app.deploy.approval.ledger_entries import (
@@ -27,18 +28,14 @@ from fedkd.app.deploy.approval.ledger_entries import (
     record_revocation,
 )
 from fedkd.app.deploy.approval.plan import JobPlan, parse_job
-from fedkd.app.deploy.approval.privacy_unit import client_unit
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, drop_bad_rows, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
 from fedkd.app.deploy.settings import OPEN_JOBS_FILE, STATE_DIR, read_client_settings
 from fedkd.app.tasks.task_type import get_task
-from fedkd.data.schema import DataSchema
-from fedkd.data.types import get_input_type
 from fedkd.errors import DeployError, Notice, PolicyError, closest
 from fedkd.federation.client_settings import PrivateFile
 from fedkd.federation.privacy import budget
-from fedkd.federation.privacy.description import describe_guarantee
 from fedkd.federation.privacy.ledger import Decision
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.federation.protocol.client_config import (
@@ -49,7 +46,7 @@ from fedkd.federation.protocol.client_config import (
     write_agreement,
 )
 from fedkd.federation.protocol.job import JOB_FILE, Job
-from fedkd.models import is_pretrained, parse_teacher
+from fedkd.federation.protocol.roster import ROSTER_FILE
 
 logger = logging.getLogger(__name__)
 
@@ -182,28 +179,19 @@ def reject_job(folder: Path, job_id: str, *, by: str = "", reason: str = "") -> 
 
 
 def check_client(folder: Path) -> list[str]:
-    """Validate a client's settings and policy, and resume it if paused. This approves nothing."""
+    """Validate a client's settings, policy and data, and resume it if paused. Approve nothing."""
     settings = load_settings(folder)
     policy = read_client_policy(folder)
-    if settings.data.path or not is_pretrained(settings.teacher.model):
-        PrivateFile.find(folder, "data.path", settings.data.path)
-    if settings.data.schema_:
-        DataSchema.read(settings.data.schema_)
-    teacher = parse_teacher(settings.teacher, "teacher")
-    teacher.check_files()
-    if settings.data.input_type:
-        teacher.check_inputs(get_input_type(settings.data.input_type), "teacher.model")
+    lines = check_setup(folder, settings, policy)
     (folder / STATE_DIR / REFUSALS_FILE).unlink(missing_ok=True)
-    warnings = []
-    if policy.epsilon is None and not policy.allow_without_dp:
-        text = f"Every job is refused until {POLICY_FILE} sets `epsilon` or `allow_without_dp`."
-        warnings.append(Notice(text, code="no_dp_consent"))
+    if not (folder / ROSTER_FILE).is_file():
+        text = "No roster is installed yet. Once you are admitted, run `fedkd deploy trust`."
+        lines.append(Notice(text, code="no_roster"))
     return [
         f"client {settings.name}, data version {current_version(folder, settings)[0]}",
-        f"privacy: {describe_guarantee(client_unit(policy, policy, settings))}",
+        *lines,
         budget.describe_budget(folder / STATE_DIR, policy),
         f"jobs to review: {', '.join(pending_jobs(folder)) or 'none'}",
-        *warnings,
     ]
 
 

@@ -19,6 +19,7 @@ import numpy as np
 
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json, read_text_or_none, write_json
+from fedkd.app.deploy.approval.client_check import check_declarations, size_key
 from fedkd.app.deploy.approval.data_version import (
     DATA_DIR,
     TEACHERS_DIR,
@@ -136,7 +137,6 @@ class JobPlan:
         accepted = policies.accept_policy(self.own_policy, self.requested, privacy, deployed=True)
         accepted = _with_lifetime_budget(accepted, self.own_policy)
         self.policy = first.resolve_policy(client_unit(accepted, self.own_policy, settings))
-        self._size_key = "num_people" if self.policy.protected_unit == "person" else "num_samples"
         policies.check_dp_consent(self.own_policy, self.policy)
         self._check_policy(secure=privacy.secure_aggregation)
         check_query_source(scenario, self.own_policy.approval.queries)
@@ -251,17 +251,10 @@ class JobPlan:
 
     def _read_data(self, setup: ClientSetup) -> None:
         data = self.settings.data
-        size = getattr(data, self._size_key)
+        size = getattr(data, size_key(self.policy))
         self.private = self.test = Samples.of(Texts())
         if data.path or not is_pretrained(self.settings.teacher.model):
-            uses_dp = get_mechanism(self.policy).unit or self.policy.vocabulary_epsilon
-            names_needed = not self.scenario.topics and (uses_dp or data.on_bad_rows == "drop")
-            names_needed = names_needed and not data.bins
-            for key, needed in ((self._size_key, uses_dp), ("class_names", names_needed)):
-                if needed and getattr(data, key) is None:
-                    message = "Declare $key in client.toml, so that a job cannot probe the data."
-                    hint = "The declared value is public. A rounded size is good enough."
-                    raise DataError(message, key=f"data.{key}", code="missing_key", hint=hint)
+            check_declarations(data, self.policy, labeled=not self.scenario.topics)
             file = PrivateFile.find(self.folder, "data.path", data.path)
             self.private = self._read_file(setup, file, "private")
             size = size or len(self.private)
@@ -318,7 +311,7 @@ class JobPlan:
         config = replace(
             config,
             adversary=settings.adversary,
-            declared_samples=getattr(settings.data, self._size_key),
+            declared_samples=getattr(settings.data, size_key(self.policy)),
             label_set=public.label_sets.get(settings.name),
             num_augmented=public.num_augmented,
         )

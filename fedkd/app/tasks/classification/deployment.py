@@ -36,7 +36,7 @@ from fedkd.data.coverage.findings import REFERENCE
 from fedkd.data.federation import PublicSets
 from fedkd.data.readers.conforming import lenient_columns
 from fedkd.data.readers.sources import read_table
-from fedkd.data.readers.tables import SUFFIXES, ColumnNames
+from fedkd.data.readers.tables import SUFFIXES, ColumnNames, Table
 from fedkd.data.samples import Samples
 from fedkd.data.server_data import ServerDataset, split_server_data
 from fedkd.data.transfer import split_transfer_set
@@ -44,7 +44,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
-from fedkd.federation.client_settings import PrivateFile
+from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy, sends_only_statistics, uses_prototypes
 from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
 from fedkd.federation.protocol.sampling import Template
@@ -56,6 +56,27 @@ from fedkd.methods import parse_methods
 from fedkd.models import check_keys, parse_model, parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
 from fedkd.models.teachers.base import PretrainedTeacher
+
+
+def read_labeled_file(
+    file: PrivateFile, data: ClientDataConfig, job_classes: Sequence[str] | None = None
+) -> tuple[Table, tuple[str, ...]]:
+    """Read a client's file as its ``[data]`` table says, and return it with any warnings.
+
+    Args:
+        file: The training or test file.
+        data: The client's ``[data]`` table.
+        job_classes: The valid labels if the client declares none, or None to accept any.
+
+    Raises:
+        DataError: If the file is unreadable, lacks a column or has invalid rows.
+    """
+    file.check_suffix(SUFFIXES)
+    columns = ColumnNames.of(data, infer_types=False, infer_images=False, bins=data.bins)
+    if data.on_bad_rows == "drop":  # as under DP, where one row must not affect the others
+        columns = replace(lenient_columns(columns), infer_labels=False)
+    declared = bin_names(data.bins or ()) or data.class_names or job_classes
+    return read_table(file.path, file.raw_path, columns, declared)
 
 
 class ClassifierClientSetup(ClientSetup):
@@ -94,7 +115,6 @@ class ClassifierClientSetup(ClientSetup):
         Raises:
             DataError: If the client's classes, bins or context turns do not match the job's.
         """
-        file.check_suffix(SUFFIXES)
         data = self.settings.data
         own = self.public.label_sets.get(self.settings.name)
         classes = own.classes if own else {c: i for i, c in enumerate(self.public.class_names)}
@@ -117,11 +137,7 @@ class ClassifierClientSetup(ClientSetup):
         if self.scenario.labels.bins and not (data.bins or data.class_names):
             message = "The job has a continuous target, so it needs $key = $value in client.toml."
             raise DataError(message, key="data.bins", value=list(self.scenario.labels.bins))
-        columns = ColumnNames.of(data, infer_types=False, infer_images=False, bins=data.bins)
-        if data.on_bad_rows == "drop":  # as under DP, where one row must not affect the others
-            columns = replace(lenient_columns(columns), infer_labels=False)
-        declared = bins or data.class_names or tuple(classes)
-        table, warnings = read_table(file.path, file.raw_path, columns, declared)
+        table, warnings = read_labeled_file(file, data, tuple(classes))
         label = np.array([classes[name] for name in table.label or ()], np.int64)
         if self.scenario.data.group_column and not data.group_column:
             text = (

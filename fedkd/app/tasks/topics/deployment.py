@@ -31,7 +31,7 @@ from fedkd.data.readers.tables import SUFFIXES, ColumnNames
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice
-from fedkd.federation.client_settings import ClientSettings, PrivateFile
+from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_topic_policy, restrict_requests
 from fedkd.federation.protocol.client_config import ClientConfig
@@ -55,6 +55,40 @@ from fedkd.topics.model.settings import (
 from fedkd.topics.model.text_encoder import check_encoder
 
 _REQUESTS: tuple[RequestKind, ...] = ("describe", "train", "predict_transfer", "evaluate")
+
+
+def read_documents(
+    file: PrivateFile, data: ClientDataConfig
+) -> tuple[list[str], Sequence[int] | None, list[str]]:
+    """Read a client's documents, without their labels.
+
+    The test split of an OCTIS directory is used for evaluation and the rest for training.
+
+    Returns:
+        The documents, their row numbers and any warnings. An OCTIS directory has None for row
+        numbers, and its documents are already tokenized.
+
+    Raises:
+        DataError: If the file is unreadable, or the client has a group column. Its rare words would
+            not be protected.
+    """
+    if data.group_column:
+        raise DataError(
+            "$key is $value, but topic models count documents, not people.",
+            key="data.group_column",
+            value=data.group_column,
+            hint="Join each person's texts into one document, and remove the key.",
+        )
+    if is_octis(file.path):
+        corpus = build_corpus(*read_octis(file.path, file.raw_path))
+        in_split = (corpus.splits == "test") == (file.key == "data.test")
+        return list(compress(corpus.texts, in_split)), None, list(corpus.warnings)
+    file.check_suffix(SUFFIXES)
+    columns = ColumnNames(
+        data.text_column, None, None, delimiter=data.delimiter, on_bad_rows=data.on_bad_rows
+    )
+    table, warnings = read_table(file.path, file.raw_path, columns)
+    return list(table.inputs), table.row_numbers, list(warnings)
 
 
 class TopicClientSetup(ClientSetup):
@@ -89,35 +123,16 @@ class TopicClientSetup(ClientSetup):
     def read_private(self, file: PrivateFile) -> tuple[Samples, Sequence[str]]:
         """Read and tokenize a client's documents, and return them with any warnings.
 
-        The test split of an OCTIS directory is used for evaluation and the rest for training. Empty
-        documents are dropped. Labels are not read.
+        Documents without words are dropped.
 
         Raises:
-            DataError: If the client has a group column. Its rare words would not be protected.
+            DataError: If :func:`read_documents` fails, or no document is left.
         """
-        if column := self.settings.data.group_column:
-            raise DataError(
-                "$key is $value, but topic models count documents, not people.",
-                key="data.group_column",
-                value=column,
-                hint="Join each person's texts into one document, and remove the key.",
-            )
-        if is_octis(file.path):
-            corpus = build_corpus(*read_octis(file.path, file.raw_path))
-            in_split = (corpus.splits == "test") == (file.key == "data.test")
-            texts = list(compress(corpus.texts, in_split))
-            notices = list(corpus.warnings)
-        else:
-            file.check_suffix(SUFFIXES)
-            data = self.settings.data
-            columns = ColumnNames(
-                data.text_column, None, None, delimiter=data.delimiter, on_bad_rows=data.on_bad_rows
-            )
-            table, warnings = read_table(file.path, file.raw_path, columns)
-            documents = [" ".join(self.tokenize(text)) for text in table.inputs]
+        texts, row_numbers, notices = read_documents(file, self.settings.data)
+        if row_numbers is not None:
+            documents = [" ".join(self.tokenize(text)) for text in texts]
             texts = [text for text in documents if text]
-            notices = list(warnings)
-            numbered = zip(table.row_numbers, documents, strict=True)
+            numbered = zip(row_numbers, documents, strict=True)
             empty = [number for number, text in numbered if not text]
             if empty:
                 notices.append(

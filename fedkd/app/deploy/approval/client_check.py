@@ -1,0 +1,137 @@
+"""The checks of a client's settings, policy and data files that need no job.
+
+``fedkd deploy check`` runs them, so that an operator finds a mistake before the first job waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from fedkd.app.deploy.approval.privacy_unit import client_unit
+from fedkd.app.deploy.approval.schema import drop_bad_rows, validate_rows
+from fedkd.app.tasks.classification.deployment import read_labeled_file
+from fedkd.data.schema import DataSchema
+from fedkd.data.types import get_input_type
+from fedkd.data.types.table import TableRows
+from fedkd.errors import DataError, Notice
+from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
+from fedkd.federation.privacy.config import ClientPolicy, MechanismSpec, PrivacyPolicy
+from fedkd.federation.privacy.description import describe_guarantee, describe_limit
+from fedkd.federation.privacy.policy import POLICY_FILE, check_policy, check_teacher
+from fedkd.models import is_pretrained, parse_teacher
+
+
+def size_key(policy: PrivacyPolicy) -> str:
+    """Return the key under ``[data]`` that declares the training set size in the policy's unit."""
+    return "num_people" if policy.protected_unit == "person" else "num_samples"
+
+
+def check_declarations(data: ClientDataConfig, policy: PrivacyPolicy, *, labeled: bool) -> None:
+    """Raise :class:`DataError` unless ``client.toml`` declares the facts that DP treats as public.
+
+    Args:
+        data: The client's ``[data]`` table.
+        policy: The policy under which the data would be used.
+        labeled: Whether the labels are read, which topic models do not.
+    """
+    uses_dp = bool(policy.protected_unit or policy.vocabulary_epsilon)
+    keys = [size_key(policy)] if uses_dp else []
+    if labeled and not data.bins and (uses_dp or data.on_bad_rows == "drop"):
+        keys.append("class_names")
+    for key in keys:
+        if getattr(data, key) is None:
+            message = "Declare $key in client.toml, so that a job cannot probe the data."
+            hint = "The declared value is public."
+            if key != "class_names":
+                hint += " A rounded size is good enough."
+            raise DataError(message, key=f"data.{key}", code="missing_key", hint=hint)
+
+
+def check_setup(folder: Path, settings: ClientSettings, own: ClientPolicy) -> list[str]:
+    """Validate a client's teacher and data under its policy, and describe them for the operator.
+
+    Args:
+        folder: The client's directory.
+        settings: Its ``client.toml``, with absolute paths.
+        own: Its ``policy.toml``.
+
+    Raises:
+        FedkdError: For a mistake because of which the client would refuse every job.
+    """
+    teacher = parse_teacher(settings.teacher, "teacher")
+    teacher.check_files()
+    if settings.data.input_type:
+        teacher.check_inputs(get_input_type(settings.data.input_type), "teacher.model")
+    if settings.data.schema_:
+        DataSchema.read(settings.data.schema_)
+    policy = client_unit(_with_job_mechanism(own), own, settings)
+    check_teacher(policy, settings.teacher)
+    lines = list(_check_data(folder, settings, policy))
+    if own.epsilon is not None and own.mechanism.name == "none":
+        lines.append(f"privacy: {describe_limit(policy)}. Each job selects the mechanism.")
+    else:
+        lines.append(f"privacy: {describe_guarantee(policy)}")
+    if own.epsilon is None and not own.allow_without_dp:
+        text = f"Every job is refused until {POLICY_FILE} sets `epsilon` or `allow_without_dp`."
+        lines.append(Notice(text, code="no_dp_consent"))
+    if own.epsilon is not None and settings.topics is not None:
+        text = f"Every job is refused: {POLICY_FILE} sets `epsilon`, but topic models have no DP."
+        lines.append(Notice(text, code="topics_without_dp"))
+    return lines
+
+
+def _with_job_mechanism(own: ClientPolicy) -> PrivacyPolicy:
+    """Fill in a DP mechanism if the policy has a budget, but leaves the mechanism to each job."""
+    if own.epsilon is None or own.mechanism.name != "none":
+        return own
+    name = "client-gaussian" if own.unit == "client" else "gaussian"
+    return own.model_copy(update={"mechanism": MechanismSpec(name=name)})
+
+
+def _check_data(folder: Path, settings: ClientSettings, policy: PrivacyPolicy) -> Iterator[str]:
+    """Read the data files as a job would, and yield their sizes and any warnings."""
+    data = settings.data
+    paths = {} if data.test is None else {"data.test": data.test}
+    if data.path or not is_pretrained(settings.teacher.model):
+        paths = {"data.path": data.path} | paths
+    files = [PrivateFile.find(folder, key, path) for key, path in paths.items()]
+    if "data.path" in paths:
+        check_declarations(data, policy, labeled=settings.topics is None)
+    for file in files:
+        count, warnings = _read(file, settings, uses_dp=policy.protected_unit is not None)
+        text = f"{file.key}: {count:,} samples"
+        if file.key == "data.path":
+            declared = getattr(data, size_key(policy))
+            check_policy(policy, declared or count)
+            if declared:
+                text += f" (data.{size_key(policy)} declares {declared:,})"
+        yield Notice(text, code="data_file", key=file.key, count=count)
+        yield from warnings
+
+
+def _read(
+    file: PrivateFile, settings: ClientSettings, *, uses_dp: bool
+) -> tuple[int, Sequence[str]]:
+    """Return the number of usable samples in a file, and its data quality warnings."""
+    if settings.topics is not None:
+        # This imports the topic models, which other clients do not need.
+        from fedkd.app.tasks.topics.deployment import read_documents  # noqa: PLC0415
+
+        documents, _, notices = read_documents(file, settings.data)
+        return len(documents), notices
+    data = drop_bad_rows(settings).data if uses_dp else settings.data
+    table, warnings = read_labeled_file(file, data)
+    if isinstance(table.inputs, TableRows) and data.schema_:
+        schema = DataSchema.read(data.schema_)
+        roles = (data.label_column, data.group_column)
+        names = [name for name in data.input_columns or schema.names if name not in roles]
+        _, findings = validate_rows(
+            table.inputs,
+            schema.select([name for name in names if name in schema.names]),
+            file.raw_path,
+            uses_dp=uses_dp,
+            repair=data.repairs_cells,
+        )
+        warnings = (*warnings, *findings)
+    return len(table.inputs), warnings
