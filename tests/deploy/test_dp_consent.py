@@ -13,7 +13,7 @@ from fedkd.federation.protocol.client_config import write_agreement
 from fedkd.federation.protocol.messages import read_refusal
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, submit
-from tests.deploy.reviews import configure, deploy_reviews
+from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
 from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, codes, raises
 from tests.system.small import small, write_scenario
@@ -40,6 +40,7 @@ def test_job_without_dp_is_refused_before_any_data_is_read(tmp_path, policy, ove
     assert review_job(client, job.id)[-1].details["key"] == "allow_without_dp"
     with raises(PolicyError, key="allow_without_dp"):
         approve(client, job)
+    write_csv(client / "private.csv", reviews(40, "a"))
     assert "no_dp_consent" in codes(check_client(client))
     assert not (client / "state" / job.id / "0").exists()
 

@@ -30,9 +30,9 @@ def _one_trial(monkeypatch):
     monkeypatch.setattr(trials, "ENOUGH_CANDIDATES", trials.MIN_CANDIDATES)
 
 
-def deploy(root, policy=""):
+def deploy(root, policy="", names="a"):
     """Return a client with random labels, which a teacher can only memorize."""
-    client = deploy_reviews(root, policy)
+    client = deploy_reviews(root, policy, names)
     rng = random.Random(0)
     words = [f"w{index}" for index in range(400)]
     rows = [(" ".join(rng.sample(words, 12)), [*WORDS][index % 2]) for index in range(240)]
@@ -179,3 +179,12 @@ def test_review_attacks_word_counts_of_a_topic_job_and_names_the_rest(topic_depl
     lines = review(topic_deployment / "clients/client-0")
     assert found(lines)["attacks"] == ["word-counts"]
     assert all(details(lines, "not_attacked", "gaps"))
+
+
+@pytest.mark.slow
+def test_review_says_that_it_attacks_the_contribution_and_not_the_secure_sum(tmp_path):
+    client = deploy(tmp_path / "d", names="abc")
+    order = [
+        getattr(line, "code", "") for line in review(client, "privacy.secure_aggregation=true")
+    ]
+    assert order.index("membership_without_peers") < order.index("membership_auc")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 import textwrap
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated
 
 import typer
+
+from fedkd.errors import Notice
 
 app = typer.Typer()
 Folder = Annotated[Path, typer.Argument(metavar="DIR", help="Client directory.")]
@@ -29,11 +32,16 @@ def review(
     from fedkd.app.deploy.approval.decisions import pending_jobs, review_job
 
     jobs = [job] if job else pending_jobs(folder)
+    if not jobs:
+        typer.echo("No job is waiting.")
     for job_id in jobs:
-        _print([*review_job(folder, job_id, attack=attack), ""])
-    typer.echo(
-        "Next: `fedkd deploy approve DIR JOB` or `reject`." if jobs else "No job is waiting."
-    )
+        lines = review_job(folder, job_id, attack=attack)
+        _print(lines)
+        arguments = shlex.join([str(folder), job_id])
+        if isinstance(lines[-1], Notice) and lines[-1].code == "refused":
+            typer.echo(f"Next: resolve this, or run `fedkd deploy reject {arguments}`.\n")
+        else:
+            typer.echo(f"Next: `fedkd deploy approve {arguments}`, or `reject`.\n")
 
 
 @app.command()

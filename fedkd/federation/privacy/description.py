@@ -28,7 +28,8 @@ DRAFTED_SCHEMA = (
 
 def describe_entry(entry: Mapping[str, Any]) -> str:
     """Describe the content and privacy cost of a ledger entry in one line."""
-    subject = _describe_content(str(entry["kind"]), entry["arrays"])
+    uses_dp = entry["unit"] is not None
+    subject = _describe_content(str(entry["kind"]), entry["arrays"], uses_dp=uses_dp)
     if set(entry["metric_names"]) - {REFUSED_KEY, REFUSED_CODE} == {REFUSED}:
         return f"refusal to send {subject}"
     if entry["row_range"] is None:
@@ -54,7 +55,7 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
     ) + trust.format_map(parameters)
 
 
-def _describe_content(kind: str, arrays: Collection[str]) -> str:
+def _describe_content(kind: str, arrays: Collection[str], *, uses_dp: bool) -> str:
     """Say what a reply reveals. ``kind`` is its release kind, or without arrays its request's."""
     for request, spec in REQUESTS.items():
         if request == kind and spec.scalar_reply is not None:
@@ -64,15 +65,17 @@ def _describe_content(kind: str, arrays: Collection[str]) -> str:
     statistic = STATISTICS.find(kind)
     if statistic is None:
         return kind
-    return f"masked {statistic.reveals}" if "masked" in arrays else statistic.reveals
+    content = statistic.describe_content(uses_dp=uses_dp)
+    return f"masked {content}" if "masked" in arrays else content
 
 
 def describe_statistics(policy: PrivacyPolicy, *, secure: bool) -> dict[str, str]:
     """Say what each of a policy's statistics reveals, and with what protection, by name."""
-    noise = get_mechanism(policy).description if get_mechanism(policy).unit else "without noise"
+    uses_dp = get_mechanism(policy).unit is not None
+    noise = get_mechanism(policy).description if uses_dp else "without noise"
     receiver = "masked, so that the server sees their sum" if secure else "sent individually"
     return {
-        name: f"{statistic.reveals}, {noise}; {receiver}"
+        name: f"{statistic.describe_content(uses_dp=uses_dp)}, {noise}; {receiver}"
         for name, statistic in policy.released_statistics.items()
     }
 

@@ -111,7 +111,7 @@ def compare_ledgers(run: Path, extra_paths: Sequence[Path] = ()) -> LedgerCompar
             f"No {LEDGER_FILE} with entries was found in $value.",
             key="run",
             value=str(run),
-            hint="Pass the run directory of a single seed.",
+            hint="Pass the run directory of a single seed, or a client that has decided on a job.",
         )
     # In a deployment, client ledgers are only available if the user supplies them.
     available = {line["client"] for line in (server if files else lines)}

@@ -29,10 +29,8 @@ class ClassSums(GeneratorStatistic):
 
     name: Literal["class_sums"] = "class_sums"
 
-    reveals: ClassVar[str] = (
-        "class sizes and per-class sums of private samples' features "
-        f"(without DP, {SMALL_CLASSES} are left out)"
-    )
+    reveals: ClassVar[str] = "class sizes and per-class sums of private samples' features"
+    exact_note = f"{SMALL_CLASSES} are left out"
     parameter_names = ("projection", "num_features")
 
     def _kind(self, query: Query, *plan: Any) -> ClassSumKind:

@@ -140,9 +140,9 @@ class TableStatistics(GeneratorStatistic):
 
     reveals: ClassVar[str] = (
         "class sizes, per-class histograms and missing rates of each column, and, if requested, "
-        f"correlations between columns (without DP, {SMALL_CLASSES} are left out, cells of so few "
-        f"are merged, and {_MOMENTS})"
+        "correlations between columns"
     )
+    exact_note = f"{SMALL_CLASSES} are left out, cells of so few are merged, and {_MOMENTS}"
     parameter_names = ("num_bins", "moments")
 
     def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
@@ -164,9 +164,9 @@ class EmbeddingStatistics(GeneratorStatistic):
     name: Literal["embedding_statistics"] = "embedding_statistics"
 
     reveals: ClassVar[str] = (
-        "class sizes, per-class sums and one covariance matrix of private samples' embeddings "
-        f"(without DP, {SMALL_CLASSES} are left out and {_MOMENTS})"
+        "class sizes, per-class sums and one covariance matrix of private samples' embeddings"
     )
+    exact_note = f"{SMALL_CLASSES} are left out and {_MOMENTS}"
     parameter_names = ("dim", "moment_dim")
 
     def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
@@ -188,10 +188,11 @@ class TextStatistics(GeneratorStatistic):
     name: Literal["text_statistics"] = "text_statistics"
 
     reveals: ClassVar[str] = (
-        "class sizes, and how many private texts of each class contain each word of a vocabulary "
-        f"(without DP, {SMALL_CLASSES} and words of fewer than "
-        f"{DEFAULT_SUPPRESSION.min_word_count} are left out; counts of 1 remain, and exact values "
-        "can still show whether a known person took part)"
+        "class sizes, and how many private texts of each class contain each word of a vocabulary"
+    )
+    exact_note = (
+        f"{SMALL_CLASSES} and words of fewer than {DEFAULT_SUPPRESSION.min_word_count} are left "
+        "out; counts of 1 remain, and exact values can still show whether a known person took part"
     )
     parameter_names = ("vocabulary", "max_words")
 

@@ -95,16 +95,25 @@ class Statistic(BaseConfig, Declaration):
     statistic with Gaussian noise, and None allows sending it exactly.
 
     Attributes:
+        exact_note: What descriptions add to ``reveals`` if the statistic is sent without DP.
         parameter_names: The keys of ``Query.parameters``. Clients ignore all other values.
         allows_query_per_seed: Whether each seed of a job may get exact values for another query.
             By default they share one, since the difference of two releases could isolate a person.
     """
 
     additive: ClassVar[bool] = True
+    exact_note: ClassVar[str] = ""
     parameter_names: ClassVar[tuple[str, ...]] = ()
     allows_query_per_seed: ClassVar[bool] = False
 
     name: str
+
+    @classmethod
+    def describe_content(cls, *, uses_dp: bool) -> str:
+        """Say what the statistic contains, as a noun phrase for ledgers and job reviews."""
+        if uses_dp or not cls.exact_note:
+            return cls.reveals
+        return f"{cls.reveals} (without DP, {cls.exact_note})"
 
     @abstractmethod
     def shapes(self, query: Query) -> Shapes:

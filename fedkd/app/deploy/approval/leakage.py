@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.errors import Notice, PolicyError
-from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.sampling import Template
 from fedkd.methods import parse_methods
 from fedkd.models import parse_teacher
@@ -107,26 +106,31 @@ def describe_leakage(plan: JobPlan, leakage: Leakage | None) -> Iterator[str]:
     if leakage is None:
         return
     yield "Membership inference: could the coordinator tell whether a record is in your data?"
+    is_masked = plan.seeds[0].config.secure_aggregation
+    if leakage.results and is_masked:
+        text = (
+            "  These numbers are for this client's own contribution before masking, not for the "
+            "secure sum. They apply if the coordinator can subtract all other clients, for "
+            "example by colluding with them. Attacks on the sum alone are weaker, but measuring "
+            "them needs the other clients' data; `fedkd audit` does so in a simulation."
+        )
+        yield Notice(text, code="membership_without_peers")
     if leakage.results:
-        yield from _describe_results(leakage)
+        target = "your unmasked contribution" if is_masked else "what this client sends"
+        yield from _describe_results(leakage, target)
     else:
         text = f"  Not estimable: {leakage.reason}. Assume that it can."
         yield Notice(text, code="membership_not_estimable")
-    if leakage.results and plan.seeds[0].config.secure_aggregation:
-        text = (
-            "  This assumes that the coordinator can subtract the other clients from the secure "
-            "sum, whose data this client lacks. Otherwise, the attacks are weaker."
-        )
-        yield Notice(text, code="membership_without_peers")
     untried = [*leakage.gaps, "metrics on the test set", "several jobs combined"]
     yield Notice(f"  Not attacked: {'; '.join(untried)}.", code="not_attacked", gaps=leakage.gaps)
 
 
-def _describe_results(leakage: Leakage) -> Iterator[str]:
+def _describe_results(leakage: Leakage, target: str) -> Iterator[str]:
     best = leakage.results[leakage.strongest]
     yield Notice(
         f"  Given one of your records and a similar outsider, the best attack "
-        f"({leakage.strongest}) picks yours {best.auc:.0%} of the time; guessing gives 50%. "
+        f"({leakage.strongest}) on {target} picks yours {best.auc:.0%} of the time; guessing "
+        "gives 50%. "
         f"That is an AUC of {best.auc:.2f} (95% interval {best.low:.2f} to {best.high:.2f}).",
         code="membership_auc",
         auc=best.auc,
@@ -159,13 +163,9 @@ def _unmeasured_queries(plan: JobPlan) -> list[str]:
     if len(plan.seeds) > 1:  # Each has its own public data, so the first can be a decoy.
         gaps.append("the seeds after the first")
     sampling = plan.scenario.sampling
-    if sampling and sampling.statistic and _predicts(plan):
+    if sampling and sampling.statistic and plan.uses_teacher:
         gaps.append("predictions for a forged generator")
     return gaps
-
-
-def _predicts(plan: JobPlan) -> bool:
-    return not (sends_only_statistics(plan.scenario.privacy) or sends_only_statistics(plan.policy))
 
 
 def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
@@ -187,7 +187,7 @@ def _attack(plan: JobPlan) -> tuple[Scores, list[str]]:
         config,
         plan.policy,
         Template.of(transfer) if config.sampling else transfer,
-        predicts=_predicts(plan),
+        predicts=plan.uses_teacher,
         follow_ups=[
             query
             for method in methods

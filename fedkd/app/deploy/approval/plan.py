@@ -59,6 +59,7 @@ from fedkd.federation.privacy.config import (
     PrivacyConfig,
     PrivacyPolicy,
     get_mechanism,
+    sends_only_statistics,
 )
 from fedkd.federation.privacy.forecast import plan_spending
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares, plan_tolerance
@@ -176,6 +177,12 @@ class JobPlan:
         self.job_epsilon = spending.job_epsilon
         self.epsilon = spending.total_epsilon
         self.unmasked_epsilon = spending.unmasked_epsilon
+
+    @property
+    def uses_teacher(self) -> bool:
+        """Whether the client sends a teacher's predictions, rather than only statistics."""
+        both = self.scenario.privacy, self.policy
+        return not any(sends_only_statistics(policy) for policy in both)
 
     @property
     def models(self) -> list[str]:

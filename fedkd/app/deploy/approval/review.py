@@ -13,7 +13,12 @@ from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget
-from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
+from fedkd.federation.privacy.config import (
+    PrivacyConfig,
+    PrivacyPolicy,
+    get_mechanism,
+    sends_only_statistics,
+)
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
     describe_collusion,
@@ -27,6 +32,10 @@ from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import REQUESTS
 from fedkd.models import parse_teacher
 from fedkd.models.coverage import TextUse, check_coverage
+
+_CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
+# Each client takes its teacher from client.toml, so listing the job's would mislead.
+_UNUSED_KEYS = ("teacher.", "topics.teacher.")
 
 
 def describe_plan(plan: JobPlan) -> Iterator[str]:
@@ -43,10 +52,9 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
         yield Notice(f"  {name}: {text}", code="release", kind=name)
     yield from _describe_exact_evaluation(plan)
-    yield from _describe_sampling(plan)
     if (
         config.instance_weights
-        and not (sends_only_statistics(policy) or sends_only_statistics(plan.scenario.privacy))
+        and plan.uses_teacher
         and policy.permits_instance_weights
         and plan.private
     ):
@@ -60,27 +68,28 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     for key in filter(opt_ins.get, opt_ins):
         allowed = bool(getattr(policy, key))
         state = "allowed" if allowed else f"declined unless policy.toml sets {key} = true"
+        if allowed and key == "allow_student_evaluation" and not _sends_test_metrics(policy):
+            state += "; this client receives the student, but sends no test metrics"
         feature = key.removeprefix("allow_").replace("_", " ")
         yield Notice(f"  {feature}: {state}", code=key, allowed=allowed)
+    yield from _describe_sampling(plan)
     yield from (f"This client loads the model {name}" for name in plan.models)
     yield f"Secure aggregation: {'on' if config.secure_aggregation else 'off'}"
     if config.secure_aggregation:
         yield f"  {describe_trust(plan.requested)}"
     yield f"Privacy: {describe_guarantee(policy)}"
+    yield from _describe_stricter_privacy(plan)
     yield f"  {describe_budget(plan.state, policy)}"
     if plan.mechanism.unit and plan.schema and plan.schema.is_drafted:
         yield Notice(f"  {DRAFTED_SCHEMA}", code="drafted_schema")
     if plan.epsilon is not None:
-        text = f"  epsilon including this job's new teachers: {plan.epsilon:.4g}"
+        text = f"  total epsilon after this job: {plan.epsilon:.4g}"
         yield Notice(text, code="forecast", epsilon=plan.epsilon)
     yield from _describe_job_budget(plan)
     yield from describe_unit(policy, plan.state, plan.private.group)
     sizes = f"{len(plan.private)} training and {len(plan.test)} test samples"
     yield f"Data version {plan.version[0]}: {sizes}"
-    for seed in plan.seeds:
-        teacher = "reused; earlier releases are replayed" if seed.is_trained else "new"
-        text = f"  teacher of seed {seed.config.seed}: {teacher}"
-        yield Notice(text, code="teacher", reused=seed.is_trained)
+    yield from _describe_teachers(plan)
     # Under DP, an operator who acted on this count would reveal what the noise hides.
     public = (inputs for p in plan.job.public.values() for inputs in (p.transfer, p.test))
     keys = {key for inputs in public for key in inputs.duplicate_keys()}
@@ -93,13 +102,48 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         yield from _describe_coverage(plan)
 
 
+def _sends_test_metrics(policy: PrivacyPolicy) -> bool:
+    return "evaluate" in policy.effective_requests or EVALUATION in policy.released_statistics
+
+
+def _describe_teachers(plan: JobPlan) -> Iterator[str]:
+    """Say for each seed whether the client trains its teacher, reuses it or needs none."""
+    model = "topic model" if plan.scenario.topics else f"{plan.settings.teacher.model!r} teacher"
+    for seed in plan.seeds:
+        if plan.uses_teacher:
+            text = f"{'reuses the' if seed.is_trained else 'uses a new'} {model} from client.toml"
+        else:
+            text = "sends only statistics and trains no teacher"
+        if seed.is_trained:
+            text += "; earlier releases are replayed"
+        text = f"  seed {seed.config.seed} {text}"
+        yield Notice(text, code="teacher", reused=seed.is_trained, used=plan.uses_teacher)
+
+
+def _describe_stricter_privacy(plan: JobPlan) -> Iterator[str]:
+    """Say if the client gives the job less than it asks for, instead of refusing it."""
+    if plan.mechanism.unit and not plan.requested.protected_unit:
+        text = "  The job asks for no DP, but this client's policy applies it."
+        yield Notice(text, code="dp_added")
+    asked = plan.requested.epsilon
+    granted = plan.job_epsilon
+    is_calibrated_here = not get_mechanism(plan.policy).is_calibrated
+    if asked and granted and is_calibrated_here and granted < _CALIBRATION_TOLERANCE * asked:
+        text = (
+            f"  The job asks for epsilon {asked:g}, but this client's budget and limits allow "
+            f"only {granted:.4g}. It adds more noise, which costs accuracy."
+        )
+        yield Notice(text, code="epsilon_reduced", asked=asked, granted=granted)
+
+
 def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
     """Say how much of the budget the job spends, and what other clients could do to it."""
     if plan.job_epsilon is not None and plan.epsilon is None:
         text = "  No epsilon holds for this data, because earlier releases had no DP."
         yield Notice(text, code="unprotected_releases")
     if plan.unmasked_epsilon is not None:
-        yield describe_collusion(plan.unmasked_epsilon)
+        worst = describe_collusion(plan.unmasked_epsilon)
+        yield Notice(f"  {worst}", code=worst.code, **worst.details)
     if not plan.job_epsilon or plan.epsilon is None:
         return
     budget = plan.policy.epsilon
@@ -196,7 +240,11 @@ def describe_changes(job: Job, previous: Job | None) -> Iterator[str]:
 
 
 def _terms(job: Job) -> dict[str, str]:
-    terms = {k: json.dumps(value, ensure_ascii=False) for k, value in flatten_keys(job.scenario)}
+    terms = {
+        key: json.dumps(value, ensure_ascii=False)
+        for key, value in flatten_keys(job.scenario)
+        if not key.startswith(_UNUSED_KEYS)
+    }
     terms["participants"] = ", ".join(job.clients)
     if table := job_schema(job):
         terms.update(schema_terms(table))

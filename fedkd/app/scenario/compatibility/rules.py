@@ -165,7 +165,12 @@ _SAMPLED = (
     Rule(f.GENERATOR_TEACHER, f.SECURE_PREDICTIONS, "it has no weight in the sum"),
     Rule(f.GENERATOR_TEACHER, f.BIAS_WEIGHTS, _BIAS_UNKNOWN),
     Rule(f.GENERATOR_TEACHER, f.BIAS_CORRECTION, _BIAS_UNKNOWN),
-    Rule(f.NO_SOURCE, f.SIMULATION, "simulated clients get their data from it"),
+    Rule(
+        f.NO_SOURCE,
+        f.SIMULATION,
+        "simulated clients get their data from it",
+        "Set it, or set `run.backend = 'remote'` if this is a job for a deployment.",
+    ),
     Rule(f.NO_SOURCE, f.REAL_SAMPLES, "the samples come from it"),
     Rule(f.SERVER_SPLIT, f.NO_SOURCE, "the server needs labels", "Set it to a labeled file."),
 )

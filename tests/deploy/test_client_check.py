@@ -1,0 +1,74 @@
+"""``fedkd deploy check`` finds the mistakes for which a client would refuse every job."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from fedkd.app.deploy.approval.decisions import check_client
+from fedkd.errors import DataError, PolicyError
+from tests.deploy import test_client_schema as tables
+from tests.deploy.jobs import approve
+from tests.deploy.reviews import configure, deploy_reviews
+from tests.deploy.test_approval import details
+from tests.errors import codes, raises
+
+DATA = {"path": "private.csv", "test": "test.csv", "num_samples": 50}
+CLASSES = {"class_names": ["bad", "good"]}
+
+
+@pytest.mark.parametrize(
+    ("policy", "data", "kind", "fields"),
+    [
+        ("", DATA | {"text_column": "review"}, DataError, {"key": "data.text_column"}),
+        ("", DATA | {"label_column": "stars"}, DataError, {"key": "data.label_column"}),
+        ("", DATA | {"test": "missing.csv"}, DataError, {"key": "data.test"}),
+        ("", DATA | {"class_names": ["bad"]}, DataError, {"code": "bad_rows"}),
+        ("epsilon = 1", DATA, DataError, {"key": "data.class_names"}),
+        ("epsilon = 1", {"path": "private.csv"} | CLASSES, DataError, {"key": "data.num_samples"}),
+        ("epsilon = 1\ndelta = 0.05", DATA | CLASSES, PolicyError, {"key": "delta"}),
+        ("min_train_samples = 99", DATA, PolicyError, {"key": "min_train_samples"}),
+    ],
+)
+def test_check_refuses_what_approval_would(tmp_path, policy, data, kind, fields):
+    client = deploy_reviews(tmp_path / "d", policy)
+    configure(client, data=data)
+    for step in (check_client, approve):
+        with raises(kind, **fields):
+            step(client)
+
+
+def test_check_counts_samples_and_states_a_budget_without_a_mechanism(tmp_path):
+    lines = check_client(deploy_reviews(tmp_path / "d", "epsilon = 2.5"))
+    assert details(lines, "data_file", "count") == {40, 20}
+    assert any("2.5" in line for line in lines)
+
+
+def test_check_validates_cells_against_a_pinned_schema(tmp_path):
+    client = tables.deploy(tmp_path / "d", "", "130,1,good")
+    (client / "schema.json").write_text(json.dumps({"fields": [tables.AGE, tables.WARD]}))
+    configure(client, data=tables.DATA | {"schema": "schema.json"})
+    with raises(DataError, code="schema_out_of_range"):
+        check_client(client)
+    (client / "policy.toml").write_text("epsilon = 1")
+    assert "schema_out_of_range" in codes(check_client(client)), "DP repairs the cell"
+
+
+def test_topic_client_needs_texts_but_no_labels(tmp_path):
+    client = deploy_reviews(tmp_path / "d")
+    configure(client, topics={}, data={"path": "private.csv", "label_column": "absent"})
+    assert details(check_client(client), "data_file", "count") == {40}
+    (client / "policy.toml").write_text("epsilon = 1")
+    configure(client, data=DATA)
+    assert "topics_without_dp" in codes(check_client(client))
+    configure(client, data=DATA | {"text_column": "review"})
+    with raises(DataError, key="data.text_column"):
+        check_client(client)
+
+
+def test_check_says_if_no_roster_is_installed(tmp_path):
+    client = deploy_reviews(tmp_path / "d")
+    assert "no_roster" not in codes(check_client(client))
+    (client / "roster.json").unlink()
+    assert "no_roster" in codes(check_client(client))

@@ -1,0 +1,50 @@
+"""A review describes what this client would do, which can differ from what the job asks for."""
+
+from __future__ import annotations
+
+import pytest
+
+from fedkd.app.deploy.approval.decisions import receive_job
+from fedkd.federation.privacy.description import describe_statistics
+from fedkd.federation.privacy.policy import parse_policy
+from fedkd.federation.releases.class_sums import ClassSums
+from tests.deploy.jobs import submit
+from tests.deploy.reviews import deploy_reviews
+from tests.deploy.test_approval import details
+from tests.deploy.test_leakage import review
+from tests.errors import codes, run_cli
+
+
+def test_review_omits_the_jobs_teacher_and_says_if_none_is_trained(tmp_path):
+    client = deploy_reviews(tmp_path / "d", "epsilon = 2")
+    lines = review(client)
+    keys = details(lines, "change", "key")
+    assert "student.epochs" in keys and "teacher.epochs" not in keys
+    assert details(lines, "teacher", "used") == {True}
+    lines = review(client, "privacy={epsilon=1, mechanism.name='gaussian'}")
+    assert details(lines, "teacher", "used") == {False}
+
+
+def test_review_says_if_the_client_adds_more_noise_than_the_job_asks_for(tmp_path):
+    client = deploy_reviews(tmp_path / "d", "epsilon = 2")
+    assert "dp_added" in codes(review(client))
+    assert not {"dp_added", "epsilon_reduced"} & set(codes(review(client, "privacy.epsilon=2")))
+    (granted,) = details(review(client, "privacy.epsilon=3"), "epsilon_reduced", "granted")
+    assert granted == pytest.approx(2, rel=0.01)
+
+
+@pytest.mark.parametrize(("limit", "is_approvable"), [(10, True), (99, False)])
+def test_approval_is_only_suggested_if_it_can_succeed(tmp_path, capsys, limit, is_approvable):
+    client = deploy_reviews(root := tmp_path / "d", f"min_train_samples = {limit}")
+    receive_job(client, submit(root).to_bytes())
+    run_cli("deploy", "review", client, "--no-attack")
+    assert ("fedkd deploy approve" in capsys.readouterr().out) == is_approvable
+
+
+@pytest.mark.parametrize("mechanism", ["none", "gaussian"])
+def test_suppression_is_only_described_for_exact_statistics(mechanism):
+    policy = parse_policy(
+        {"mechanism": {"name": mechanism}, "statistics": [{"name": "class_sums"}]}
+    )
+    text = describe_statistics(policy, secure=False)["class_sums"]
+    assert (ClassSums.exact_note in text) == (mechanism == "none")
