@@ -27,7 +27,6 @@ CLASSES = {"class_names": ["bad", "good"]}
         ("", DATA | {"class_names": ["bad"]}, DataError, {"code": "bad_rows"}),
         ("epsilon = 1", DATA, DataError, {"key": "data.class_names"}),
         ("epsilon = 1", {"path": "private.csv"} | CLASSES, DataError, {"key": "data.num_samples"}),
-        ("epsilon = 1\ndelta = 0.05", DATA | CLASSES, PolicyError, {"key": "delta"}),
         ("min_train_samples = 99", DATA, PolicyError, {"key": "min_train_samples"}),
     ],
 )
@@ -43,6 +42,12 @@ def test_check_counts_samples_and_states_a_budget_without_a_mechanism(tmp_path):
     lines = check_client(deploy_reviews(tmp_path / "d", "epsilon = 2.5"))
     assert details(lines, "data_file", "count") == {40, 20}
     assert any("2.5" in line for line in lines)
+
+
+def test_large_delta_is_only_a_warning_because_a_job_can_lower_it(tmp_path):
+    client = deploy_reviews(tmp_path / "d", "epsilon = 1\ndelta = 0.05")
+    assert "large_delta" in codes(check_client(client))
+    approve(client)
 
 
 def test_check_validates_cells_against_a_pinned_schema(tmp_path):

@@ -187,6 +187,7 @@ def no_statistics_error(clients: Sequence[str]) -> PolicyError:
         key="data.transfer.from",
         value="synthetic",
         code="no_statistics",
-        hint="Set `allow_exact_statistics = true` in their policies, provide public data, or "
-        "sample table rows with `from = 'schema'`.",
+        hint="Set `privacy.epsilon` if they require DP, or else `allow_exact_statistics = true` in "
+        "their policies. You can also provide public data, or sample table rows with "
+        "`from = 'schema'`.",
     )

@@ -14,7 +14,7 @@ from fedkd.app.tasks.classification.deployment import read_labeled_file
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
-from fedkd.errors import DataError, Notice
+from fedkd.errors import DataError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientDataConfig, ClientSettings, PrivateFile
 from fedkd.federation.privacy.config import ClientPolicy, MechanismSpec, PrivacyPolicy
 from fedkd.federation.privacy.description import describe_guarantee, describe_limit
@@ -101,13 +101,24 @@ def _check_data(folder: Path, settings: ClientSettings, policy: PrivacyPolicy) -
     for file in files:
         count, warnings = _read(file, settings, uses_dp=policy.protected_unit is not None)
         text = f"{file.key}: {count:,} samples"
-        if file.key == "data.path":
-            declared = getattr(data, size_key(policy))
-            check_policy(policy, declared or count)
-            if declared:
-                text += f" (data.{size_key(policy)} declares {declared:,})"
+        is_training_set = file.key == "data.path"
+        declared = getattr(data, size_key(policy))
+        if is_training_set and declared:
+            text += f" (data.{size_key(policy)} declares {declared:,})"
         yield Notice(text, code="data_file", key=file.key, count=count)
         yield from warnings
+        if is_training_set:
+            yield from _check_size(policy, declared or count)
+
+
+def _check_size(policy: PrivacyPolicy, size: int) -> Iterator[Notice]:
+    """Check the policy against the training set size. A job can lower delta, so that only warns."""
+    try:
+        check_policy(policy, size)
+    except PolicyError as error:
+        if error.key != "delta":
+            raise
+        yield Notice(f"{error} Only jobs that lower it can be approved.", code="large_delta")
 
 
 def _read(

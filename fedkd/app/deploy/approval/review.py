@@ -215,7 +215,7 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
         text = (
             f"  {sampling.statistic}: declined, so this client only sends predictions. To send it, "
             "policy.toml needs allow_exact_statistics = true, no privacy mechanism for teachers "
-            "and no `statistics` list that lacks it"
+            "and no `statistics` list that lacks it. The job fails if all clients decline"
         )
         yield Notice(text, code="allow_exact_statistics", allowed=False)
     if sends_only_statistics(plan.scenario.privacy):
