@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from fedkd.app.deploy.approval.decisions import receive_job
+from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.policy import parse_policy
 from fedkd.federation.releases.class_sums import ClassSums
-from tests.deploy.jobs import submit
-from tests.deploy.reviews import deploy_reviews
+from tests.deploy.federation import set_policy
+from tests.deploy.jobs import approve, submit
+from tests.deploy.reviews import DP_SGD, deploy_reviews
 from tests.deploy.test_approval import details
 from tests.deploy.test_leakage import review
+from tests.deploy.test_side_channels import ask
 from tests.errors import codes, run_cli
 
 
@@ -31,6 +33,18 @@ def test_review_says_if_the_client_adds_more_noise_than_the_job_asks_for(tmp_pat
     assert not {"dp_added", "epsilon_reduced"} & set(codes(review(client, "privacy.epsilon=2")))
     (granted,) = details(review(client, "privacy.epsilon=3"), "epsilon_reduced", "granted")
     assert granted == pytest.approx(2, rel=0.01)
+
+
+@pytest.mark.slow
+def test_review_warns_that_a_job_without_dp_voids_the_earlier_guarantee(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d")
+    receive_job(client, (exact := submit(root)).to_bytes())
+    assert "voids_guarantee" not in codes(review_job(client, exact.id, attack=False))
+    set_policy(client, DP_SGD)
+    approve(client, private := submit(root))
+    ask(client, private.runs[0], "train.teacher")
+    set_policy(client)
+    assert "voids_guarantee" in codes(review_job(client, exact.id, attack=False))
 
 
 @pytest.mark.parametrize(("limit", "is_approvable"), [(10, True), (99, False)])

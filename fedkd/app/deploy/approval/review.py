@@ -12,7 +12,7 @@ from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.deploy.approval.schema import job_schema, schema_terms
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.errors import Notice
-from fedkd.federation.privacy.budget import describe_budget
+from fedkd.federation.privacy.budget import describe_budget, open_budget
 from fedkd.federation.privacy.config import (
     PrivacyConfig,
     PrivacyPolicy,
@@ -141,6 +141,12 @@ def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
     if plan.job_epsilon is not None and plan.epsilon is None:
         text = "  No epsilon holds for this data, because earlier releases had no DP."
         yield Notice(text, code="unprotected_releases")
+    if not plan.mechanism.unit and open_budget(plan.state, "").ledger.events:
+        text = (
+            "  This job has no DP. Once it releases anything, the epsilon of earlier jobs no "
+            "longer holds for this data, and jobs with a budget are refused."
+        )
+        yield Notice(text, code="voids_guarantee")
     if plan.unmasked_epsilon is not None:
         worst = describe_collusion(plan.unmasked_epsilon)
         yield Notice(f"  {worst}", code=worst.code, **worst.details)
