@@ -22,6 +22,7 @@ from fedkd.generators.base import (
     Totals,
     check_integer,
     inverse_cdf,
+    shrinkage_factors,
     signal_fraction,
     standard_normal,
 )
@@ -233,8 +234,11 @@ class TableKind(GeneratorKind):
         is_noise = histograms[:, last].sum(axis=0) < 2 * noise * math.sqrt(self.num_classes)
         denoised = histograms.copy()
         denoised[:, last[is_noise]] = -counts[:, None] + histograms.min(initial=0)
+        probs = np.hstack([to_probabilities(denoised[:, span], counts) for span in self.spans])
+        pooled = counts @ probs / (counts.sum() or 1)
+        probs += (1 - shrinkage_factors(histograms, counts, noise))[:, None] * (pooled - probs)
         marginals = [
-            Marginal(cells, to_probabilities(denoised[:, span], counts), table / FEATURE_SCALE)
+            Marginal(cells, probs[:, span], table / FEATURE_SCALE)
             for cells, span, table in zip(self.columns, self.spans, self.features, strict=True)
         ]
         gram = self.gram.decode(total.get("moments", np.zeros(0))) / FEATURE_SCALE**2
@@ -245,7 +249,7 @@ class TableKind(GeneratorKind):
         return {
             "class_counts": counts,
             "signal": np.array(signal_fraction(histograms, counts, noise)),
-            "probs": np.hstack([marginal.probs for marginal in marginals]),
+            "probs": probs,
             "order": order,
             "loadings": loadings,
             "logits": logits,

@@ -86,6 +86,23 @@ def test_table_classifier_is_close_to_pooled_logistic_regression(noise_multiplie
     assert log_loss(labels, probs) < log_loss(labels, pooled) + 0.02
 
 
+def test_noise_does_not_hide_the_risk_of_a_rare_class():
+    rng = np.random.default_rng(0)
+    values = rng.normal(size=(5_000, 25))
+    labels = (values[:, :3].sum(axis=1) / 2 - 2.7 > rng.logistic(size=5_000)).astype(int)
+    fields = [bounded(f"x{i}", "number", -4, 4) for i in range(25)]
+    kind = TableKind.plan(DataSchema.from_dict({"fields": fields}), 2, 800, noise_multiplier=4.5)
+    rows = TableRows.from_python(values, "rows")
+    exact = kind.compute(rows[:800], labels[:800], None)
+    stddev = 4.5 * SENSITIVITY
+    risks = []
+    for _ in range(10):
+        generator = kind.fit({n: rng.normal(a, stddev) for n, a in exact.items()}, stddev)
+        risks.append(generator.predict_proba(rows[800:])[:, 1])
+    assert np.mean(risks) == pytest.approx(labels[:800].mean(), rel=0.3)
+    assert np.mean([roc_auc_score(labels[800:], risk) for risk in risks]) > 0.53
+
+
 def test_wide_table_has_bounded_messages():
     fields = [bounded(f"x{index}", "integer", 0, 1) for index in range(600)]
     kind = TableKind.plan(DataSchema.from_dict({"fields": fields}), 2, 200)
