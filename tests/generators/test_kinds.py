@@ -99,7 +99,8 @@ def test_noise_does_not_hide_the_risk_of_a_rare_class():
     for _ in range(10):
         generator = kind.fit({n: rng.normal(a, stddev) for n, a in exact.items()}, stddev)
         risks.append(generator.predict_proba(rows[800:])[:, 1])
-    assert np.mean(risks) == pytest.approx(labels[:800].mean(), rel=0.3)
+    # The statistics are almost pure noise. Without shrinkage, this ratio is 0.1.
+    assert 0.5 < np.mean(risks) / labels[:800].mean() < 1.5
     assert np.mean([roc_auc_score(labels[800:], risk) for risk in risks]) > 0.53
 
 
