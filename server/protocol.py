@@ -71,6 +71,7 @@ def discover_clients(
     dispatcher.send(requests, accept)
     require_quorum("describe", len(sizes), quorum)
     unknown = sorted(name for name, count in sizes.items() if not count)
+    dispatcher.without_size = set(unknown)
     if unknown:
         dispatcher.folder.log("events", {"event": "unknown_sizes", "clients": unknown})
     reported = [count for count in sizes.values() if count]

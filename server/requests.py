@@ -113,6 +113,7 @@ class RequestDispatcher:
         registry: Public keys for verifying replies in a deployment, or None in a simulation.
         out_of_budget: Clients that have exhausted their privacy budget.
         without_statistics: Clients that decline the statistics of a synthetic transfer set.
+        without_size: Clients that report no training set size, since their teacher is pretrained.
     """
 
     grid: Grid
@@ -125,6 +126,7 @@ class RequestDispatcher:
     registry: ClientRegistry | None = field(init=False)
     out_of_budget: set[str] = field(default_factory=set)
     without_statistics: set[str] = field(default_factory=set, init=False)
+    without_size: set[str] = field(default_factory=set, init=False)
 
     def __post_init__(self) -> None:
         self.registry = read_client_registry(self.folder)

@@ -11,7 +11,7 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.errors import Notice, ReleaseError
+from fedkd.errors import Notice, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
@@ -51,8 +51,18 @@ class Total:
 
 
 def discover_contributors(context: RunContext) -> dict[str, int]:
-    """Return the training set size of each client that the run's statistics are planned for."""
+    """Return the training set size of each client that the run's statistics are planned for.
+
+    Raises:
+        PolicyError: If no client reports a size. Each would be clipped to a single sample.
+    """
     sizes = discover_clients(context.dispatcher, context.clients, context.quorum, context.label_id)
+    if context.dispatcher.without_size >= sizes.keys():
+        raise PolicyError(
+            "Clients with pretrained teachers must declare $key to send statistics of their data.",
+            key="data.num_samples",
+            hint="Set it in each client.toml and submit a new job, or provide public data.",
+        )
     privacy = context.scenario.privacy or PrivacyConfig()
     return pin_clients(context.dispatcher, sizes) if privacy.secure_aggregation else sizes
 

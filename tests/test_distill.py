@@ -10,6 +10,7 @@ import pytest
 import torch
 from datasets import Dataset
 from safetensors.torch import load_model
+from scipy.special import softmax
 from sklearn.datasets import load_wine, make_blobs
 from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.linear_model import LogisticRegression
@@ -21,7 +22,7 @@ from fedkd._utils import registry
 from fedkd.losses import cost_matrix
 from fedkd.methods.baselines import DSFL
 from fedkd.methods.knot import KNOT
-from tests.errors import raises
+from tests.errors import codes, raises
 from tests.methods.extra import PLUGIN
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning:tests")  # one epoch may not help
@@ -77,6 +78,35 @@ def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_pat
 )
 def test_distill_treats_all_teacher_probability_formats_equivalently(teachers):
     assert uncorrected(teachers) == PROBS
+
+
+def test_label_maps_rename_reorder_and_merge_classes():
+    halves = FRAME.assign(high=FRAME.high / 2, top=FRAME.high / 2)
+    teachers = {"upper": FRAME.rename(columns=str.upper), "array": PROBS[:, ::-1], "fine": halves}
+    label_maps = {
+        "upper": {name.upper(): name for name in NAMES},
+        "array": dict(enumerate(NAMES[::-1])),
+        "fine": {"top": "high"},
+    }
+    assert uncorrected(teachers, label_maps=label_maps) == PROBS
+
+
+@pytest.mark.parametrize(
+    ("order", "prior", "expected"),
+    [([1, 0, 2], 0, [{0: 1, 1: 0}]), ([0, 1, 2], 0, []), ([0, 1, 2], 2.5, [])],
+    ids=["swapped", "same order", "opposite priors"],
+)
+def test_warns_if_placeholder_classes_are_in_another_order(order, prior, expected, recwarn):
+    rng = np.random.default_rng(0)
+    logits = 3 * np.eye(3)[Y] + rng.normal(size=(2, *PROBS.shape))
+    logits[0, :, 0] += prior
+    logits[1, :, 1] += prior
+    named, unnamed = softmax(logits, axis=2)
+    placeholders = pd.DataFrame(unnamed[:, order], columns=["LABEL_0", "LABEL_1", "LABEL_2"])
+    uncorrected([pd.DataFrame(named, columns=NAMES), placeholders])
+    notices = [warning.message.args[0] for warning in recwarn]
+    found = [n.details["outputs"] for n in notices if codes([n]) == ["permuted_classes"]]
+    assert found == expected
 
 
 def test_training_set_sizes_are_matched_by_teacher_name():
@@ -324,6 +354,12 @@ def test_augmented_table_keeps_its_values_and_dtypes():
         ("class_names", {"label_sets": {0: {"a": "0"}}}),
         ("label_sets", {"label_sets": {1: {"a": "low"}}, "class_names": NAMES}),
         ("label_sets[0]", {"label_sets": {0: {"a": "top"}}, "class_names": NAMES}),
+        ("class_names", {"label_maps": {0: {0: "low"}}}),
+        ("label_maps", {"label_maps": {"LABEL_0": "low"}, "class_names": NAMES}),
+        ("label_maps[0]", {"label_maps": {0: {"top": "high"}}, "class_names": NAMES}),
+        ("label_maps[0]", {"label_maps": {0: list(NAMES)}, "class_names": NAMES}),
+        ("transfer", {"transfer": None}),
+        ("student", {"student": "owner/model"}),
         ("device", {"device": "cuda"}),
         ("robust", {"robust": "krum", "teachers": pytest.fail}),
     ],

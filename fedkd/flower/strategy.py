@@ -53,6 +53,7 @@ FROM_REPLIES = (
     "bias",
     "odds",
     "class_counts",
+    "label_maps",
     "label_sets",
     "embeddings",
     "head_weights",

@@ -171,3 +171,46 @@ def test_init_writes_valid_paths_to_another_directory():
     cli("init texts.csv configs/job.toml --teacher probs.csv --teacher probs.csv")
     plan = fedkd.plan("configs/job.toml")
     assert (plan.num_transfer, len(plan.clients)) == (100, 2)
+
+
+def write_teacher(name: str, columns: list[str]) -> str:
+    probs = pd.DataFrame(1 / len(columns), index=range(len(TEXTS)), columns=columns)
+    probs.assign(text=TEXTS).to_csv(f"{name}.csv", index=False)
+    return f"--teacher {name}.csv"
+
+
+def test_init_aligns_spellings_and_missing_classes():
+    first = write_teacher("upper", ["VERY_GOOD", "BAD"])
+    second = write_teacher("three", ["bad", "okay", "very good"])
+    cli(f"init texts.csv aligned.toml {first} {second}")
+    assert fedkd.plan("aligned.toml").class_names == ("VERY_GOOD", "BAD", "okay")
+
+
+@pytest.mark.parametrize(
+    ("columns", "setting"),
+    [
+        (["LABEL_0", "LABEL_1"], {"class_names": ["bad", "good"]}),
+        (["no", "yes"], {"label_map": {"no": "bad", "yes": "good"}}),
+    ],
+)
+def test_init_leaves_unknown_class_names_to_the_user(columns, setting):
+    name = columns[0]
+    cli(f"init texts.csv {name}.toml --teacher probs.csv {write_teacher(name, columns)}")
+    with raises(FedkdError, key="teacher.label_map"):
+        fedkd.plan(f"{name}.toml")
+    edits = {f"teacher.override.0.{key}": value for key, value in setting.items()}
+    assert fedkd.plan(f"{name}.toml", edits).class_names == ("good", "bad")
+
+
+def test_first_teachers_class_names_do_not_apply_to_the_others():
+    unnamed = write_teacher("unnamed", ["LABEL_0", "LABEL_1"])
+    cli(f"init texts.csv first.toml {unnamed} --teacher probs.csv")
+    teacher = fedkd.load_scenario("first.toml").teacher
+    assert ["class_names" in teacher.for_client(i, "").settings for i in (0, 1)] == [True, False]
+
+
+def test_unlabeled_files_are_pooled_even_if_there_is_one_per_teacher():
+    for name, texts in (("head", TEXTS[:40]), ("tail", TEXTS[40:])):
+        pd.DataFrame({"review": texts}).to_csv(f"{name}.csv", index=False)
+    cli("init head.csv tail.csv pooled.toml --teacher probs.csv --teacher probs.csv")
+    assert fedkd.plan("pooled.toml").num_transfer == 100

@@ -19,6 +19,7 @@ from fedkd.errors import DataError, ScenarioError, rescope_error_key
 if TYPE_CHECKING:
     from fedkd.app.experiment.profile import Columns, DataProfile
     from fedkd.app.report.terminal.plan import Plan
+    from fedkd.app.scenario.config import Scenario
     from fedkd.data.readers.sources import ResolvedSource
 
 _MAX_COLUMNS_LENGTH = 480
@@ -108,7 +109,8 @@ def init(
         others = (label, order, clients, bins, given.domain, given.group)
         _refuse_options("--teacher", "--text", (*others, public, public_samples, backbone))
         text = interview.choose_text(tables, given, can_ask=can_ask)
-        _init_unlabeled(name, sources, text, teacher, target=target)
+        ignored = {column for table in tables.values() for column in table} - {text}
+        _init_unlabeled(name, sources, text, teacher, target=target, unused=sorted(ignored))
         return
     roles, left_out = interview.choose_roles(tables, given, can_ask=can_ask, confirm=interactive)
     binning = interview.choose_bins(
@@ -165,17 +167,47 @@ def _init_topics(draft: str, target: Path) -> None:
 
 
 def _init_unlabeled(
-    name: str, sources: list[str], text: str, teachers: list[str], *, target: Path
+    name: str,
+    sources: list[str],
+    text: str,
+    teachers: list[str],
+    *,
+    target: Path,
+    unused: Sequence[str],
 ) -> None:
-    from fedkd.app.experiment.scaffold import scaffold_unlabeled
+    from fedkd._utils.text import sanitize
+    from fedkd.app.experiment.scaffold import TeacherClasses, scaffold_unlabeled
     from fedkd.app.report.terminal.table import print_text
+    from fedkd.app.tasks.classification.unlabeled import probe_teachers
+    from fedkd.data.samples import format_truncated
 
     teachers = [relative_path(t, target.parent) if Path(t).exists() else t for t in teachers]
-    draft = scaffold_unlabeled(name, sources, text, teachers)
+    draft = scaffold_unlabeled(name, sources, text, teachers, TeacherClasses())
     with rescope_error_key("data.text_column", "--text"):
-        plan = _plan_draft(draft, target)
-    print_text(f"texts     {text}: {plan.num_transfer:,} distinct unlabeled samples")
-    print_text(f"classes   {', '.join(plan.class_names)}")
+        num_texts, class_names = probe_teachers(_parse_draft(draft, target))
+        classes = TeacherClasses.align(class_names)
+        draft = scaffold_unlabeled(name, sources, text, teachers, classes)
+        needs_editing = classes.unnamed or classes.are_unmatched
+        plan = None if needs_editing else _plan_draft(draft, target)
+    print_text(f"texts     {text}: {num_texts:,} distinct samples, which every client will see")
+    if unused:
+        columns = sanitize(format_truncated(unused))
+        print_text(f"left out  {columns} (`--teacher` uses no labels or private data)")
+    if plan:
+        print_text(f"classes   {', '.join(plan.class_names)}")
+    for index, teacher in enumerate(teachers):
+        own = [classes.label_maps.get(index, {}).get(label, label) for label in class_names[index]]
+        if index in classes.unnamed:
+            print_text(f"to do     {teacher} has no class names. Fill in its `class_names`.")
+        elif classes.are_unmatched:
+            print_text(f"teacher   {teacher} has {sanitize(format_truncated(own))}")
+        elif missing := [label for label in classes.keep if label not in own]:
+            print_text(f"teacher   {teacher} lacks {sanitize(format_truncated(missing))}")
+    if classes.are_unmatched:
+        print_text(
+            "to do     The teachers' classes differ. Rename synonyms with each teacher's "
+            "`label_map`, or list all classes in `labels.keep`."
+        )
     _write_scenario(target, draft, plan)
 
 
@@ -247,15 +279,19 @@ def _find_paths(
         return data, resolve_sources([relative_path(path, Path()) for path in paths]), target
 
 
-def _plan_draft(draft: str, target: Path) -> Plan:
-    """Plan the generated scenario to verify that it can run before writing it."""
+def _parse_draft(draft: str, target: Path) -> Scenario:
     from fedkd.app.scenario.load import parse_scenario
-    from fedkd.app.tasks.task_type import make_plan
 
     target.parent.mkdir(parents=True, exist_ok=True)  # or paths such as ../data.csv do not open
-    values = resolve_paths(tomllib.loads(draft), target.parent)
+    return parse_scenario(resolve_paths(tomllib.loads(draft), target.parent), str(target), draft)
+
+
+def _plan_draft(draft: str, target: Path) -> Plan:
+    """Plan the generated scenario to verify that it can run before writing it."""
+    from fedkd.app.tasks.task_type import make_plan
+
     try:
-        return make_plan(parse_scenario(values, str(target), draft))
+        return make_plan(_parse_draft(draft, target))
     except DataError as error:
         if (error.key or "").startswith("clients"):
             error.add_hint("To use fewer clients, pass `--clients N`.")
@@ -320,7 +356,9 @@ def _describe_transfer(plan: Plan) -> str:
     )
 
 
-def _write_scenario(target: Path, draft: str, plan: Plan, data_schema: Path | None = None) -> None:
+def _write_scenario(
+    target: Path, draft: str, plan: Plan | None, data_schema: Path | None = None
+) -> None:
     """Save the scenario with its editor schema, and print its warnings and the next steps."""
     from fedkd._utils.files import write_json, write_text
     from fedkd.app.cli.schema import json_schema
@@ -329,7 +367,7 @@ def _write_scenario(target: Path, draft: str, plan: Plan, data_schema: Path | No
 
     write_text(target, draft)
     write_json(target.with_name(SCHEMA_FILE), json_schema())
-    for warning in plan.warnings:
+    for warning in plan.warnings if plan else ():
         print_text(f"warning   {warning}")
     if data_schema is not None:
         print_text(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 
 from fedkd._utils.text import sanitize
@@ -14,6 +14,7 @@ from fedkd.app.report.parts import render_template
 from fedkd.data.bins import bin_names
 from fedkd.data.readers.cleaning import sort_class_names
 from fedkd.data.readers.tables import SUFFIXES
+from fedkd.models.teachers.class_names import are_placeholders, match_spellings
 
 SCHEMA_FILE = "fedkd-schema.json"
 DEFAULT_NUM_CLIENTS = 4
@@ -96,7 +97,51 @@ def scaffold_scenario(
     )
 
 
-def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers: list[str]) -> str:
+@dataclass(frozen=True)
+class TeacherClasses:
+    """The settings that align the classes of several pretrained teachers.
+
+    Attributes:
+        keep: All classes, if some teacher lacks one, and otherwise empty.
+        label_maps: The renaming of each teacher that spells some class differently, by index.
+        unnamed: Indices of the teachers whose classes only the user can name.
+        are_unmatched: Whether no teacher has all classes. They may then be synonyms, or not.
+    """
+
+    keep: tuple[str, ...] = ()
+    label_maps: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
+    unnamed: tuple[int, ...] = ()
+    are_unmatched: bool = False
+
+    @classmethod
+    def align(cls, class_names: Sequence[Sequence[str]]) -> TeacherClasses:
+        """Match the teachers' classes by name, using the first spelling of each.
+
+        Args:
+            class_names: Each teacher's classes in output order, or empty if it has no names.
+        """
+        if all(class_names) and len(set(map(frozenset, class_names))) == 1:
+            return cls()
+        unnamed = tuple(i for i, names in enumerate(class_names) if are_placeholders(names))
+        classes: list[str] = []
+        label_maps = {}
+        sizes = set()
+        for index, names in enumerate(class_names):
+            if index in unnamed:
+                continue
+            if label_map := match_spellings(names, classes):
+                label_maps[index] = label_map
+            mapped = dict.fromkeys(label_map.get(name, name) for name in names)
+            classes += [name for name in mapped if name not in classes]
+            sizes.add(len(mapped))
+        are_unmatched = max(sizes, default=0) < len(classes)
+        keep = tuple(classes) if len(sizes) > 1 and not are_unmatched else ()
+        return cls(keep, label_maps, unnamed, are_unmatched)
+
+
+def scaffold_unlabeled(
+    name: str, sources: list[str], text_column: str, teachers: list[str], classes: TeacherClasses
+) -> str:
     """Return a TOML scenario that distills pretrained models or files of their predictions.
 
     Args:
@@ -104,6 +149,7 @@ def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers
         sources: Unlabeled datasets, as names or as paths relative to the scenario file.
         text_column: Name of their text column.
         teachers: One pretrained model or file of predictions per client.
+        classes: How their classes are aligned.
     """
     return render_template(
         "unlabeled.toml.jinja",
@@ -112,6 +158,7 @@ def scaffold_unlabeled(name: str, sources: list[str], text_column: str, teachers
         sources=map(_quote, sources),
         text_column=text_column,
         teachers=teachers,
+        classes=classes,
         suffixes=SUFFIXES,
         quote=_quote,
     )

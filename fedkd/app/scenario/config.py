@@ -108,7 +108,8 @@ class Scenario(BaseConfig):
         if data is None or clients is None:
             return values
         count = len(data["source"]) if isinstance(data.get("source"), list | tuple) else 1
-        if count > 1 and clients.setdefault("count", count) == count:
+        is_private = data.get("labeled") is not False  # Unlabeled sources form the transfer set.
+        if count > 1 and is_private and clients.setdefault("count", count) == count:
             clients.setdefault("partition", {"by": "source"})
         if (_given_keys(clients.get("partition")) or {}).get("by") != "source":
             return values | {"clients": clients} if clients else values

@@ -24,6 +24,7 @@ from fedkd.aggregation.robust import check_variation
 from fedkd.calibration.scaling import Calibration
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec
+from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
@@ -44,6 +45,7 @@ from fedkd.methods.distillation.inputs import (
     read_inputs,
     read_typed,
 )
+from fedkd.methods.distillation.label_maps import check_class_order, rename_classes
 from fedkd.methods.distillation.options import FollowUp, label_space, local_follow_up, parse_method
 from fedkd.methods.distillation.students import (
     ModuleClassifier,
@@ -135,6 +137,7 @@ def distill(
     class_counts: Any = None,
     class_prior: Any = None,
     bias: Any = None,
+    label_maps: Mapping[Any, Mapping[Any, Any]] | None = None,
     label_sets: Mapping[Any, Any] | None = None,
     cost: Any = None,
     embeddings: Any = None,
@@ -181,6 +184,8 @@ def distill(
             frequencies estimated from the teachers' predictions.
         bias: Mean predictions on random inputs, shape (num_teachers, num_classes), for the
             ``bias`` weights or prior correction.
+        label_maps: For each teacher that names the classes differently, by name or index, their
+            names in ``class_names``, as in ``{0: {"LABEL_0": "bad", "LABEL_1": "good"}}``.
         label_sets: For each teacher with its own classes, by name or index, the student classes
             that each one covers, as in ``{0: {"bad": [1, 2], "good": [4, 5]}}``.
         cost: KNOT's ground cost, shape (num_classes, num_classes). The default is uniform.
@@ -222,7 +227,7 @@ def distill(
     follow_ups = {"embeddings": embeddings, "head_weights": head_weights, "follow_up": follow_up}
     _check_arguments(method, aggregation, {"cost": cost, "bias": bias, **follow_ups})
     teachers = by_teacher(teachers, "teachers")
-    transfer, num_given = unwrap(transfer)
+    transfer, num_given = _unwrap_transfer(transfer)
     schema = DataSchema.read(schema) if isinstance(schema, str | Path) else schema
     columns = default_columns(transfer, input_column, schema)
     is_fixed = num_given or any(value is not None for value in (odds, *follow_ups.values()))
@@ -259,6 +264,7 @@ def distill(
             inputs,
             transfer,
             class_names=class_names,
+            label_maps=label_maps or {},
             label_sets=label_sets or {},
             order_matters=cost is not None,
         )
@@ -352,6 +358,14 @@ def open_set_odds(
     return predict_odds(trained, public).astype(np.float32)
 
 
+def _unwrap_transfer(transfer: Any) -> tuple[Any, int]:
+    """Return the transfer set's samples and how many of them are augmented."""
+    if transfer is None:
+        hint = "Pass unlabeled samples, or let `fedkd.run` generate them from the clients' data."
+        raise ArgumentTypeError("$key is required to query teachers.", key="transfer", hint=hint)
+    return unwrap(transfer)
+
+
 def _check_arguments(
     method: Method, aggregation: AggregationConfig, values: Mapping[str, Any]
 ) -> None:
@@ -434,26 +448,29 @@ def _query(
     transfer: Any,
     *,
     class_names: Any,
+    label_maps: Mapping[Any, Any],
     label_sets: Mapping[Any, Any],
     order_matters: bool,
 ) -> tuple[Names, Float32Array, dict[str, tuple[int, ...]]]:
     """Run all teachers; return classes, probabilities [sample, teacher, class] and label sets."""
-    unknown = [name for name in label_sets if name not in teachers]
-    if unknown:
-        raise ArgumentError(
-            "$key names the unknown teachers $value.", key="label_sets", value=unknown
-        )
-    if label_sets and class_names is None:
-        raise ArgumentError("$key is required with `label_sets`.", key="class_names")
+    for key, given in (("label_maps", label_maps), ("label_sets", label_sets)):
+        if unknown := [name for name in given if name not in teachers]:
+            hint = f"Its keys must be among {format_truncated(list(map(repr, teachers)))}."
+            message = "$key names the unknown teachers $value."
+            raise ArgumentError(message, key=key, value=unknown, hint=hint)
+        if given and class_names is None:
+            raise ArgumentError(f"$key is required with `{key}`.", key="class_names")
     classes = () if class_names is None else as_names(class_names, "class_names")
     outputs = {}
     for name, teacher in track(teachers.items(), "teachers"):
         key = f"teachers[{name!r}]"
         outputs[key] = predict_teacher(teacher, inputs, transfer, key)
+        if name in label_maps:
+            outputs[key] = rename_classes(outputs[key], label_maps[name], f"label_maps[{name!r}]")
     relabeled = {f"teachers[{name!r}]" for name in label_sets}
     _warn(check_numbering({k: v for k, v in outputs.items() if k not in relabeled}), stacklevel=4)
     classes = classes or infer_classes(outputs, order_matters=order_matters)
-    aligned = []
+    aligned = {}
     groups = {}
     for name, (key, output) in zip(teachers, outputs.items(), strict=True):
         if name in label_sets:
@@ -462,8 +479,10 @@ def _query(
             )
         else:
             probs = align_classes(output, classes, key)
-        aligned.append(probs)
-    return classes, np.stack(aligned, axis=1), groups
+        aligned[key] = probs
+    comparable = {key: probs for key, probs in aligned.items() if key not in relabeled}
+    _warn(check_class_order(outputs, comparable, classes), stacklevel=4)
+    return classes, np.stack(list(aligned.values()), axis=1), groups
 
 
 def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:

@@ -25,6 +25,8 @@ from fedkd.models.base import Epochs, LearningRate, Patience
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
 
+TRANSFORMER_STUDENT = "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID}`"
+
 
 @dataclass(frozen=True)
 class RawInputs:
@@ -61,7 +63,8 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
     except (TypeError, AttributeError, RuntimeError) as error:
         if isinstance(error, torch.OutOfMemoryError):
             raise
-        hint = "For texts, tokenize in `forward`, or pass a Transformers model by its name."
+        by_name = TRANSFORMER_STUDENT if key == "student" else "its pipeline, directory or Hub ID"
+        hint = f"For texts, tokenize in `forward`. For a Transformers model, pass {by_name}."
         hint = hint if isinstance(batch, list) else f"The batch is {batch.dtype}, {batch.shape}."
         raise ArgumentTypeError("$key failed: $value.", key=key, value=error, hint=hint) from error
     logits = getattr(output, "logits", output)
@@ -178,6 +181,10 @@ def parse_student(
         return module, inputs, _raw_spec(inputs, columns)
     inputs, spec = read_typed(data, columns, "transfer")
     model = table.setdefault("model", inputs.default_model)
+    if isinstance(model, str) and "/" in model:
+        message = "$key must be a model type, but $value looks like a pretrained model."
+        hint = f"To fine-tune it, pass {TRANSFORMER_STUDENT}."
+        raise ArgumentError(message, key="student", value=model, hint=hint)
     config = MODELS.parse(table, "student").as_student() if isinstance(model, str) else None
     if config is None:
         message = "$key must be a trainable `nn.Module` or model type such as 'bow', got $value."

@@ -29,6 +29,7 @@ from fedkd.methods.distillation.classifier import TrainedClassifier
 from fedkd.methods.distillation.students import eval_logits
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.base import parse_predictions
+from fedkd.models.teachers.class_names import match_spellings
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -231,7 +232,8 @@ def infer_classes(outputs: Mapping[str, NamedProbs], *, order_matters: bool) -> 
         if len(longest) == len(union) and not order_matters:
             return longest
     message = "$key is required to define the classes and their order. The teachers have $value."
-    raise ArgumentError(message, key="class_names", value=sorted(union))
+    hint = "If teachers name the same classes differently, also pass `label_maps`."
+    raise ArgumentError(message, key="class_names", value=sorted(union), hint=hint)
 
 
 def check_numbering(outputs: Mapping[str, NamedProbs]) -> list[Notice]:
@@ -252,7 +254,7 @@ def check_numbering(outputs: Mapping[str, NamedProbs]) -> list[Notice]:
                 f"{one} (classes {lower[0]} to {lower[-1]}) and {other} ({upper[0]} to "
                 f"{upper[-1]}) agree on {agreement:.0%} of the samples, but on {shifted:.0%} if "
                 "shifted by one. Their classes may be numbered differently. If so, pass "
-                "`class_names`, and DataFrames of probabilities with these columns as teachers."
+                "`class_names` and `label_maps`."
             )
             return [Notice(text, code="shifted_classes", teachers=[one, other])]
     return []
@@ -273,7 +275,10 @@ def align_classes(output: NamedProbs, classes: Names, key: str) -> Float32Array:
     unknown = [name for name in names if name not in columns]
     if unknown:
         message = "$key has the classes $value, which are not in `class_names`."
-        raise ArgumentError(message, key=key, value=unknown, code="unmapped_classes")
+        matches = match_spellings(unknown, classes)
+        hint = "Add them, or rename them in `label_maps`"
+        hint += f" with {matches}." if matches else "."
+        raise ArgumentError(message, key=key, value=unknown, code="unmapped_classes", hint=hint)
     aligned = np.zeros((len(probs), len(classes)), np.float32)
     aligned[:, [columns[name] for name in names]] = probs
     return aligned

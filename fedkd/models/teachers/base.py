@@ -26,7 +26,9 @@ from fedkd.data.types.base import Inputs
 from fedkd.errors import FedkdError, ModelError, closest
 from fedkd.models.base import ModelConfig
 from fedkd.models.determinism import single_thread
+from fedkd.models.teachers.class_names import are_placeholders
 
+MAX_SUGGESTIONS = 10
 MIN_MASS = 1e-6  # a prediction with less mass on the scenario's classes counts as missing
 TOLERANCE = 1e-3  # allowed deviation of a sum of probabilities from 1
 
@@ -71,7 +73,8 @@ class PretrainedTeacher(ModelConfig):
     num_train_samples: PositiveInt | None = Field(
         None,
         description="Size of the pretrained teacher's training set, used to weight teachers by "
-        "size. The default is the median of the other teachers.",
+        "size, and as the size of the data in its client's statistics. The default is the median "
+        "of the other teachers.",
     )
 
     @property
@@ -151,15 +154,12 @@ class LabelMappedTeacher(PretrainedTeacher):
         mapped = [self.label_map.get(name, name) for name in names]
         unknown = [name for name in names if self.label_map.get(name, name) not in class_names]
         if unknown and (self.on_unmapped == "error" or len(unknown) == len(names)):
-            # Only suggest a similar name, because users would copy an arbitrary guess.
-            match = closest(unknown[0], class_names)
-            entry = f"{unknown[0]!r} = {repr(match) if match else '…'}"
             raise ModelError(
                 f"The teacher's classes $value are not in the scenario ({', '.join(class_names)}).",
                 key="teacher.label_map",
                 value=unknown,
                 code="unmapped_classes",
-                hint=f"Set `teacher.label_map = {{ {entry} }}` or `on_unmapped = 'drop'`.",
+                hint=_suggest_mapping(unknown, class_names),
             )
         for name in self.label_map:
             if name not in names:
@@ -170,6 +170,16 @@ class LabelMappedTeacher(PretrainedTeacher):
                     suggestion=closest(name, names),
                 )
         return {i: class_names.index(name) for i, name in enumerate(mapped) if name in class_names}
+
+
+def _suggest_mapping(unknown: Sequence[str], class_names: Sequence[str]) -> str:
+    """Say how to map a teacher's ``unknown`` classes to the scenario's."""
+    if are_placeholders(unknown):
+        return "List its classes in `teacher.class_names`, in the order that it was trained with."
+    # Only suggest similar names, because users would copy an arbitrary guess.
+    matches = {name: closest(name, class_names) for name in unknown[:MAX_SUGGESTIONS]}
+    entries = (f"{name!r} = {repr(match) if match else '…'}" for name, match in matches.items())
+    return f"Set `teacher.label_map = {{ {', '.join(entries)} }}` or `on_unmapped = 'drop'`."
 
 
 def require_file(name: str, key: str) -> Path:

@@ -17,6 +17,7 @@ from fedkd.app.tasks.classification.coverage import check_federation
 from fedkd.app.tasks.classification.label_sets import drop_unknown_classes, resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
+from fedkd.app.tasks.classification.pretrained import check_pretrained_clients
 from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings
 from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
@@ -175,7 +176,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         with rescope_error_key("model", "teacher"):
             estimator.check_files()
     _check_pretrained_support([t for t in teachers if isinstance(t, PretrainedTeacher)], scenario)
-    notes = [
+    notes = check_pretrained_clients(scenario, federation, teachers) + [
         _name_client(client.name, note)
         for client, teacher in zip(federation.clients, teachers, strict=True)
         if isinstance(teacher, PretrainedTeacher)

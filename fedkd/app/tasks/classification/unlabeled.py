@@ -16,6 +16,7 @@ from fedkd.data.transfer import TransferSplit, held_out_start, unique_indices
 from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, parse_teachers
 from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher, model_errors
+from fedkd.models.teachers.class_names import are_placeholders
 
 NUM_PROBE_TEXTS = 16
 
@@ -103,13 +104,27 @@ def check_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
     return classes
 
 
+def probe_teachers(scenario: Scenario) -> tuple[int, list[tuple[str, ...]]]:
+    """Return the number of unlabeled texts, and the class names of each pretrained classifier."""
+    transfer, _ = load_transfer_set(scenario.data, scenario.seeds[0])
+    teachers = parse_teachers(scenario.teacher, numbered_clients(scenario.clients.count))
+    inputs = transfer.inputs[:NUM_PROBE_TEXTS]
+    names = [_read_class_names(t, inputs) for t in teachers if isinstance(t, LabelMappedTeacher)]
+    return len(transfer), names
+
+
+def _read_class_names(teacher: LabelMappedTeacher, inputs: Sequence[Any]) -> tuple[str, ...]:
+    """Return a teacher's class names before ``label_map``, or () if its outputs have none."""
+    with rescope_error_key("model", "teacher"), model_errors(teacher):
+        return tuple(teacher.class_names or teacher.predict_raw(inputs)[0] or ())
+
+
 def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tuple[str, ...]:
     """Return the teachers' common class names after ``label_map``, or () if none has any."""
     found = []
     for teacher in teachers:
         if isinstance(teacher, LabelMappedTeacher):
-            with rescope_error_key("model", "teacher"), model_errors(teacher):
-                names = teacher.class_names or teacher.predict_raw(inputs)[0]
+            names = _read_class_names(teacher, inputs)
             if not names:
                 message = "The teacher's outputs have no names. List them in order in $key."
                 raise ModelError(message, key="teacher.class_names")
@@ -117,5 +132,7 @@ def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tu
     if len(set(map(frozenset, found))) > 1:
         message = "The teachers have different classes: $value."
         hint = "Align them with `teacher.label_map`, or list all classes in `labels.keep`."
+        if any(map(are_placeholders, found)):
+            hint += " Replace names such as LABEL_0 by setting `teacher.class_names`."
         raise ModelError(message, key="teacher.label_map", value=sorted(set(found)), hint=hint)
     return found[0] if found else ()

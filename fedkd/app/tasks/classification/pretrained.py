@@ -1,0 +1,85 @@
+"""Checks of simulated clients that have both a pretrained teacher and labeled data."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from statistics import median
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.tasks.classification.privacy_units import count_people
+from fedkd.data.federation import Federation
+from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.samples import format_truncated
+from fedkd.errors import ModelError, Notice
+from fedkd.federation.releases import EVALUATION
+from fedkd.models import ModelConfig
+from fedkd.models.teachers.base import LabelMappedTeacher, PretrainedTeacher
+
+MAX_SIZE_RATIO = 2  # between the size that a client reports and that of its data
+
+
+def check_pretrained_clients(
+    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+) -> list[Notice]:
+    """Return warnings about the clients' data, given each client's teacher.
+
+    Raises:
+        ModelError: If clients send statistics, but none of them reports a size.
+    """
+    return [
+        *_check_reported_sizes(scenario, federation, teachers),
+        *_check_test_leakage(scenario, federation, teachers),
+    ]
+
+
+def _check_reported_sizes(
+    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+) -> Iterator[Notice]:
+    """Warn about clients whose statistics would be planned and clipped for the wrong size.
+
+    A client with a pretrained teacher reports ``num_train_samples`` instead of the size of its
+    private data. Without that key, the server assumes the median of the other clients.
+    """
+    statistics = set(scenario.privacy.released_statistics if scenario.privacy else ())
+    if scenario.run.backend == "remote" or not statistics - {EVALUATION}:
+        return
+    people = count_people(scenario, federation)
+    actual = {client.name: len(client.train) for client in federation.clients} | people
+    reported: dict[str, int | None] = dict(actual)
+    for name, teacher in zip(actual, teachers, strict=True):
+        if isinstance(teacher, PretrainedTeacher) and name not in people:
+            reported[name] = teacher.num_train_samples
+    known = [size for size in reported.values() if size]
+    if not known:
+        sizes = format_truncated([f"{name}: {size}" for name, size in actual.items()])
+        raise ModelError(
+            "Clients with pretrained teachers need $key to send statistics of their data.",
+            key="teacher.num_train_samples",
+            hint=f"Set it to each client's number of samples ({sizes}), or provide public data.",
+        )
+    for name, size in actual.items():
+        assumed = reported[name] or round(median(known))
+        if size and not 1 / MAX_SIZE_RATIO <= assumed / size <= MAX_SIZE_RATIO:
+            text = (
+                f"{name} has {size:,} samples, but its statistics are planned and clipped for "
+                f"{assumed:,}. Set `teacher.num_train_samples = {size}` for this client."
+            )
+            yield Notice(text, code="wrong_reported_size", client=name)
+
+
+def _check_test_leakage(
+    scenario: Scenario, federation: Federation, teachers: Sequence[ModelConfig]
+) -> Iterator[Notice]:
+    """Warn if the test set is held out from files that pretrained classifiers may have seen."""
+    pairs = zip(federation.clients, teachers, strict=True)
+    names = [c.name for c, teacher in pairs if isinstance(teacher, LabelMappedTeacher)]
+    if not (names and scenario.data.has_test_set):
+        return
+    splits = (source.files for source in resolve_sources(scenario.data.source))
+    if any("train" in files and "test" not in files for files in splits):
+        text = (
+            "The test set is held out from `data.source`. If the pretrained teachers of "
+            f"{format_truncated(names)} were trained on that data, their scores are too high, "
+            "and comparisons with them are wrong. In that case, provide a separate test split."
+        )
+        yield Notice(text, code="teacher_may_know_test_set", clients=names)

@@ -1,0 +1,60 @@
+"""Clients that have both a pretrained teacher and labeled data."""
+
+from __future__ import annotations
+
+import pandas as pd
+import pytest
+
+import fedkd
+from fedkd.app.tasks.classification import prepare
+from fedkd.errors import ModelError, PolicyError
+from tests.errors import codes, raises
+
+WORDS = {"neg": ["cold", "stale", "burnt"], "pos": ["warm", "fresh", "tasty"]}
+TEACHER = {"model": "callable", "function": "tests.custom_teacher:guess_sentiment"}
+
+
+def reviews(size: int, name: str) -> pd.DataFrame:
+    labels = ["neg", "pos"] * (size // 2)
+    texts = [f"{WORDS[label][i % 3]} soup {name}{i}" for i, label in enumerate(labels)]
+    return pd.DataFrame({"text": texts, "label": labels})
+
+
+@pytest.fixture
+def scenario(tmp_path):
+    """Two clients with 40 training samples each, and no public data."""
+    sources = {name: reviews(50, name) for name in "ab"}
+    return {
+        "data": {"source": sources, "transfer": {"max_samples": 60}},
+        "teacher": TEACHER,
+        "run": {"output_dir": str(tmp_path), "baselines": False},
+    }
+
+
+def test_plan_refuses_statistics_if_no_client_reports_a_size(scenario):
+    with raises(ModelError, key="teacher.num_train_samples"):
+        fedkd.plan(scenario)
+
+
+def test_server_refuses_statistics_if_no_client_reports_a_size(scenario, monkeypatch, tmp_path):
+    monkeypatch.setattr(prepare, "check_pretrained_clients", lambda *_: [])  # as when deployed
+    with raises(PolicyError, key="data.num_samples"):
+        fedkd.run(scenario)
+    assert not list(tmp_path.rglob("words.npz"))
+
+
+@pytest.mark.parametrize(("size", "num_warnings"), [(50, 0), (10, 2), (5000, 2)])
+def test_plan_warns_about_sizes_far_from_the_data(scenario, size, num_warnings):
+    plan = fedkd.plan(scenario, {"teacher.num_train_samples": size})
+    assert codes(plan.warnings).count("wrong_reported_size") == num_warnings
+
+
+def test_plan_warns_if_the_test_set_may_be_the_teachers_training_data(scenario):
+    def warns(overrides):
+        plan = fedkd.plan(scenario, {"data.transfer.from": "train", **overrides})
+        return "teacher_may_know_test_set" in codes(plan.warnings)
+
+    splits = {"train": reviews(100, "a"), "test": reviews(20, "b")}
+    assert warns({"data.transfer.max_samples": 10})
+    assert not warns({"data.source": splits, "clients.count": 2})
+    assert not warns({"data.transfer.max_samples": 10, "teacher": None})
