@@ -157,12 +157,20 @@ class Client:
 
     @property
     def num_teacher_samples(self) -> int | None:
-        """Public size of the teacher's training set, or None if it is unknown."""
+        """Public size of the teacher's training set, or None if it is unknown.
+
+        If the client sends the statistics of a synthetic transfer set, the size of its private data
+        stands in for a pretrained teacher's, since the server plans and clips them for this size.
+        """
         if self.config.declared_samples is not None:
             return self.config.declared_samples
         if not is_pretrained(self.config.teacher.model):
             return self.num_samples
         size: int | None = self.config.teacher.settings.get("num_train_samples")
+        sampling = self.config.sampling
+        sends_statistics = sampling and sampling.statistic == self.policy.generator_statistic
+        if size is None and sends_statistics and (self.folder / "private.jsonl").is_file():
+            return self.num_samples
         return size
 
     @property

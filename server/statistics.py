@@ -61,7 +61,7 @@ def discover_contributors(context: RunContext) -> dict[str, int]:
         raise PolicyError(
             "Clients with pretrained teachers must declare $key to send statistics of their data.",
             key="data.num_samples",
-            hint="Set it in each client.toml and submit a new job, or provide public data.",
+            hint="Set it in each client.toml and submit a new job.",
         )
     privacy = context.scenario.privacy or PrivacyConfig()
     return pin_clients(context.dispatcher, sizes) if privacy.secure_aggregation else sizes

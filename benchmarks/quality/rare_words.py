@@ -46,8 +46,8 @@ def accuracies(dataset: str, frequency: int, seed: int, validation: Samples) -> 
     }
     with TemporaryDirectory() as folder:
         result = fedkd.run(scenario, {"run.output_dir": folder, "run.baselines": False})
-        student = fedkd.load_student(next(Path(folder).glob(f"*/*/{seed}/student")))
-        predicted = student.predict(list(validation.inputs)).probabilities.argmax(axis=1)
+        student = result.student
+        predicted = student.predict_proba(list(validation.inputs)).argmax(axis=1)
         test = result.metrics["accuracy"].iloc[0]
     return {"validation": float(np.mean(predicted == validation.label)), "test": float(test)}
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pandas as pd
 import pytest
 
@@ -12,6 +14,11 @@ from tests.errors import codes, raises
 
 WORDS = {"neg": ["cold", "stale", "burnt"], "pos": ["warm", "fresh", "tasty"]}
 TEACHER = {"model": "callable", "function": "tests.custom_teacher:guess_sentiment"}
+LABEL_COUNTS = {
+    "plugins": [str(Path(__file__).parents[1] / "privacy" / "label_counts.py")],
+    "data.transfer": {"from": "train", "max_samples": 10},
+    "privacy": {"statistics": [{"name": "label_counts"}]},
+}
 
 
 def reviews(size: int, name: str) -> pd.DataFrame:
@@ -31,16 +38,23 @@ def scenario(tmp_path):
     }
 
 
-def test_plan_refuses_statistics_if_no_client_reports_a_size(scenario):
+def test_statistics_of_a_synthetic_transfer_set_do_not_depend_on_the_kind_of_teacher(scenario):
+    pretrained = fedkd.run(scenario)
+    trained = fedkd.run(scenario | {"teacher": {"model": "bow"}})
+    first, second = (next(run.folder.rglob("generator.bin")) for run in (pretrained, trained))
+    assert first.read_bytes() == second.read_bytes()
+
+
+def test_plan_refuses_other_statistics_if_no_client_reports_a_size(scenario):
     with raises(ModelError, key="teacher.num_train_samples"):
-        fedkd.plan(scenario)
+        fedkd.plan(scenario, LABEL_COUNTS)
 
 
 def test_server_refuses_statistics_if_no_client_reports_a_size(scenario, monkeypatch, tmp_path):
     monkeypatch.setattr(prepare, "check_pretrained_clients", lambda *_: [])  # as when deployed
     with raises(PolicyError, key="data.num_samples"):
-        fedkd.run(scenario)
-    assert not list(tmp_path.rglob("words.npz"))
+        fedkd.run(scenario, LABEL_COUNTS)
+    assert not list(tmp_path.rglob("label_counts.npz"))
 
 
 @pytest.mark.parametrize(("size", "num_warnings"), [(50, 0), (10, 2), (5000, 2)])

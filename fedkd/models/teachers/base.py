@@ -73,8 +73,8 @@ class PretrainedTeacher(ModelConfig):
     num_train_samples: PositiveInt | None = Field(
         None,
         description="Size of the pretrained teacher's training set, used to weight teachers by "
-        "size, and as the size of the data in its client's statistics. The default is the median "
-        "of the other teachers.",
+        "size, and as the size of the data in its client's statistics. The default is the size "
+        "of that data without public samples, and otherwise the median of the other teachers.",
     )
 
     @property

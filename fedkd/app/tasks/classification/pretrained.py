@@ -38,7 +38,8 @@ def _check_reported_sizes(
     """Warn about clients whose statistics would be planned and clipped for the wrong size.
 
     A client with a pretrained teacher reports ``num_train_samples`` instead of the size of its
-    private data. Without that key, the server assumes the median of the other clients.
+    private data. Without that key, it reports the latter only for a synthetic transfer set, and
+    otherwise the server assumes the median of the other clients.
     """
     statistics = set(scenario.privacy.released_statistics if scenario.privacy else ())
     if scenario.run.backend == "remote" or not statistics - {EVALUATION}:
@@ -46,16 +47,17 @@ def _check_reported_sizes(
     people = count_people(scenario, federation)
     actual = {client.name: len(client.train) for client in federation.clients} | people
     reported: dict[str, int | None] = dict(actual)
+    is_synthetic = bool(scenario.privacy and scenario.privacy.generator_statistic)
     for name, teacher in zip(actual, teachers, strict=True):
         if isinstance(teacher, PretrainedTeacher) and name not in people:
-            reported[name] = teacher.num_train_samples
+            reported[name] = teacher.num_train_samples or (actual[name] if is_synthetic else None)
     known = [size for size in reported.values() if size]
     if not known:
         sizes = format_truncated([f"{name}: {size}" for name, size in actual.items()])
         raise ModelError(
             "Clients with pretrained teachers need $key to send statistics of their data.",
             key="teacher.num_train_samples",
-            hint=f"Set it to each client's number of samples ({sizes}), or provide public data.",
+            hint=f"Set it to each client's number of samples ({sizes}).",
         )
     for name, size in actual.items():
         assumed = reported[name] or round(median(known))
