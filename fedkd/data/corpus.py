@@ -239,19 +239,20 @@ def _to_datasets(
     """Encode a source's labels as indices into ``names``, dropping all other classes."""
     index = {name: label for label, name in enumerate(names)}
     splits = {}
-    warnings: list[str] = []
     for split, table in source.tables.items():
         label = np.array([index.get(name, -1) for name in table.label or ()], np.int64)
         domain = (source.name,) * len(label) if data.domain_column == "source" else table.domain
         inputs = spec.conform(table.inputs, table.origin)
         samples = Samples(inputs, label, domain, table.group, target=table.target)
         splits[split] = samples.with_record_keys()
-        if count := int((label < 0).sum()):
+        if (label < 0).any():
             splits[split] = splits[split].select(np.flatnonzero(label >= 0))
-            others = format_truncated([name for name in source.classes if name not in names])
-            message = f"Dropped {count} samples of {table.origin} with unused classes: {others}."
-            warnings.append(Notice(message, code="excluded_classes", count=count))
-    return splits, warnings
+    count = sum(len(table.inputs) - len(splits[split]) for split, table in source.tables.items())
+    if not count:
+        return splits, []
+    others = format_truncated([name for name in source.classes if name not in names])
+    message = f"Dropped {count} samples of {source.name} with unused classes: {others}."
+    return splits, [Notice(message, code="excluded_classes", count=count)]
 
 
 def _add_test_splits(

@@ -169,7 +169,8 @@ def _split(tables: tuple[str | None, ...], seed: int, environment: object) -> Fe
     if clients.partition.by == "domain":
         hint = "Use one spelling in the data to make them one client."
         warnings += find_similar_names("domains", sorted(set(private.domain)), hint)
-        empty = sorted({*corpus.splits["train"].domain, *test.domain} - {*private.domain, ""})
+        expected = {*private.domain, "", None if server is None else server.domain}
+        empty = sorted({*corpus.splits["train"].domain, *test.domain} - expected)
         if empty:
             message = f"Domains without private samples get no client: {format_truncated(empty)}."
             warnings.append(Notice(message, code="empty_domains", domains=empty))

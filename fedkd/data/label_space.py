@@ -258,6 +258,7 @@ def _warnings(cost: Float64Array, geometry: Geometry, names: tuple[str, ...]) ->
         return ()
     text = (
         f"With the geometry {geometry!r}, all {len(cost)} classes are equidistant, so optimal "
-        "transport penalizes all errors equally. Describe any class similarities in [labels]."
+        "transport penalizes all errors equally. Describe any class similarities in [labels], or "
+        "set `labels.geometry = 'onehot'` if there are none."
     )
     return (Notice(text, code="uniform_ground_cost"),)

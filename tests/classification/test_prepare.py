@@ -51,9 +51,23 @@ def test_failed_model_smoke_test_reports_model_and_cause(monkeypatch: pytest.Mon
 
 
 def test_uniform_ground_cost_warning_applies_only_to_optimal_transport_methods() -> None:
-    labels, plain = {"geometry": "onehot"}, [{"name": "cross-entropy"}]
-    assert "uniform_ground_cost" in codes(plan(labels=labels).warnings)
-    assert "uniform_ground_cost" not in codes(plan(labels=labels, method=plain).warnings)
+    assert "uniform_ground_cost" in codes(plan().warnings)
+    assert "uniform_ground_cost" not in codes(plan(method=[{"name": "cross-entropy"}]).warnings)
+    assert "uniform_ground_cost" not in codes(plan(labels={"geometry": "onehot"}).warnings)
+
+
+def test_plan_states_one_collusion_threshold() -> None:
+    privacy = {"secure_aggregation": True, "max_colluding": 0.2}
+    lines = [text for _, text in plan(clients={"count": 6}, privacy=privacy).releases]
+    on_collusion = [line for line in lines if "collude" in line]
+    assert on_collusion and all("20%" in line for line in on_collusion)
+
+
+@pytest.mark.parametrize(("name", "sends_weights"), [("fedavg", True), ("local-only", False)])
+def test_plan_excludes_weight_averaging_from_its_privacy_claims(name, sends_weights) -> None:
+    lines = [text for _, text in plan(baseline=[{"name": name}]).releases]
+    found = [getattr(line, "code", None) for line in lines]
+    assert ("baseline_sends_weights" in found) == sends_weights
 
 
 def test_plan_checks_min_train_samples_for_every_seed(tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def test_rename_applies_before_keep_and_keep_sets_class_order(write) -> None:
     assert corpus.class_names == ("joy", "anger")
     assert labeled_texts(corpus) == [("a", "joy"), ("b", "joy"), ("c", "anger")]
     assert labeled_texts(corpus, "test") == [("x", "joy")]
-    assert [w.details["count"] for w in corpus.warnings if w.code == "excluded_classes"] == [1, 1]
+    assert [w.details["count"] for w in corpus.warnings if w.code == "excluded_classes"] == [2]
     with raises(DataError, key="labels.keep", value="glee"):
         load(source, {"rename": {"glee": "joy"}, "keep": ("glee", "anger")})
     with raises(DataError, key="labels.rename", value="gle", suggestion="glee"):

@@ -133,7 +133,7 @@ def test_single_class_and_tiny_clients_participate_with_warnings(tmp_path):
             "domain_column": "domain",
             "transfer": {"from": "train", "max_samples": 60},
         },
-        labels={"geometry": "onehot"},
+        labels={},
         clients={"count": 3, "partition": {"by": "domain"}},
     )
     result = read_json(run(scenario).result)

@@ -8,6 +8,8 @@ from pathlib import Path
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.data.config import LabelsConfig
+from fedkd.app.report.terminal.plan import MAX_CLASSES
+from fedkd.data.samples import format_truncated
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import rescope_error_key
@@ -61,6 +63,8 @@ def build_label_spaces(
             )
     needs = [method.requirements for method in methods]
     used = {n.geometry or settings.geometry for n in needs if n.ground_cost or n.geometry}
+    if settings.geometry == "onehot" and "geometry" in settings.model_fields_set:
+        used.discard("onehot")  # Equal costs were chosen, not overlooked.
     return {
         geometry: space if geometry in used else replace(space, warnings=())
         for geometry, space in spaces.items()
@@ -76,5 +80,7 @@ def describe_labels(space: LabelSpace) -> str:
         rows = space.coordinates.tolist()
         positions = [f" ({', '.join(f'{value:g}' for value in row)})" for row in rows]
     names = ", ".join(f"{name}{at}" for name, at in zip(space.names, positions, strict=True))
+    if len(space.names) > MAX_CLASSES and not any(positions):
+        names = f"{len(space.names)} classes ({format_truncated(space.names)})"
     hint = " (all errors cost the same, so KNOT acts like KD)" if space.geometry == "onehot" else ""
     return f"{names}; ground cost {space.geometry}{hint}"

@@ -304,11 +304,12 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
     if scenario.privacy is not None:
         for name, text in describe_statistics(scenario.privacy, secure=masked).items():
             yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
-    if masked:
+    if scenario.privacy is not None and masked:
         yield (
             "",
-            "With secure aggregation, the server only learns the sum of the releases, "
-            "not those of a single client, unless most clients collude with it.",
+            "With secure aggregation, the server only learns the sum of the releases, not those "
+            f"of a single client, unless over {scenario.privacy.max_colluding:.0%} of the clients "
+            "collude with it.",
         )
     rounds = scenario.effective_rounds
     if rounds.count > 1:
@@ -325,6 +326,13 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
             "their local test sets and report summed metrics if their policies allow it",
         )
     yield "", "Clients send nothing else: no texts, model weights or private sample values."
+    averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
+    if averaging:
+        text = (
+            f"{', '.join(averaging)}: simulated for comparison. It exchanges model weights, which "
+            "these sizes and the privacy settings do not cover."
+        )
+        yield "baseline", Notice(text, code="baseline_sends_weights", baselines=averaging)
 
 
 def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[PlanItem]:

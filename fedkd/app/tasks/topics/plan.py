@@ -100,8 +100,9 @@ def plan(scenario: Scenario) -> Plan:
         releases = word_plan.describe_releases(scenario)
         students = word_plan.describe_students(scenario)
     else:
+        sets = "one set" if queries == 1 else f"{queries} sets"
         releases = (
-            ("sends", f"{queries} set(s) of soft labels for the public documents"),
+            ("sends", f"soft labels for the public documents, in {sets}"),
             *_describe_rounds(rounds, count, clients, topics, vocab_size),
             ("privacy", _describe_privacy(topics.vocabulary)),
         )
@@ -323,7 +324,15 @@ def _check_dataset(
 
 
 def _describe_targets(method: TopicMethod) -> str:
-    return f"soft labels {method.query.name}" if method.alpha else "public documents only"
+    if not method.alpha:
+        return "public documents only"
+    targets = []
+    if method.word_loss:
+        kind = method.control or "the teachers'"
+        targets.append(f"{kind} soft labels at temperature {method.temperature:g}")
+    if method.latent_weight:
+        targets.append("the teachers' latents")
+    return " and ".join(targets) + (", as a control" if method.control else "")
 
 
 def _describe_privacy(settings: VocabularyConfig) -> str:
@@ -338,4 +347,5 @@ def _describe_privacy(settings: VocabularyConfig) -> str:
             f"counts are noised for document-level DP (epsilon {noise.epsilon:g}, delta "
             f"{noise.delta:g}); predictions have no DP guarantee"
         )
-    return f"clients release words that occur in at least {threshold:.0f} documents: {guarantee}"
+    frequent = f"words that occur in at least {threshold:.0f} documents"
+    return f"clients release {frequent if threshold > 1 else 'all their words'}: {guarantee}"
