@@ -32,6 +32,7 @@ def write_result(result: SeedResult, context: RunContext) -> None:
         mechanism_selection=context.scenario.privacy.selection if context.scenario.privacy else "",
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
+        num_augmented=manifest.num_augmented,
         num_disclosed=num_original if context.scenario.data.discloses_samples else 0,
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}

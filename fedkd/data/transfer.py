@@ -64,7 +64,7 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         excluded["the private data"] = train
     pool, overlaps = unique_indices(candidates, seed, excluded)
     for other, count in overlaps.items():
-        message = f"{count} samples of {origin} are in {other}, so the transfer set omits them."
+        message = f"The transfer set omits the samples of {origin} that are in {other} ({count})."
         warnings.append(Notice(message, code="transfer_overlap", count=count))
     if not pool:
         key, value = ("from", config.from_) if config.source is None else ("source", config.source)

@@ -40,6 +40,7 @@ def test_all_outputs_count_the_training_samples_in_the_transfer_set(tmp_path, ca
     for output in outputs:
         assert describe_disclosure(NUM_PUBLIC) in " ".join(str(output).split())
     assert card.data["disclosed_samples"] == load_results(results.folder)[0].num_disclosed == 37
+    assert f"{NUM_PUBLIC} unlabeled public samples" in card.text  # without the augmented ones
 
 
 def test_a_separate_transfer_set_discloses_nothing(tmp_path):

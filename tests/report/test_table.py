@@ -13,7 +13,7 @@ from rich.cells import cell_len
 from fedkd._utils.files import read_json, write_json
 from fedkd.app.report.results import load_results
 from fedkd.app.report.summary import summarize
-from fedkd.app.report.summary_text import print_metrics, print_results
+from fedkd.app.report.summary_text import local_baseline, print_metrics, print_results
 from fedkd.app.report.terminal.table import print_table
 from tests.report.fake_run import METHODS, write_fake_run
 
@@ -80,6 +80,25 @@ def test_results_table_lists_students_between_baselines_in_80_columns(five_seeds
     _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
     assert [line.split()[0] for line in lines] == ["single-teacher", *METHODS, "centralized"]
     assert max(map(cell_len, lines)) <= 80
+
+
+def test_single_teacher_baseline_leaves_out_adversaries(tmp_path: Path) -> None:
+    file = write_fake_run(tmp_path, seeds=[0], clients=["a", "b", "c"], rows=90) / "0/result.json"
+    result = read_json(file)
+    for name, accuracy in (("a", 0.0), ("b", 0.6), ("c", 0.8)):
+        result["baselines"][f"teacher/{name}"]["accuracy"] = accuracy
+    result["clients"]["a"]["adversary"] = True
+    write_json(file, result)
+    assert local_baseline(summarize(load_results(tmp_path))).mean("accuracy") == pytest.approx(0.7)
+
+
+def test_results_show_what_the_server_achieves_without_clients(tmp_path: Path, capsys) -> None:
+    file = write_fake_run(tmp_path, seeds=[0], rows=90) / "0" / "result.json"
+    result = read_json(file)
+    result["baselines"]["server-model"] = result["baselines"]["centralized"] | {"accuracy": 0.987}
+    write_json(file, result)
+    print_results(tmp_path)
+    assert re.search(r"server-model +0\.987", capsys.readouterr().out)
 
 
 def test_metrics_table_shows_one_teacher_if_there_are_many(tmp_path: Path, capsys) -> None:

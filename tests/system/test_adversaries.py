@@ -32,5 +32,6 @@ def test_colluding_clients_are_flagged_and_robust_aggregation_improves_accuracy(
     )
     result = read_json(run(scenario).result)
     assert [k for k, p in result["clients"].items() if p["outlier"]] == ["client-1", "client-4"]
+    assert [k for k, p in result["clients"].items() if "adversary" in p] == ["client-1", "client-4"]
     poisoned, robust = (result["methods"][key]["accuracy"] for key in result["methods"])
     assert robust > poisoned + 0.05

@@ -235,6 +235,7 @@ def needs_ground_cost(config: ClientConfig) -> bool:
 
 def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:
     num_classes = len(federation.class_names)
+    attacks = attacks_by_client(scenario.adversary, [client.name for client in federation.clients])
     return {
         client.name: {
             "num_samples": len(client.train),
@@ -242,6 +243,7 @@ def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, 
             "label_counts": np.bincount(client.train.label, minlength=num_classes).tolist(),
             "teacher": scenario.teacher.for_client(index, client.name).model,
             "pretrained": is_pretrained(scenario.teacher.for_client(index, client.name).model),
+            **({"adversary": True} if client.name in attacks else {}),
         }
         for index, client in enumerate(federation.clients)
     }

@@ -45,6 +45,7 @@ class SeedResult:
         mechanism_selection: Why fedkd selected the privacy mechanism, if it did.
         num_held_out: Number of transfer samples used for evaluation, if there is no test set.
         num_disclosed: Number of training samples that were made public as the transfer set.
+        num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
     """
 
@@ -70,6 +71,7 @@ class SeedResult:
     mechanism_selection: str = ""
     num_held_out: int | None = None
     num_disclosed: int = 0
+    num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     def write(self) -> None:

@@ -92,7 +92,8 @@ class Summary:
 
     ``baseline`` is the method that ``SummaryRow.paired`` compares with, ``titles`` describes the
     metrics, and ``primary_metric`` is the one that ranks methods. With a natural partition,
-    ``sites`` compares the first student with each site's own model.
+    ``sites`` compares the first student with each site's own model. ``adversaries`` are the
+    rows of teachers whose predictions a simulated attack has replaced.
     """
 
     scenario: str
@@ -103,6 +104,7 @@ class Summary:
     methods: tuple[SummaryRow, ...]
     baselines: tuple[SummaryRow, ...]
     sites: SiteSummary | None = None
+    adversaries: frozenset[str] = frozenset()
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -209,6 +211,12 @@ def summarize_metrics(
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
         baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
         sites=summarize_sites([result.sites for result in results], results[0].class_names),
+        adversaries=frozenset(
+            TEACHER_PREFIX + name
+            for result in results
+            for name, client in result.clients.items()
+            if client.get("adversary")
+        ),
     )
 
 

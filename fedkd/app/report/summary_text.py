@@ -32,13 +32,13 @@ from fedkd.app.report.summary import (
     summarize,
 )
 from fedkd.app.report.terminal.table import print_notes, print_table
-from fedkd.data.server_config import GENERATOR_BASELINE
+from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.errors import Notice
 
 _MAX_NAMES = 10
 ECE_WARNING_THRESHOLD = 0.1
 _BINARY_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
-_REFERENCES = (GENERATOR_BASELINE, "fedavg", "fedprox", "centralized", MEAN_BASELINE)
+_REFERENCES = (GENERATOR_BASELINE, SERVER_MODEL, "fedavg", "fedprox", "centralized", MEAN_BASELINE)
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
@@ -112,13 +112,15 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
     """Return the local-only baseline, or else the mean score of the teachers, if known.
 
     They differ if the teachers have other architectures, add noise or learn from each other.
+    Simulated adversaries are left out, since their poisoned predictions would inflate the gain.
     """
     row = summary.row("local-only")
-    if row or not summary.teachers:
+    teachers = [teacher for teacher in summary.teachers if teacher.name not in summary.adversaries]
+    if row or not teachers:
         return row
     metrics = {}
     for name in summary.titles:
-        seeds = zip(*(teacher.metrics[name].values for teacher in summary.teachers), strict=True)
+        seeds = zip(*(teacher.metrics[name].values for teacher in teachers), strict=True)
         known = ([value for value in values if value is not None] for values in seeds)
         metrics[name] = aggregate_seeds([fmean(values) if values else None for values in known])
     return SummaryRow("single-teacher", False, metrics, {}, {})

@@ -119,6 +119,9 @@ def draw_partition(result: SeedResult, labels: LabelSpace | None) -> BarChart:
     elif result.is_sampled:
         caption += f" The transfer set has {transfer:,} synthetic samples."
     else:
+        transfer -= result.num_augmented
+        if result.num_augmented:
+            caption += f" Augmentation adds {result.num_augmented:,} transfer samples."
         rows.append(("transfer set (public)", (Segment(transfer, "var(--grey)"),), f"{transfer:,}"))
     legend = tuple(LegendEntry(color, label) for label, color in colors)
     return BarChart(tuple(rows), caption, legend if len(legend) <= _MAX_IN_LEGEND else ())

@@ -68,7 +68,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             if result.num_disclosed:
                 caveats.append(describe_disclosure(result.num_disclosed))
             values: dict[str, dict[str, Any]] = {
-                "Data": {"sources": sources},
+                "Data": {"sources": sources, "server": scenario.get("server")},
                 "Training": {"method": key, "settings": tomli_w.dumps(_strip_directories(tables))},
                 "Evaluation": {"lead": lead, "metrics": metrics, "caveat": AGREEMENT_CAVEAT},
                 "Privacy": {"totals": totals, "unprotected": UNPROTECTED, "caveats": caveats},
@@ -101,8 +101,9 @@ def source_names(scenario: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the names of a scenario's data sources, with local directories removed."""
     data = scenario["data"]
     transfer = data.get("transfer") or {}
+    server = scenario.get("server") or {}
     listed: list[str | None] = []
-    for source in (data.get("source"), transfer.get("source")):
+    for source in (data.get("source"), transfer.get("source"), server.get("source")):
         listed += source if isinstance(source, list) else [source]
     return tuple(dict.fromkeys(_strip_directories(str(source)) for source in listed if source))
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.data.config import LabelsConfig
 from fedkd.app.report.terminal.plan import MAX_CLASSES
-from fedkd.data.samples import format_truncated
+from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.label_space import build_label_space
+from fedkd.data.samples import format_truncated
 from fedkd.errors import rescope_error_key
 from fedkd.federation.run_directory import Manifest
 from fedkd.methods.base import Method
