@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
+from hypothesis import HealthCheck, settings
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.garbage_collection import tune_gc
@@ -30,6 +31,9 @@ os.environ.setdefault("HF_HUB_OFFLINE", "1")
 # Thread synchronization makes these small models four times slower.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 tune_gc()
+# Hypothesis's time limits fail on a busy machine, above all while it fills an empty cache.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
 SUBPROCESS_SITE = str(Path(__file__).with_name("subprocess_site"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.getenv("PYTHONPATH"), SUBPROCESS_SITE]))
 
