@@ -9,6 +9,7 @@ from pathlib import Path
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.app.report.results import SeedResult
+from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.run_directory import RunDirectory
 
 from .requests import parse_round_index
@@ -34,6 +35,7 @@ def write_result(result: SeedResult, context: RunContext) -> None:
         num_transfer=manifest.num_transfer,
         num_augmented=manifest.num_augmented,
         num_disclosed=num_original if context.scenario.data.discloses_samples else 0,
+        has_teachers=not sends_only_statistics(context.scenario.privacy),
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}
             for name, info in manifest.clients.items()

@@ -38,7 +38,7 @@ TEMPERATURE_DESCRIPTIONS: dict[TemperatureSource, str] = {
     "ensemble": "The teachers' mean is underconfident. This was corrected without labels, so the "
     "confidence is approximate.",
     "labels": "",
-    "none": "Confidence is that of the teachers, and was not checked against labels.",
+    "none": "Confidence is that of the soft labels, and was not checked against true labels.",
 }
 
 

@@ -7,12 +7,16 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from huggingface_hub import ModelCard
 
 import fedkd
 from fedkd._utils.files import read_arrays
+from fedkd.app.deploy import scheduler
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.app.report.page import render_report
 from fedkd.app.report.results import read_result
+from fedkd.app.report.summary import summarize
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.data.schema import DataSchema
@@ -165,6 +169,39 @@ def test_job_without_teachers_cannot_have_one_evaluated(tmp_path):
     generator = encode_generator(schema_generator(INPUTS, 2).to_bytes())
     assert_refused(ask(client, job.runs[0], "evaluate.teacher", **generator), PolicyError)
     assert not list(client.rglob("teacher.json"))
+
+
+@pytest.mark.parametrize("has_teachers", [False, True])
+def test_review_lists_only_the_evaluations_that_the_client_serves(tmp_path, has_teachers):
+    root = deploy(tmp_path)
+    set_policy(root / "clients/b", "allow_exact_statistics = true")
+    job = submit(root, *([] if has_teachers else ["privacy.statistics_only=true"]))
+    kinds = {"send_student", "evaluation", "evaluate"}
+    of_teacher = {"evaluate"} if has_teachers else set()
+    assert review_codes(root / "clients/a", job) & kinds == kinds - {"evaluate"} | of_teacher
+    assert review_codes(root / "clients/b", job) & kinds == of_teacher
+
+
+@pytest.mark.parametrize(("settings", "expected"), [([], 0), (["privacy.epsilon=1"], 4)])
+def test_check_counts_the_clients_that_withhold_test_metrics(tmp_path, settings, expected):
+    file = deploy(tmp_path) / "server/scenario.toml"
+    plan = make_plan(read_scenario(file, ["run.backend='remote'", *settings]))
+    (notice,) = (t for _, t in plan.releases if getattr(t, "code", "") == "client_evaluation")
+    assert notice.details["num_withheld"] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("blank_charts")
+def test_completed_dp_job_states_its_epsilon_and_claims_no_teachers(tmp_path):
+    root = deploy(tmp_path, "epsilon = 3\n")
+    run = run_job(root, submit(root, "privacy.epsilon=3", "student.epochs=1"))
+    scheduler.run_job(root / "server", [str(run.root.relative_to(root / "server"))])
+    card = ModelCard.load(run.root / "student/README.md")
+    assert card.data["differential_privacy"]["epsilon"] == pytest.approx(3, abs=0.05)
+    assert "| a | table_statistics | gaussian |" in card.text
+    assert "teacher" not in card.text.lower()
+    results = [read_result(run)]
+    assert "teachers" not in render_report(results, summarize(results))
 
 
 def test_job_cannot_smuggle_rows_or_ask_for_too_many(tmp_path):

@@ -27,6 +27,7 @@ from fedkd.data.types.table import parse_column
 from fedkd.errors import DataError, StructuredError
 from fedkd.models.classifier import load_classifier
 from fedkd.models.onnx_export import export_onnx
+from fedkd.models.tabular import estimator as estimator_module
 from fedkd.models.tabular.estimator import ESTIMATORS, SklearnModel
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.tabular.preprocessing import TableEncoder
@@ -137,6 +138,17 @@ def test_estimator_of_a_small_client_with_missing_classes_reloads(name, classes,
     teacher.fit(table, label, 4, public=table, seed=0).save(tmp_path, "abcd")
     probs = predict_proba(load_classifier(tmp_path), table)
     assert (probs.argmax(axis=1) == label).all() and probs[:, 3].max() < 1e-5
+
+
+@pytest.mark.filterwarnings("error::sklearn.exceptions.ConvergenceWarning")
+@pytest.mark.parametrize(("max_iter", "expected"), [(1, [1]), (100, [])])
+def test_iteration_limit_is_logged_instead_of_a_raw_warning(monkeypatch, max_iter, expected):
+    logged = []
+    monkeypatch.setattr(estimator_module, "_log_iteration_limit", logged.append)
+    features = np.random.default_rng(0).normal(size=(40, 3))
+    teacher = SklearnModel(estimator="LogisticRegression", params={"max_iter": max_iter})
+    teacher.fit_estimator(features, (features[:, 0] > 0).astype(int), seed=0)
+    assert logged == expected
 
 
 @pytest.mark.parametrize(

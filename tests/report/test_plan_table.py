@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -36,7 +37,9 @@ def test_plan_tables_fit_80_columns_and_account_for_all_classes(
     text = format_plan(plan_with(tmp_path, labels), width=80)
     assert max(len(line) for line in text.splitlines()) <= 80
     words = text.split()
-    if labels <= MAX_CLASSES:
+    if labels == 1:  # the placeholder class of unlabeled documents
+        assert "label-0" not in words
+    elif labels <= MAX_CLASSES:
         assert {f"label-{index}" for index in range(labels)} <= set(words)
     else:
         assert {str(labels - 1), str(labels)} <= set(words)
@@ -48,3 +51,10 @@ def test_run_plan_text_is_wrapped_only_if_width_is_given(tmp_path: Path) -> None
     assert len(str(plan).splitlines()) < len(format_plan(plan, width=60).splitlines())
     assert "knot: probabilities" in str(plan)
     assert str(plan).endswith("something is odd")
+
+
+@pytest.mark.parametrize("labels", [2, MAX_CLASSES + 1])
+def test_clients_without_known_data_have_no_count_columns(tmp_path: Path, labels: int) -> None:
+    clients = (PlannedClient("north", "frozen", 0, 0, (0,) * labels, 12_345),)
+    lines = format_plan(replace(plan_with(tmp_path, labels), clients=clients)).splitlines()
+    assert ["client", "teacher", "sends"] in [line.split() for line in lines]

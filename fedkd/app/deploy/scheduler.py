@@ -141,7 +141,10 @@ def prepare_job(folder: Path, text: str) -> JobStatus:
 
 
 def run_job(folder: Path, runs: list[str]) -> None:
-    """Run the installed ServerApp in each of a job's unfinished run directories."""
+    """Run the installed ServerApp in each of a job's unfinished run directories.
+
+    The students' model cards then get their results and privacy guarantees.
+    """
     settings = read_server_settings(folder)
     for name in runs:
         run = RunDirectory(folder / name)
@@ -154,3 +157,16 @@ def run_job(folder: Path, runs: list[str]) -> None:
             grid.max_training_seconds = settings.max_training_hours * 3600
             local = config | {"run-folder": str(run.root)}
             server_app()(grid, Context(grid.run.run_id, 1, {}, RecordDict(), local))
+    _complete_model_cards((folder / runs[0]).parent)
+
+
+def _complete_model_cards(results: Path) -> None:
+    """Write the model cards of a finished job. Its budget is spent, so this must not fail it."""
+    from fedkd.app.report.export.model_cards import write_model_cards  # noqa: PLC0415  # slow
+    from fedkd.app.report.results import load_results  # noqa: PLC0415
+    from fedkd.app.tasks.task_type import task_from_results  # noqa: PLC0415
+
+    try:
+        write_model_cards(load_results(results), task_from_results(results).load_metrics(results))
+    except Exception as error:
+        logger.warning("The model cards are incomplete until `fedkd report` runs: %r", error)

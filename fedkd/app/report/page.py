@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 from fedkd.app.report.charts.clients import (
     MAX_CLIENTS,
@@ -214,11 +215,15 @@ def _client_rows(results: Sequence[SeedResult]) -> list[tuple[str, ...]]:
         counts = [r.bytes[client].get(direction, 0) for r in results if client in r.bytes]
         return format_bytes(fmean(counts)) if counts else "–"
 
+    def train_size(client: Mapping[str, Any]) -> str:
+        is_known = "num_samples" in client and not client.get("pretrained")
+        return f"{client['num_samples']:,}" if is_known else "unknown"
+
     return [
         (
             name,
-            str(client.get("teacher", "–")),
-            "unknown" if client.get("pretrained") else f"{client.get('num_samples', 0):,}",
+            str(client.get("teacher", "–")) if results[0].has_teachers else "none",
+            train_size(client),
             f"{client.get('num_test', 0):,}",
             traffic(name, "up"),
             traffic(name, "down"),

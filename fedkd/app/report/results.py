@@ -47,6 +47,7 @@ class SeedResult:
         num_disclosed: Number of training samples that were made public as the transfer set.
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
+        has_teachers: False if students learned from a classifier fitted to the clients' statistics.
     """
 
     folder: RunDirectory
@@ -73,6 +74,7 @@ class SeedResult:
     num_disclosed: int = 0
     num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    has_teachers: bool = True
 
     def write(self) -> None:
         """Write ``result.json``."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -53,7 +53,12 @@ AGREEMENT_SPECS = {  # for runs without a test set
     "agreement": Metric("Teacher agreement", True, "agreement", "teacher agreement"),
     "kl": Metric("KL to teachers", False, "KL", "KL divergence to the teachers"),
 }
-AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, teacher errors go unnoticed."
+STATISTICS_CLASSIFIER = "the classifier fitted to the clients’ statistics"
+_STATISTICS_AGREEMENT_SPECS = {  # for such runs that also have no teachers
+    "agreement": Metric("Agreement", True, "agreement", f"agreement with {STATISTICS_CLASSIFIER}"),
+    "kl": Metric("KL divergence", False, "KL", f"KL divergence to {STATISTICS_CLASSIFIER}"),
+}
+AGREEMENT_CAVEAT = "Agreement is not accuracy: without test labels, shared errors go unnoticed."
 MAJORITY_BASELINE = "majority-class"
 MEAN_BASELINE = "predict-mean"
 
@@ -93,7 +98,8 @@ class Summary:
     ``baseline`` is the method that ``SummaryRow.paired`` compares with, ``titles`` describes the
     metrics, and ``primary_metric`` is the one that ranks methods. With a natural partition,
     ``sites`` compares the first student with each site's own model. ``adversaries`` are the
-    rows of teachers whose predictions a simulated attack has replaced.
+    rows of teachers whose predictions a simulated attack has replaced. ``has_teachers`` is False if
+    agreement is measured against a classifier fitted to the clients' statistics.
     """
 
     scenario: str
@@ -105,6 +111,7 @@ class Summary:
     baselines: tuple[SummaryRow, ...]
     sites: SiteSummary | None = None
     adversaries: frozenset[str] = frozenset()
+    has_teachers: bool = True
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -163,7 +170,10 @@ def summarize(results: Sequence[SeedResult]) -> Summary:
     """
     baseline = get_baseline_method([name for result in results for name in result.methods])
     if results[0].num_held_out:
-        return summarize_metrics(results, AGREEMENT_SPECS, baseline, "agreement")
+        has_teachers = results[0].has_teachers
+        specs = AGREEMENT_SPECS if has_teachers else _STATISTICS_AGREEMENT_SPECS
+        summary = summarize_metrics(results, specs, baseline, "agreement")
+        return replace(summary, has_teachers=has_teachers)
     if any("mae" in scores for scores in results[0].methods.values()):
         return summarize_metrics(results, REGRESSION_SPECS | METRIC_SPECS, baseline, "mae")
     students = [scores for result in results for scores in result.methods.values()]

@@ -27,6 +27,7 @@ from fedkd.app.report.summary import (
     MAJORITY_BASELINE,
     MAX_TEACHERS,
     MEAN_BASELINE,
+    STATISTICS_CLASSIFIER,
     Summary,
     SummaryRow,
     summarize,
@@ -145,9 +146,10 @@ def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ..
     assert majority is not None
     value = format_interval(student.metrics["agreement"].interval, with_bootstrap=True)
     chance = format_interval(majority.metrics["agreement"].interval)
+    reference = "the teachers" if summary.has_teachers else STATISTICS_CLASSIFIER
     return (
-        f"The {student.name} student’s agreement with the teachers is {value} on held-out samples.",
-        f"Always predicting their most frequent class gives {chance}.",
+        f"The {student.name} student’s agreement with {reference} is {value} on held-out samples.",
+        f"Always predicting the most frequent class gives {chance}.",
         Notice(AGREEMENT_CAVEAT, code="no_test_set"),
     )
 

@@ -39,7 +39,9 @@ OTHER_SPELLING = Problem(
     "If the values mean the same, use one spelling everywhere.",
 )
 SWAPPED = Problem(
-    "swapped_codes", "Possibly with swapped codes", "Check what each value means at each site."
+    "swapped_codes",
+    "Either a different population or swapped codes",
+    "Check that each value means the same everywhere. If it does, there is nothing to fix.",
 )
 CONSTANT = Problem(
     "constant_column",

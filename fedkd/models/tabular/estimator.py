@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import re
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal
@@ -13,6 +16,7 @@ import numpy as np
 import torch
 from pydantic import Field, JsonValue
 from sklearn import dummy, ensemble, linear_model, naive_bayes, neighbors, tree
+from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import has_fit_parameter
 
 from fedkd._utils.arrays import AnyArray, Int64Array
@@ -22,6 +26,8 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
+
+logger = logging.getLogger(__name__)
 
 ESTIMATORS = {
     kind.__name__: kind
@@ -43,6 +49,16 @@ MAX_CLASSES_PER_SAMPLE = 16  # bounds the memory of the repeated rows
 STUDENT_MAX_ITER = 1000  # of logistic regression, whose default of 100 often does not converge
 _ARRAY_TYPES = (tuple, np.generic, np.ndarray)
 _TRUSTED_TYPES = re.compile(r"sklearn\.[\w.]+(Tree|TreePredictor|Distance64)")
+
+
+@cache  # once, instead of for every client and baseline
+def _log_iteration_limit(max_iter: int) -> None:
+    logger.warning(
+        "A logistic regression stopped at its limit of %d iterations and is used as it is. To let "
+        "it converge, set `params = { max_iter = %d }` next to its `estimator`.",
+        max_iter,
+        10 * max_iter,
+    )
 
 
 class SklearnModel(EstimatorModel):
@@ -116,12 +132,18 @@ class SklearnModel(EstimatorModel):
             params[key] = min(params[key], 1 + len(label) // 10)  # or small clients learn nothing
         params |= dict.fromkeys(params.keys() & {"random_state"}, seed % 2**32)
         try:
-            with single_thread():
+            # scikit-learn's advice, such as to scale the data, does not apply here.
+            quiet = warnings.catch_warnings(action="ignore", category=ConvergenceWarning)
+            with single_thread(), quiet:
                 estimator.set_params(**params | self.params)
-                return estimator.fit(features, label, **fit_params)
+                estimator.fit(features, label, **fit_params)
         except (TypeError, ValueError) as error:
             message = f"Cannot fit {self.estimator} with $key = $value. {error}"
             raise ModelError(message, key="model.params", value=self.params) from error
+        is_logistic = isinstance(estimator, linear_model.LogisticRegression)
+        if is_logistic and estimator.n_iter_.max() >= estimator.max_iter:
+            _log_iteration_limit(estimator.max_iter)
+        return estimator
 
     @classmethod
     def load(

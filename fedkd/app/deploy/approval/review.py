@@ -36,21 +36,14 @@ from fedkd.models.coverage import TextUse, check_coverage
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
 # Each client takes its teacher from client.toml, so listing the job's would mislead.
 _UNUSED_KEYS = ("teacher.", "topics.teacher.")
+_TEACHER_EVALUATION = "metrics of this client's own model on its local test set"
 
 
 def describe_plan(plan: JobPlan) -> Iterator[str]:
     """List every reply that a job can obtain, its privacy cost and any warnings."""
     policy = plan.policy
     config = plan.seeds[0].config
-    details = [seed.setup.describe_releases() for seed in plan.seeds]
-    yield f"The server can ask for{f', in each of {len(details)} seeds' if details[1:] else ''}:"
-    for kind in policy.effective_requests:
-        scalars = REQUESTS[kind].scalar_reply
-        replies = (seed.get(kind, scalars.reveals if scalars else "") for seed in details)
-        for text in filter(None, dict.fromkeys(replies)):
-            yield Notice(f"  {kind}: {text}", code="release", kind=kind)
-    for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
-        yield Notice(f"  {name}: {text}", code="release", kind=name)
+    yield from _describe_requests(plan)
     yield from _describe_exact_evaluation(plan)
     if (
         config.instance_weights
@@ -100,6 +93,28 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     yield from dict.fromkeys(plan.notes)
     if not plan.scenario.topics:
         yield from _describe_coverage(plan)
+
+
+def _describe_requests(plan: JobPlan) -> Iterator[str]:
+    """List the requests and statistics that the client would serve."""
+    policy = plan.policy
+    config = plan.seeds[0].config
+    receives_student = config.student is not None and bool(policy.allow_student_evaluation)
+    # `evaluate` is about the teacher. The student's test metrics are a statistic.
+    scalar_replies = {"evaluate": _TEACHER_EVALUATION if plan.uses_teacher else ""}
+    if not receives_student:
+        scalar_replies["send_student"] = ""
+    details = [seed.setup.describe_releases() for seed in plan.seeds]
+    yield f"The server can ask for{f', in each of {len(details)} seeds' if details[1:] else ''}:"
+    for kind in policy.effective_requests:
+        scalars = REQUESTS[kind].scalar_reply
+        default = scalar_replies.get(kind, scalars.reveals if scalars else "")
+        replies = (seed.get(kind, default) for seed in details)
+        for text in filter(None, dict.fromkeys(replies)):
+            yield Notice(f"  {kind}: {text}", code="release", kind=kind)
+    for name, text in describe_statistics(policy, secure=config.secure_aggregation).items():
+        if name != EVALUATION or receives_student:
+            yield Notice(f"  {name}: {text}", code="release", kind=name)
 
 
 def _sends_test_metrics(policy: PrivacyPolicy) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tomllib
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
@@ -24,6 +25,7 @@ from fedkd.federation.privacy.description import (
     describe_disclosure,
 )
 from fedkd.federation.privacy.guarantee import UNPROTECTED, max_unmasked_epsilon, weakest_guarantee
+from fedkd.federation.privacy.ledger import LedgerEntry
 from fedkd.federation.privacy.ledger_comparison import ClientTotals, compare_ledgers
 from fedkd.models.serialization import README_FILE, update_readme
 
@@ -51,7 +53,9 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             ledgers = compare_ledgers(result.folder.root)
             totals = ledgers.totals
             worst_epsilon = max_unmasked_epsilon(ledgers.entries)
+            released = describe_released(ledgers.entries)
         except LedgerError:
+            released = {}
             totals = None
             worst_epsilon = None
         sources = source_names(scenario)
@@ -71,7 +75,12 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 "Data": {"sources": sources, "server": scenario.get("server")},
                 "Training": {"method": key, "settings": tomli_w.dumps(_strip_directories(tables))},
                 "Evaluation": {"lead": lead, "metrics": metrics, "caveat": AGREEMENT_CAVEAT},
-                "Privacy": {"totals": totals, "unprotected": UNPROTECTED, "caveats": caveats},
+                "Privacy": {
+                    "totals": totals,
+                    "released": released,
+                    "unprotected": UNPROTECTED,
+                    "caveats": caveats,
+                },
             }
             sections = {name: render(section=name, **values[name]).strip() for name in values}
             metadata = card_metadata(result, sources, metrics, index)
@@ -79,6 +88,22 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metadata[PRIVACY_KEY] = privacy_metadata(totals) if totals else None
             metadata[DISCLOSED_KEY] = result.num_disclosed or None
             update_readme(result.folder.student(key), sections, metadata)
+
+
+def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
+    """List each client's releases, such as "table_statistics, probabilities (8,000 samples)"."""
+    sizes: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    chunks = dict.fromkeys(  # A replayed chunk counts once.
+        (e["client"], e["kind"], e["set"], *e["row_range"]) for e in entries if e["row_range"]
+    )
+    for client, kind, _, start, stop in chunks:
+        sizes[client][kind] += stop - start
+    texts = defaultdict[str, str](lambda: "no predictions or statistics")
+    for client, counts in sizes.items():
+        # A statistic is recorded as a single row.
+        names = (f"{kind} ({n:,} samples)" if n > 1 else kind for kind, n in counts.items())
+        texts[client] = ", ".join(names)
+    return texts
 
 
 def privacy_metadata(totals: Sequence[ClientTotals]) -> dict[str, Any]:

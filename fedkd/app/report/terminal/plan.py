@@ -138,16 +138,20 @@ def _client_tables(plan: Plan) -> Iterator[str]:
     columns = [
         ["client", *(shorten(sanitize(client.name), MAX_NAME_LENGTH) for client in plan.clients)],
         ["teacher", *(client.teacher for client in plan.clients)],
-        ["train", *(str(client.num_samples) for client in plan.clients)],
-        ["test", *(str(client.num_test) for client in plan.clients)],
-        ["sends", *(format_bytes(client.sent_bytes) for client in plan.clients)],
     ]
-    if 1 < len(plan.class_names) <= MAX_CLASSES:  # Unlabeled documents have one placeholder class.
+    # The data of pretrained teachers and of deployed clients is unknown, not empty.
+    if any(client.num_samples or client.num_test for client in plan.clients):
+        columns.append(["train", *(str(client.num_samples) for client in plan.clients)])
+        columns.append(["test", *(str(client.num_test) for client in plan.clients)])
+    columns.append(["sends", *(format_bytes(client.sent_bytes) for client in plan.clients)])
+    has_labels = any(any(client.label_counts) for client in plan.clients)
+    num_classes = len(plan.class_names) if has_labels else 0
+    if 1 < num_classes <= MAX_CLASSES:  # Unlabeled documents have one placeholder class.
         counts = zip(*(client.label_counts for client in plan.clients), strict=True)
         names = [shorten(sanitize(label), MAX_NAME_LENGTH) for label in plan.class_names]
         columns += [[name, *map(str, row)] for name, row in zip(names, counts, strict=True)]
-    elif len(plan.class_names) > MAX_CLASSES:
+    elif num_classes > MAX_CLASSES:
         present = (sum(count > 0 for count in client.label_counts) for client in plan.clients)
-        columns.append(["classes", *(f"{count} of {len(plan.class_names)}" for count in present)])
+        columns.append(["classes", *(f"{count} of {num_classes}" for count in present)])
     header, *rows = zip(*columns, strict=True)
     yield f"\n{format_table(header, rows)}\n"

@@ -10,6 +10,7 @@ import numpy as np
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.report.formatting import format_bytes
 from fedkd.app.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
+from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import (
     follow_up_bytes,
@@ -33,7 +34,7 @@ from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import held_out_start
-from fedkd.errors import Notice, add_seed_to_errors
+from fedkd.errors import FedkdError, Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
 from fedkd.federation.privacy.config import PrivacyPolicy, sends_only_statistics
 from fedkd.federation.privacy.description import (
@@ -44,6 +45,7 @@ from fedkd.federation.privacy.description import (
 from fedkd.federation.privacy.secure_aggregation.plan import (
     SecureAggregationPlan,
 )
+from fedkd.federation.releases import EVALUATION
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_teachers
@@ -114,13 +116,14 @@ def plan(scenario: Scenario) -> Plan:
         byte_counts["at most for subclasses or embeddings"] = extra
     space_warnings = [warning for space in spaces.values() for warning in space.warnings]
     placement = plan_placement(scenario)
+    stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
     evaluation = f"{num_test} test samples"
     if not num_test:
         byte_counts.pop("for the test set", None)
         num_queried = rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
-        evaluation = f"no test set, so {num_held_out} are held out to measure teacher agreement"
-    stand_in = "the generator's classifier" if federation.is_sampled else "class prototypes"
+        metric = f"agreement with {stand_in}" if prototypes else "teacher agreement"
+        evaluation = f"no test set, so {num_held_out} are held out to measure {metric}"
     return Plan(
         scenario=scenario,
         class_names=federation.class_names,
@@ -138,7 +141,7 @@ def plan(scenario: Scenario) -> Plan:
         releases=(
             ("weights", _describe_instance_weights(len(weighted), len(clients))),
             *describe_sampling(scenario, federation, resolved.policies),
-            *_describe_uploads(scenario, byte_counts),
+            *_describe_uploads(scenario, byte_counts, policies),
             *_describe_privacy(scenario, federation, resolved),
             *(("", note) for note in signal if note.code != "low_signal"),
             *(
@@ -291,7 +294,9 @@ def _plan_clients(
         )
 
 
-def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Iterator[PlanItem]:
+def _describe_uploads(
+    scenario: Scenario, byte_counts: Mapping[str, int], policies: Sequence[PrivacyPolicy]
+) -> Iterator[PlanItem]:
     """Describe each client's uploads, given their size in bytes by purpose."""
     masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
     encoding = (
@@ -300,7 +305,8 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
     encoding = "masked, 4 bytes per value" if masked else encoding
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
-    yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of metrics"
+    extra = "metadata" if all(policy.protected_unit for policy in policies) else "metrics"
+    yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of {extra}"
     if scenario.privacy is not None:
         for name, text in describe_statistics(scenario.privacy, secure=masked).items():
             yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
@@ -319,12 +325,8 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
             f"repeated in each of {rounds.count} rounds, with {sampling}; between rounds, "
             "teachers train on the consensus of all predictions",
         )
-    if scenario.clients.evaluate_student:
-        yield (
-            "student",
-            f"the {scenario.method[0].name!r} student is sent to the clients, which evaluate it on "
-            "their local test sets and report summed metrics if their policies allow it",
-        )
+    if _sends_student(scenario):
+        yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
     yield "", "Clients send nothing else: no texts, model weights or private sample values."
     averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
     if averaging:
@@ -333,6 +335,33 @@ def _describe_uploads(scenario: Scenario, byte_counts: Mapping[str, int]) -> Ite
             "these sizes and the privacy settings do not cover."
         )
         yield "baseline", Notice(text, code="baseline_sends_weights", baselines=averaging)
+
+
+def _sends_student(scenario: Scenario) -> bool:
+    """Return whether clients get the student, as a job without a test set arranges by default."""
+    clients = scenario.clients
+    is_unset = "evaluate_student" not in clients.model_fields_set
+    if not (is_unset and scenario.run.backend == "remote" and not scenario.data.has_test_set):
+        return clients.evaluate_student
+    evaluated = clients.model_copy(update={"evaluate_student": True})
+    try:
+        check_conflicts(scenario.model_copy(update={"clients": evaluated}), deployed=True)
+    except FedkdError:  # Not every student can be sent to clients.
+        return False
+    return True
+
+
+def _describe_client_evaluation(method: str, policies: Sequence[PrivacyPolicy]) -> Notice:
+    """Say whether the clients that receive the student report its test metrics."""
+    num_withheld = sum(EVALUATION not in policy.served_statistics for policy in policies)
+    text = f"the {method!r} student is sent to the clients, which evaluate it on their local test"
+    if num_withheld == len(policies):
+        text += " sets but report no metrics, because their privacy mechanism does not cover them"
+    else:
+        text += " sets and report summed metrics if their policies allow it"
+        if num_withheld:
+            text += f"; the privacy mechanism rules that out for {num_withheld} of them"
+    return Notice(text, code="client_evaluation", num_withheld=num_withheld)
 
 
 def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[PlanItem]:
