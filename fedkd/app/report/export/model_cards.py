@@ -94,9 +94,9 @@ def describe_released(entries: Sequence[LedgerEntry]) -> Mapping[str, str]:
     """List each client's releases, such as "table_statistics, probabilities (8,000 samples)"."""
     sizes: defaultdict[str, Counter[str]] = defaultdict(Counter)
     chunks = dict.fromkeys(  # A replayed chunk counts once.
-        (e["client"], e["kind"], e["set"], *e["row_range"]) for e in entries if e["row_range"]
+        (e["client"], e["kind"], e["set"], tuple(e["row_range"])) for e in entries if e["row_range"]
     )
-    for client, kind, _, start, stop in chunks:
+    for client, kind, _, (start, stop) in chunks:
         sizes[client][kind] += stop - start
     texts = defaultdict[str, str](lambda: "no predictions or statistics")
     for client, counts in sizes.items():
