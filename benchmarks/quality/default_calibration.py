@@ -21,8 +21,16 @@ import numpy as np
 from sklearn.metrics import brier_score_loss
 
 from benchmarks.evidence import read_results, write_results
-from benchmarks.quality.suite.comparison import DATASETS, MINILM
-from benchmarks.quality.synthetic import BOOSTING, MLP, SEEDS, Case, build_scenario, pooled_risks
+from benchmarks.quality.settings import DATASETS, MINILM
+from benchmarks.quality.synthetic import (
+    BOOSTING,
+    BOW,
+    MLP,
+    SEEDS,
+    Case,
+    build_scenario,
+    pooled_risks,
+)
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_text
 from fedkd.app.experiment.runner import run_scenario
@@ -37,6 +45,8 @@ MAX_RATE_ERROR = 0.1
 MAX_BRIER_EXCESS = 0.001
 MAX_F1_LOSS = 0.01
 MAX_ECE = 0.1
+# These had no part in choosing any setting for DP.
+UNSEEN = {"20newsgroups": "20 Newsgroups", "m10": "M10", "goemotions": "GoEmotions"}
 _TABLE = re.compile(r"(?<=<!-- results -->\n).*(?=<!-- end -->)", re.DOTALL)
 
 
@@ -60,6 +70,14 @@ def _cases() -> Iterator[tuple[str, Case]]:
         sgd = {"epsilon": epsilon, "mechanism": {"name": "dp-sgd"}}
         _, public = both(f"{name}/dp-sgd-{epsilon:g}", f"{title}, DP-SGD", MINILM, privacy=sgd)
         yield public
+    secure = {"epsilon": 3.0, "secure_aggregation": True}
+    for name, title in UNSEEN.items():
+        synthetic, _ = both(f"{name}/dp-3", f"{title}, bag of words, ε = 3", BOW, privacy=secure)
+        yield synthetic
+    synthetic, _ = both("m10/minilm-dp-3", "M10, ε = 3", MINILM, privacy=secure)
+    sgd = {"epsilon": 3.0, "mechanism": {"name": "dp-sgd"}}
+    _, public = both("m10/dp-sgd-3", "M10, ε = 3, DP-SGD", MINILM, privacy=sgd)
+    yield from (synthetic, public)
     for name, dataset in DATASETS.items():
         synthetic, public = both(f"{name}/plain", dataset.title, dataset.model)
         yield from [public] if name == "fashion_mnist" else [synthetic, public]

@@ -12,13 +12,11 @@ from typing import Any
 
 import fedkd
 from benchmarks.evidence import Record, grid, measure_or_exit
-from benchmarks.quality.suite.comparison import UNCORRECTED
 from fedkd.app.report.results import read_result
-from fedkd.data.catalog.recipes import load_catalog
 
 RESULTS = Path(__file__).parents[1] / "results" / "images.json"
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "examples" / "fashion-mnist.toml"
-SEEDS = (0, 1, 2)
+SEED = 0
 PARTITIONS = ("dirichlet", "shards")
 BASELINES = ("fedavg", "centralized")
 MIXED_TEACHERS = [
@@ -29,21 +27,12 @@ MIXED_TEACHERS = [
 
 
 def scenario_of(setting: str) -> dict[str, Any]:
-    """Return the tables of "dirichlet", "shards", "mixed" or "binary"."""
+    """Return the tables of "dirichlet", "shards" or "mixed"."""
     base = tomllib.loads(SCENARIO.read_text("utf-8"))
-    # The LELP paper binarizes CIFAR by the parity of the class index, and has one teacher.
-    names = load_catalog()["fashion_mnist"].labels or ()
-    transfer = {"from": "train", "max_samples": 1000}
     changes = {
         "dirichlet": {},
         "shards": {"clients": {"count": 10, "partition": {"by": "shards"}}},
         "mixed": {"teacher": {"model": "cnn", "override": MIXED_TEACHERS}},
-        "binary": {
-            "data": base["data"] | {"max_samples": 10_000, "transfer": transfer},
-            "labels": {"rename": {name: ("even", "odd")[i % 2] for i, name in enumerate(names)}},
-            "clients": {"count": 1},
-            "aggregation": UNCORRECTED,
-        },
     }
     return base | changes[setting]
 
@@ -68,10 +57,8 @@ def measure(setting: str, method: str, seed: int) -> Record:
 def main() -> None:
     """Measure the missing results."""
     keys = [
-        *grid(setting=PARTITIONS, method=["knot"], seed=SEEDS),
-        *grid(setting=PARTITIONS, method=BASELINES, seed=SEEDS[:1]),
-        *grid(setting=["mixed"], method=["knot"], seed=SEEDS[:1]),
-        *grid(setting=["binary"], method=["kd", "lelp"], seed=SEEDS),
+        *grid(setting=PARTITIONS, method=["knot", *BASELINES], seed=[SEED]),
+        *grid(setting=["mixed"], method=["knot"], seed=[SEED]),
     ]
     measure_or_exit(RESULTS, keys, measure)
 

@@ -22,6 +22,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.losses import cost_matrix
 from fedkd.methods.base import Method, Targets
+from fedkd.metrics.calibration import expected_calibration_error
 from fedkd.transport.ground_cost import LabelSpace
 
 RESULTS = Path(__file__).parents[1] / "results" / "label_sets.json"
@@ -73,6 +74,7 @@ def measure(case: str, seed: int, output_dir: str) -> dict[str, Any]:
         "student": MODELS[model],
         "method": [
             {"name": "knot"},
+            {"name": "knot", "objective": "sum"},
             {"name": "cross-entropy"},
             # The control corrects the prior of its own mixture instead.
             {
@@ -92,6 +94,7 @@ def measure(case: str, seed: int, output_dir: str) -> dict[str, Any]:
         "even-split",
         "cross-entropy",
         "knot/mixture/size",
+        "knot/sum/size",
         "centralized",
     ):
         probs = arrays[f"probs/{key}"]
@@ -99,6 +102,7 @@ def measure(case: str, seed: int, output_dir: str) -> dict[str, Any]:
             "accuracy": np.mean(probs.argmax(1) == y_true).round(4),
             "mae": cost[probs.argmax(1), y_true].mean().round(4),
             "mae_min_expected_cost": cost[(probs @ cost).argmin(1), y_true].mean().round(4),
+            "ece": round(expected_calibration_error(probs, y_true), 4),
         }
     return scores
 

@@ -34,11 +34,11 @@ SETTINGS = {
 def scenarios() -> Iterator[tuple[str, dict[str, Any]]]:
     for seed, dataset, setting, partition in product(range(3), DATASETS, SETTINGS, PARTITIONS):
         mechanism, secure, count, epsilons = SETTINGS[setting]
-        if mechanism == "dp-sgd" and seed:
+        if mechanism != "gaussian" and seed:
             continue
+        if mechanism == "gaussian" and partition != "iid":
+            continue  # A sum over records does not depend on the partition.
         for epsilon in epsilons:
-            if mechanism == "gaussian" and partition != "iid" and epsilon > (3 if secure else 1):
-                continue  # A sum over records does not depend on the partition.
             privacy = {"mechanism": {"name": mechanism}, "secure_aggregation": secure}
             scenario = {
                 "name": "privacy",

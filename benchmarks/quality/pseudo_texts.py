@@ -16,7 +16,7 @@ from typing import Any
 import pandas as pd
 
 from benchmarks.evidence import read_results, write_results
-from benchmarks.quality.suite.comparison import PARTITIONS
+from benchmarks.quality.settings import PARTITIONS
 from benchmarks.quality.synthetic import PAGE
 from fedkd._utils.files import write_text
 from fedkd.app.experiment.runner import run_scenario

@@ -23,8 +23,8 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
+from benchmarks.quality.settings import DATASETS, MINILM, PARTITIONS
 from benchmarks.quality.suite import flamby
-from benchmarks.quality.suite.comparison import DATASETS, MINILM, PARTITIONS
 from benchmarks.quality.suite.records import Results
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import write_json
@@ -41,6 +41,7 @@ MLP = {"model": "mlp"}
 BOOSTING = {"model": "sklearn"}
 BOW = {"model": "bow"}
 DINO = {"model": "backbone", "name": "facebook/dinov2-small", "image_size": 56}
+SKLEARN_DATASETS = ("digits", "breast_cancer")
 NUM_IMAGES = {"train": 4000, "test": 1000}
 DP = {"privacy": {"epsilon": 1.0, "secure_aggregation": True}}
 _TABLE = re.compile(r"(?<=<!-- results -->\n).*(?=<!-- end -->)", re.DOTALL)
@@ -105,14 +106,18 @@ def data_tables(dataset: str, folder: Path) -> dict[str, Any]:
         data = {"source": str(Path(os.environ["FEDKD_DATA"], dataset)), "domain_column": "domain"}
         return {"data": data, "clients": {"count": 14, "partition": {"by": "domain"}}}
     clients = {"count": 10, "partition": PARTITIONS["non-iid"]}
+    return {"data": _pooled_data(dataset, folder), "clients": clients}
+
+
+def _pooled_data(dataset: str, folder: Path) -> dict[str, Any]:
+    """Return the ``[data]`` table of a dataset without natural sites."""
     if dataset == "fashion_mnist":
-        return {"data": {"source": str(_write_image_subset(folder))}, "clients": clients}
-    if dataset in DATASETS:
-        return {"data": DATASETS[dataset].data, "clients": clients}
-    file = folder / f"{dataset}.csv"
-    getattr(datasets, f"load_{dataset}")(as_frame=True).frame.to_csv(file, index=False)
-    data = {"source": str(file), "input_type": "table", "label_column": "target"}
-    return {"data": data, "clients": clients}
+        return {"source": str(_write_image_subset(folder))}
+    if dataset in SKLEARN_DATASETS:
+        file = folder / f"{dataset}.csv"
+        getattr(datasets, f"load_{dataset}")(as_frame=True).frame.to_csv(file, index=False)
+        return {"source": str(file), "input_type": "table", "label_column": "target"}
+    return DATASETS[dataset].data if dataset in DATASETS else {"source": dataset}
 
 
 def _write_image_subset(folder: Path) -> Path:

@@ -29,7 +29,7 @@ from typing import Any
 import numpy as np
 import tomli_w
 
-from benchmarks.quality.suite.comparison import MINILM, PARTITIONS
+from benchmarks.quality.settings import MINILM, PARTITIONS
 from benchmarks.speed import engines
 from benchmarks.speed.scale import cpu_seconds
 from fedkd._utils.cache.texts import cached_embeddings

@@ -11,7 +11,7 @@ from itertools import product
 
 from benchmarks.evidence import Record
 from benchmarks.quality import synthetic
-from benchmarks.quality.suite.comparison import PARTITIONS
+from benchmarks.quality.settings import PARTITIONS
 from benchmarks.quality.synthetic import BOW, DP, MLP, Case
 
 SEEDS = (0, 1, 2)
@@ -61,9 +61,9 @@ STAGES: dict[str, list[tuple[str, str]]] = {
         *product(("heart_disease", "flamby", "gusto"), ("xgboost",)),
     ],
     "ablation": list(product(ABLATED, ("ablation",))),
+    "lelp": list(product(("heart_disease", "ag_news/minilm"), ("lelp",))),
     "fine-tuning": list(product(("fine-tuned",), ("synthetic", "public", "pooled", "fedavg"))),
     "variants": [
-        *product(("heart_disease", "ag_news/minilm"), ("lelp",)),
         *product(("fashion_mnist/iid",), ("public", "pooled", "fedavg")),
         *product(MULTI_ROUND, ("fedprox", "feddf", "ds-fl")),
     ],
