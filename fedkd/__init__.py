@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from fedkd.methods.distillation.classifier import TrainedClassifier
     from fedkd.models.student import Student
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = [
     "DistillResult",
     "Mechanism",

@@ -17,7 +17,6 @@ from fedkd.app.report.results import read_result
 RESULTS = Path(__file__).parents[1] / "results" / "images.json"
 SCENARIO = Path(__file__).parents[2] / "scenarios" / "examples" / "fashion-mnist.toml"
 SEED = 0
-PARTITIONS = ("dirichlet", "shards")
 BASELINES = ("fedavg", "centralized")
 MIXED_TEACHERS = [
     {"clients": [0, 1, 2], "channels": [], "hidden_size": 128},
@@ -27,11 +26,10 @@ MIXED_TEACHERS = [
 
 
 def scenario_of(setting: str) -> dict[str, Any]:
-    """Return the tables of "dirichlet", "shards" or "mixed"."""
+    """Return the tables of "dirichlet" or "mixed"."""
     base = tomllib.loads(SCENARIO.read_text("utf-8"))
     changes = {
         "dirichlet": {},
-        "shards": {"clients": {"count": 10, "partition": {"by": "shards"}}},
         "mixed": {"teacher": {"model": "cnn", "override": MIXED_TEACHERS}},
     }
     return base | changes[setting]
@@ -57,7 +55,7 @@ def measure(setting: str, method: str, seed: int) -> Record:
 def main() -> None:
     """Measure the missing results."""
     keys = [
-        *grid(setting=PARTITIONS, method=["knot", *BASELINES], seed=[SEED]),
+        *grid(setting=["dirichlet"], method=["knot", *BASELINES], seed=[SEED]),
         *grid(setting=["mixed"], method=["knot"], seed=[SEED]),
     ]
     measure_or_exit(RESULTS, keys, measure)
