@@ -18,7 +18,7 @@ from sklearn.metrics import roc_auc_score
 import fedkd
 from benchmarks.evidence import grid, measure_or_exit
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.corpus import load_corpus
+from fedkd.data.corpus import Corpus, load_corpus
 from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
@@ -35,8 +35,9 @@ NUM_PROBES = 1000
 NUM_PLANTED = 100
 
 
-def accuracies(dataset: str, frequency: int, seed: int, validation: Samples) -> dict[str, float]:
+def accuracies(dataset: str, frequency: int, seed: int, corpus: Corpus) -> dict[str, float]:
     """Return the default student's accuracies with ten Dirichlet(0.1) clients."""
+    validation = corpus.splits["validation"]
     scenario = {
         "name": "rare-words",
         "seeds": [seed],
@@ -46,10 +47,10 @@ def accuracies(dataset: str, frequency: int, seed: int, validation: Samples) -> 
     }
     with TemporaryDirectory() as folder:
         result = fedkd.run(scenario, {"run.output_dir": folder, "run.baselines": False})
-        student = result.student
-        predicted = student.predict_proba(list(validation.inputs)).argmax(axis=1)
+        labels = np.array(corpus.class_names)[validation.label]
+        score = result.student.score(list(validation.inputs), labels)
         test = result.metrics["accuracy"].iloc[0]
-    return {"validation": float(np.mean(predicted == validation.label)), "test": float(test)}
+    return {"validation": float(score), "test": float(test)}
 
 
 def probe_aucs(train: Samples, frequency: int, seed: int) -> dict[str, float]:
@@ -81,9 +82,9 @@ def probe_aucs(train: Samples, frequency: int, seed: int) -> dict[str, float]:
 
 def measure(dataset: str, min_document_frequency: int, seed: int) -> dict[str, float]:
     """Return the probes' AUCs and the student's accuracies."""
-    splits = load_corpus(DataConfig(source=dataset), LabelsConfig(), seed, "validation").splits
-    scores = probe_aucs(splits["train"], min_document_frequency, seed)
-    scores |= accuracies(dataset, min_document_frequency, seed, splits["validation"])
+    corpus = load_corpus(DataConfig(source=dataset), LabelsConfig(), seed, "validation")
+    scores = probe_aucs(corpus.splits["train"], min_document_frequency, seed)
+    scores |= accuracies(dataset, min_document_frequency, seed, corpus)
     return {name: round(value, 4) for name, value in scores.items()}
 
 

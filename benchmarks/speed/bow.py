@@ -82,7 +82,7 @@ def read(name: str, seed: int) -> tuple[LabeledTexts, LabeledTexts]:
 def fit_ours(text: Sequence[str], target: Float64Array, seed: int) -> Any:
     """Train fedkd's bag-of-words model with cross-entropy on hard or soft targets."""
     text = [f"{line} " for line in text]  # avoid hits in the n-gram cache
-    model, soft = BagOfWords(solver="sgd"), torch.from_numpy(target.astype(np.float32))
+    model, soft = BagOfWords(), torch.from_numpy(target.astype(np.float32))
     classifier = model.build(target.shape[1], seed=seed, public_inputs=text, fit_inputs=text)
 
     def soft_loss(logits: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
