@@ -68,14 +68,9 @@ def _machine() -> str:
 
 
 def _methods() -> str:
-    """Tabulate each method's target construction time, compared with an earlier commit."""
-    before = {row["solver"]: row["milliseconds"] for row in _rows("aggregate_before")}
-    rows = [
-        {**row, "before": before.get(row["solver"])}
-        for row in _rows("aggregate")
-        if "GB_per_s" not in row
-    ]
-    return table(rows, ("solver", "milliseconds", "ratio", "before"))
+    """Tabulate the time that each method takes to build its targets."""
+    rows = [row for row in _rows("aggregate") if "GB_per_s" not in row]
+    return table(rows, ("solver", "milliseconds", "ratio"))
 
 
 def _means() -> Iterator[Row]:
