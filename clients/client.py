@@ -167,11 +167,17 @@ class Client:
         if not is_pretrained(self.config.teacher.model):
             return self.num_samples
         size: int | None = self.config.teacher.settings.get("num_train_samples")
-        sampling = self.config.sampling
-        sends_statistics = sampling and sampling.statistic == self.policy.generator_statistic
-        if size is None and sends_statistics and (self.folder / "private.jsonl").is_file():
-            return self.num_samples
+        if size is None and self._sends_generator_statistic:
+            return self.num_samples if (self.folder / "private.jsonl").is_file() else None
         return size
+
+    @property
+    def _sends_generator_statistic(self) -> bool:
+        """Whether the transfer set is drawn from a statistic that the client's policy releases."""
+        sampling = self.config.sampling
+        if sampling is None or not sampling.statistic:
+            return False
+        return sampling.statistic == self.policy.generator_statistic
 
     @property
     def noise_key(self) -> NoiseKey:

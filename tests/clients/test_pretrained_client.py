@@ -191,3 +191,12 @@ def test_pretrained_client_reports_configured_training_size_or_zero(
     assert client.describe()["num_samples"] == 0 and client.num_samples > 0
     set_teacher(**client.config.teacher.settings, num_train_samples=500)
     assert load_client(run_dir.client(0)).describe()["num_samples"] == 500
+
+
+def test_pretrained_client_keeps_its_size_private_if_the_schema_gives_the_transfer_set(
+    run_dir: RunDirectory, file_teacher_texts: list[str]
+) -> None:
+    file = run_dir.client(0) / "client.json"
+    write_json(file, read_json(file) | {"sampling": {"num_samples": 10, "statistic": ""}})
+    client = load_client(run_dir.client(0))
+    assert client.describe()["num_samples"] == 0 and client.num_samples > 0
