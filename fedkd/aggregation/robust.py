@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 import numpy as np
 
@@ -25,6 +25,7 @@ from fedkd.errors import Notice
 
 RobustEstimator = Literal["median", "trimmed-mean", "geometric-median"]
 RobustRule = Literal["none", RobustEstimator, "expguard", "agreement"]
+ROBUST_ESTIMATORS: tuple[RobustEstimator, ...] = get_args(RobustEstimator)
 MIN_RANGE = 0.05  # probabilities in a narrower range count as constant
 MIN_RANGE_SAMPLES = 20
 TRIM_FRACTION = 0.2  # fraction of the total weight trimmed from each end

@@ -11,12 +11,12 @@ import numpy as np
 
 from fedkd._utils.arrays import FloatArray
 from fedkd.aggregation.ensemble import ArrayEnsemble, Ensemble
+from fedkd.aggregation.robust import ROBUST_ESTIMATORS
 from fedkd.errors import ScenarioError
 from fedkd.methods import METHODS
 from fedkd.methods.base import Method, checked_targets
 from fedkd.transport.ground_cost import LabelSpace
 
-ROBUST_ESTIMATORS = ("median", "trimmed-mean", "geometric-median")
 _NUM_SAMPLES = 32
 _NUM_TEACHERS = 5
 _SPACE = LabelSpace(("a", "b", "c"), "onehot", 1 - np.eye(3), coordinates=None)
