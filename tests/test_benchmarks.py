@@ -19,8 +19,8 @@ from benchmarks.quality import (
     synthetic,
     topic_paper,
 )
-from benchmarks.quality.suite import cases, plots, tables
-from benchmarks.quality.suite.records import Results
+from benchmarks.quality.full import cases, plots, tables
+from benchmarks.quality.full.records import Results
 from benchmarks.speed import problems
 
 
@@ -51,7 +51,7 @@ def test_transport_benchmark_excludes_the_warmup_call(monkeypatch):
 
 def test_page_and_plots_match_the_committed_results():
     results = Results()
-    hint = "Run `python -m benchmarks.quality.suite --render`."
+    hint = "Run `python -m benchmarks.quality.full --render`."
     assert tables.PAGE.read_text("utf-8") == tables.render(results), hint
     assert tables.README.read_text("utf-8") == tables.render_readme(results), hint
     assert plots.plotted_hash(results) in plots.PLOT.read_text("utf-8"), hint

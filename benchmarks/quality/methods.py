@@ -24,8 +24,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from benchmarks.evidence import read_results, write_results
+from benchmarks.quality.full.plots import GRAY, STYLE, TEAL
 from benchmarks.quality.settings import MINILM, PARTITIONS, method
-from benchmarks.quality.suite.plots import GRAY, STYLE, TEAL
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_text
 from fedkd.app.experiment.runner import run_scenario

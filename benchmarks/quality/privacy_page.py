@@ -9,8 +9,8 @@ import matplotlib as mpl
 import pandas as pd
 from matplotlib.figure import Figure
 
+from benchmarks.quality.full.plots import ORANGE, PURPLE, STYLE, TEAL
 from benchmarks.quality.privacy import DATASETS, RESULTS
-from benchmarks.quality.suite.plots import ORANGE, PURPLE, STYLE, TEAL
 
 DOCS = Path(__file__).parents[2] / "docs"
 TITLES = dict(zip(DATASETS, ("Banking77", "CLINC150", "AG News", "SST-2"), strict=True))

@@ -1,6 +1,6 @@
 """Distillation without public data, with the defaults. See docs/evidence/synthetic.md.
 
-These cases are measured by ``python -m benchmarks.quality.suite``, which also updates that page.
+These cases are measured by ``python -m benchmarks.quality.full``, which also updates that page.
 The clinical cases need one CSV file per site in ``heart_disease/`` and ``gusto/`` under
 ``FEDKD_DATA``.
 """
@@ -23,9 +23,9 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
+from benchmarks.quality.full import flamby
+from benchmarks.quality.full.records import Results
 from benchmarks.quality.settings import DATASETS, MINILM, PARTITIONS
-from benchmarks.quality.suite import flamby
-from benchmarks.quality.suite.records import Results
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import write_json
 from fedkd.app.scenario.config import Scenario

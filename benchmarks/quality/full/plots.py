@@ -9,9 +9,9 @@ import matplotlib as mpl
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.quality.suite import tables
-from benchmarks.quality.suite.cases import CASES, LABEL_SKEW, NATURAL, is_planned
-from benchmarks.quality.suite.records import Results
+from benchmarks.quality.full import tables
+from benchmarks.quality.full.cases import CASES, LABEL_SKEW, NATURAL, is_planned
+from benchmarks.quality.full.records import Results
 
 PLOT = tables.PAGE.parent / "assets" / "benchmark.svg"
 TITLE = "Test scores on real sites (top) and with ten non-IID clients. Each dot is a seed."

@@ -16,7 +16,7 @@ from sklearn.metrics import brier_score_loss
 from sklearn.preprocessing import OneHotEncoder
 
 from benchmarks.evidence import Record
-from benchmarks.quality.suite.supervised import PooledData, owners
+from benchmarks.quality.full.supervised import PooledData, owners
 from fedkd._utils.arrays import Float64Array, Int64Array
 
 MAX_DEPTHS = (2, 4, 6)

@@ -18,7 +18,7 @@ from benchmarks.evidence import Record, read_results
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.metrics.scores import score_by_client
 
-RESULTS = Path(__file__).parents[2] / "results" / "suite.json"
+RESULTS = Path(__file__).parents[2] / "results" / "full.json"
 METRICS = ("accuracy", "macro_f1", "nll", "ece", "brier", "auroc", "predicted_observed")
 SITE_METRICS = ("accuracy", "brier")
 

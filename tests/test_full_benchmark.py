@@ -11,9 +11,9 @@ import pytest
 
 from benchmarks.evidence import grid, measure_missing, measure_or_exit, read_results
 from benchmarks.quality import synthetic
-from benchmarks.quality.suite import __main__ as command
-from benchmarks.quality.suite import cases, distillation, flamby, supervised
-from benchmarks.quality.suite.records import Results
+from benchmarks.quality.full import __main__ as command
+from benchmarks.quality.full import cases, distillation, flamby, supervised
+from benchmarks.quality.full.records import Results
 from fedkd.app.tasks.task_type import get_task
 
 
@@ -79,7 +79,7 @@ def test_flamby_split_keeps_patients_who_only_lack_dropped_columns(num_healthy):
 
 def test_bagging_with_one_client_is_ordinary_boosting():
     xgboost = pytest.importorskip("xgboost")
-    boosting = import_module("benchmarks.quality.suite.boosting")
+    boosting = import_module("benchmarks.quality.full.boosting")
     features = np.random.default_rng(0).normal(size=(200, 3))
     labels = (features[:, 0] * features[:, 1] > 0.3).astype(np.int64)
     rounds = boosting.bagging_rounds(features, labels, np.zeros(200, int), 3, 0.3)

@@ -12,8 +12,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from benchmarks.quality.suite import flamby
-from benchmarks.quality.suite.cases import (
+from benchmarks.quality.full import flamby
+from benchmarks.quality.full.cases import (
     ABLATED,
     CASES,
     LABEL_SKEW,
@@ -22,7 +22,7 @@ from benchmarks.quality.suite.cases import (
     SEEDS,
     is_planned,
 )
-from benchmarks.quality.suite.records import Results
+from benchmarks.quality.full.records import Results
 from fedkd.app.report.formatting import DASH, format_interval, format_number
 from fedkd.metrics.intervals import confidence_interval, paired_difference
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from benchmarks.evidence import Record
-from benchmarks.quality.suite.records import score
+from benchmarks.quality.full.records import score
 from benchmarks.quality.synthetic import pooled_risks
 from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd._utils.cache.stages import shared_cache_dir

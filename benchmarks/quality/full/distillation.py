@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks.evidence import Record
+from benchmarks.quality.full.records import score, select_metrics
 from benchmarks.quality.settings import UNCORRECTED, method
-from benchmarks.quality.suite.records import score, select_metrics
 from benchmarks.quality.synthetic import Case, build_scenario
 from fedkd._utils.files import read_arrays
 from fedkd._utils.runtime import use_runtime

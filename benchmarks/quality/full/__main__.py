@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 
 from benchmarks.evidence import Record, find_result, measure_or_exit
 from benchmarks.quality import synthetic
-from benchmarks.quality.suite import distillation, plots, supervised, tables
-from benchmarks.quality.suite.cases import (
+from benchmarks.quality.full import distillation, plots, supervised, tables
+from benchmarks.quality.full.cases import (
     CASES,
     SEEDS,
     STAGES,
@@ -25,7 +25,7 @@ from benchmarks.quality.suite.cases import (
     is_planned,
     planned_runs,
 )
-from benchmarks.quality.suite.records import RESULTS, Results
+from benchmarks.quality.full.records import RESULTS, Results
 from fedkd._utils.files import write_text
 
 CACHE = Path("runs/benchmark/cache")
@@ -59,7 +59,7 @@ def measure(results: Path, case: str, run: str, seed: int) -> Record:
         }
         hyperparameters = (find_result(results, source) or {}).get("hyperparameters", {})
         if run == "xgboost":
-            from benchmarks.quality.suite.boosting import train_xgboost  # noqa: PLC0415 (optional)
+            from benchmarks.quality.full.boosting import train_xgboost  # noqa: PLC0415 (optional)
 
             return train_xgboost(data, hyperparameters)
         return supervised.average_weights(data, run, hyperparameters)
@@ -76,7 +76,7 @@ def update_pages() -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line. It exits with an error at the end if any run failed."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.quality.suite", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.quality.full", description=__doc__)
     parser.add_argument("--stages", nargs="+", choices=list(STAGES), default=list(STAGES))
     parser.add_argument("--cases", nargs="+", default=["*"], help="patterns, such as 'gusto*'")
     parser.add_argument("--runs", nargs="+", default=["*"], help="such as synthetic or fedavg")

@@ -1,0 +1,1 @@
+"""The benchmark behind ``docs/benchmark.md``: ``python -m benchmarks.quality.full``."""

@@ -1,0 +1,1 @@
+"""The quality suite, which every change of a default must pass. See ``benchmarks/README.md``."""

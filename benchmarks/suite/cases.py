@@ -1,0 +1,132 @@
+"""The datasets and partitions of the quality suite. Every other setting keeps its default."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pandas as pd
+
+from benchmarks.quality.clinical_schemas import LABELS, SCHEMAS
+from benchmarks.quality.settings import MINILM, PARTITIONS
+from benchmarks.quality.synthetic import BOW, MLP, data_tables
+from fedkd._utils.files import write_json
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.load import parse_scenario
+from fedkd.data.schema import draft_schema
+
+Tables = dict[str, Any]
+
+TABLES = (
+    "banknote",
+    "car",
+    "credit_g",
+    "hypothyroid",
+    "mushroom",
+    "oil_spill",
+    "optdigits",
+    "splice",
+    "tic_tac_toe",
+    "vehicle",
+    "waveform",
+    "wine_quality",
+)
+NUM_CLIENTS = 10
+SMALL_SITE_SIZE = 200
+SMALL_SITE_TEST_SIZE = 1000
+
+
+@dataclass(frozen=True)
+class Case:
+    """One row of the suite.
+
+    Attributes:
+        group: The heading under which it is printed and averaged.
+        model: The teachers and the student.
+        write_data: Takes a directory and a seed, and returns the ``[data]`` and ``[clients]``
+            tables of a scenario.
+    """
+
+    group: str
+    model: dict[str, Any]
+    write_data: Callable[[Path, int], Tables]
+
+    def scenario(self, seed: int, folder: Path, epsilon: float | None = None) -> Scenario:
+        """Return the scenario of one seed, and write its files to ``folder``.
+
+        With ``epsilon``, it has DP and secure aggregation. A table without a schema then gets a
+        drafted one, as from ``fedkd init``.
+        """
+        values = self.write_data(folder, seed)
+        data = values["data"]
+        if epsilon is not None:
+            values["privacy"] = {"epsilon": epsilon, "secure_aggregation": True}
+            if data.get("input_type") == "table" and "schema" not in data:
+                rows = pd.read_csv(Path(data["source"], "train.csv"), dtype=str, na_filter=False)
+                schema = draft_schema([rows.drop(columns="label")])
+                write_json(folder / "schema.json", schema.to_dict())
+                data["schema"] = str(folder / "schema.json")
+        values["method"] = [{"name": "knot"}]
+        run = {"output_dir": str(folder / "runs"), "baselines": False}
+        models = {"teacher": self.model, "student": self.model}
+        return parse_scenario({"name": "suite", "seeds": [seed], "run": run, **models, **values})
+
+
+def data_dir() -> Path:
+    """Return the directory of the datasets, or exit with advice."""
+    if "FEDKD_DATA" not in os.environ:
+        raise SystemExit("Set FEDKD_DATA to the datasets' directory. See benchmarks/README.md.")
+    return Path(os.environ["FEDKD_DATA"])
+
+
+def _table(name: str, partition: str, folder: Path, seed: int) -> Tables:
+    data = {"source": str(data_dir() / "tables" / name), "input_type": "table"}
+    return {"data": data, "clients": {"count": NUM_CLIENTS, "partition": PARTITIONS[partition]}}
+
+
+def _benchmark_dataset(name: str, folder: Path, seed: int) -> Tables:
+    return data_tables(name, folder)
+
+
+def _small_gusto_sites(folder: Path, seed: int) -> Tables:
+    """Draw a few patients of each region for training, and others for testing."""
+    files = sorted((data_dir() / "gusto").glob("*.csv"))
+    regions = [pd.read_csv(file).assign(region=file.stem) for file in files]
+    shuffled = pd.concat(regions).sample(frac=1, random_state=seed)
+    rank = shuffled.groupby("region").cumcount()
+    is_train = rank < SMALL_SITE_SIZE
+    is_test = ~is_train & (rank < SMALL_SITE_SIZE + SMALL_SITE_TEST_SIZE)
+    dataset = folder / "gusto"
+    dataset.mkdir(exist_ok=True)
+    shuffled[is_train].to_csv(dataset / "train.csv", index=False)
+    shuffled[is_test].to_csv(dataset / "test.csv", index=False)
+    write_json(folder / "schema.json", {"fields": SCHEMAS["gusto"]})
+    data = {
+        "source": str(dataset),
+        "input_type": "table",
+        "schema": str(folder / "schema.json"),
+        "label_column": LABELS["gusto"],
+        "domain_column": "region",
+        "on_bad_cells": "repair",
+    }
+    return {"data": data, "clients": {"count": len(files), "partition": {"by": "domain"}}}
+
+
+CASES = {
+    "heart": Case("Sites", MLP, partial(_benchmark_dataset, "heart_disease")),
+    "gusto": Case("Sites", MLP, partial(_benchmark_dataset, "gusto")),
+    "gusto/200": Case("Sites", MLP, _small_gusto_sites),
+    **{f"{n}/iid": Case("Tables, IID", MLP, partial(_table, n, "iid")) for n in TABLES},
+    **{
+        f"{n}/skew": Case("Tables, Dirichlet(0.1)", MLP, partial(_table, n, "non-iid"))
+        for n in TABLES
+    },
+    "banking77/minilm": Case("Texts", MINILM, partial(_benchmark_dataset, "banking77")),
+    "clinc150/minilm": Case("Texts", MINILM, partial(_benchmark_dataset, "clinc150")),
+    "ag_news/bow": Case("Texts", BOW, partial(_benchmark_dataset, "ag_news")),
+    "amazon/bow": Case("Texts", BOW, partial(_benchmark_dataset, "amazon_domains")),
+}
