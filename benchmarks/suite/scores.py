@@ -58,10 +58,9 @@ def score_fedkd(scenario: Scenario) -> Record:
     with use_runtime(scenario.run), open_engine(scenario) as grid_for:
         result = read_result(run_seed(scenario, scenario.seeds[0], grid_for))
     student = task.load_student(find_student_dir(result.folder.root, None))
-    inputs = test.inputs
     statistics = result.baselines[GENERATOR_BASELINE]
     return {
-        "student": score(student.predict_proba(inputs), test.label),
+        "student": score(student.output_probabilities(test.inputs), test.label),
         "statistics": {name: round(statistics[name], 4) for name in ("accuracy", "nll")},
     }
 

@@ -7,8 +7,8 @@ calls ``fit`` on the (noisy) sum, and everyone calls ``sample`` on the resulting
 from fedkd.generators.base import SENSITIVITY, Generator, GeneratorKind
 from fedkd.generators.embeddings import EmbeddingGenerator, EmbeddingKind
 from fedkd.generators.hashed_texts import HashedTextGenerator, HashedTextKind
+from fedkd.generators.perturbation import Perturbation
 from fedkd.generators.serialization import MAX_GENERATOR_BYTES, load_generator
-from fedkd.generators.suppression import Suppression
 from fedkd.generators.tables import ColumnSummary, TableGenerator, TableKind, schema_generator
 from fedkd.generators.texts import TextGenerator, TextKind
 from fedkd.generators.word_sketch import WordSketch
@@ -23,7 +23,7 @@ __all__ = [
     "GeneratorKind",
     "HashedTextGenerator",
     "HashedTextKind",
-    "Suppression",
+    "Perturbation",
     "TableGenerator",
     "TableKind",
     "TextGenerator",

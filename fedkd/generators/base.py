@@ -15,7 +15,7 @@ import scipy
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array, check_indices, check_shape
 from fedkd._utils.fixed_point import FIXED_POINT_NORM
 from fedkd.errors import ArgumentError, Notice
-from fedkd.generators.suppression import DEFAULT_SUPPRESSION, Suppression
+from fedkd.generators.perturbation import Perturbation, SampleWeights
 
 Shapes = Mapping[str, tuple[int, ...]]
 Totals = Mapping[str, Float64Array]
@@ -26,6 +26,7 @@ MAX_VALUES = 2**23  # in the statistics of one client, or the parameters of a ge
 MAX_SAMPLED_VALUES = 2**27
 MAX_MAGNITUDE = 1e12  # of a parameter, so that no product overflows
 MIN_SIGNAL = 0.15
+DEFAULT_PERTURBATION = Perturbation()  # with a random key for as long as the process runs
 
 
 @dataclass(frozen=True)
@@ -33,7 +34,7 @@ class GeneratorKind(ABC):
     """A family of generators, with the additive integer statistics from which one is fitted.
 
     A kind holds only public facts. For any values of its fields, adding or removing a sample
-    changes its unsuppressed statistics by at most :data:`SENSITIVITY` in L2 norm.
+    changes its exact statistics by at most :data:`SENSITIVITY` in L2 norm.
 
     Attributes:
         name: Identifies the kind in a serialized generator.
@@ -72,6 +73,11 @@ class GeneratorKind(ABC):
     def size_weights(self) -> Float64Array:
         """The linear map from a row of :attr:`class_array` to its class size, shape (width,)."""
 
+    @property
+    @abstractmethod
+    def perturbation_stddev(self) -> float:
+        """The standard deviation of the noise that a client without DP adds to each value."""
+
     @abstractmethod
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
@@ -80,7 +86,7 @@ class GeneratorKind(ABC):
         self,
         inputs: Any,
         labels: Int64Array,
-        suppression: Suppression | None = DEFAULT_SUPPRESSION,
+        perturbation: Perturbation | None = DEFAULT_PERTURBATION,
         groups: Sequence[str] = (),
     ) -> dict[str, Int64Array]:
         """Return one client's statistics, with the declared :attr:`shapes`.
@@ -88,8 +94,8 @@ class GeneratorKind(ABC):
         Args:
             inputs: Table rows, texts, or embeddings of shape (num_samples, dim).
             labels: Class indices, shape (num_samples,).
-            suppression: What to withhold. Pass None if, and only if, DP noise will be added:
-                suppression depends on the data, so the sensitivity does not cover it.
+            perturbation: The source of the noise that hides small cells. Pass None for exact
+                values if, and only if, DP noise will be added: the sensitivity covers only those.
             groups: The ID of each sample's person. By default, each sample is another person.
         """
         labels = np.asarray(labels, np.int64)
@@ -99,14 +105,19 @@ class GeneratorKind(ABC):
         if len(groups):
             check_shape("groups", (len(groups),), labels.shape)
             people = np.unique(np.asarray(groups), return_inverse=True)[1]
-        return self._compute(inputs, labels, suppression, people)
+        if perturbation is None:
+            arrays = self._compute(inputs, SampleWeights.exact(labels, self.num_classes))
+        else:
+            arrays = self._compute_noisy(inputs, labels, perturbation, people)
+        return {name: np.rint(arrays[name]).astype(np.int64) for name in self.shapes}
 
     def fit(self, total: Mapping[str, AnyArray], stddev: float = 0.0) -> Generator:
         """Fit a generator. Any finite values, even negative counts, give a valid one.
 
         Args:
             total: The sum of the clients' statistics, with the declared :attr:`shapes`.
-            stddev: Standard deviation of the noise in each value, or 0.
+            stddev: Standard deviation of the noise in each value. For n clients without DP, it is
+                √n times :attr:`perturbation_stddev`.
 
         Raises:
             ArgumentError: If an array is missing, has another shape or is not finite.
@@ -134,9 +145,21 @@ class GeneratorKind(ABC):
         return cls(**values)
 
     @abstractmethod
-    def _compute(
-        self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
-    ) -> dict[str, Int64Array]: ...
+    def _compute(self, inputs: Any, weights: SampleWeights) -> dict[str, Float64Array]:
+        """Return the weighted sums. With exact weights, they must be integers."""
+
+    def _compute_noisy(
+        self, inputs: Any, labels: Int64Array, perturbation: Perturbation, people: Int64Array
+    ) -> dict[str, Float64Array]:
+        """Return the statistics of a client without DP."""
+        weights = perturbation.weights(labels, people, self.num_classes)
+        return self._add_noise(self._compute(inputs, weights), perturbation)
+
+    def _add_noise(self, arrays: Totals, perturbation: Perturbation) -> dict[str, Float64Array]:
+        return {
+            name: array + self.perturbation_stddev * perturbation.normal(name, np.rint(array))
+            for name, array in arrays.items()
+        }
 
     @abstractmethod
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]: ...
@@ -166,12 +189,12 @@ class Generator(ABC):
 
     @property
     def class_counts(self) -> Float64Array:
-        """Estimated samples per class, without suppressed ones, shape (num_classes,)."""
+        """Estimated samples per class, shape (num_classes,)."""
         return self.parameters["class_counts"]
 
     @property
     def signal(self) -> float:
-        """The fraction of the squared differences between classes that is not DP noise."""
+        """The fraction of the squared differences between classes that is not noise."""
         return float(self.parameters["signal"])
 
     @property
@@ -203,8 +226,8 @@ class Generator(ABC):
             text = (
                 f"Only {self.signal:.0%} of the differences between the classes' statistics are "
                 "not noise, so the student may be close to guessing, and may underestimate rare "
-                "classes. Raise `privacy.epsilon`, use more samples or fewer features, or set "
-                "`privacy.secure_aggregation` if it is off."
+                "classes. Use more samples or fewer features. Under DP, raise `privacy.epsilon`, "
+                "or set `privacy.secure_aggregation` if it is off."
             )
             return [Notice(text, code="weak_signal", signal=self.signal)]
         absent = np.flatnonzero(self.class_counts == 0).tolist()
@@ -212,7 +235,7 @@ class Generator(ABC):
             return []
         text = (
             f"{len(absent)} of {self.kind.num_classes} classes are absent from the statistics, "
-            "because their few samples were suppressed or drowned by noise. The synthetic "
+            "because their few samples were drowned by noise. The synthetic "
             "transfer set does not represent them. Merge rare classes or provide public data."
         )
         return [Notice(text, code="absent_classes", classes=absent)]
@@ -284,6 +307,8 @@ def signal_fraction(sums: Float64Array, counts: Float64Array, stddev: float) -> 
     """
     if not stddev or len(sums) < 2:
         return 1.0
+    if not sums.size:
+        return 0.0
     noise, error = _noise_fraction(sums, counts, stddev)
     # Two standard errors keep pure noise from passing as signal.
     return max(0.0, 1 - (1 + 2 * error) * noise)
@@ -310,7 +335,7 @@ def shrinkage_factors(sums: Float64Array, counts: Float64Array, stddev: float) -
         >>> shrinkage_factors(sums, np.array([1000.0, 1.0]), stddev=1.0).round(2)
         array([1.  , 0.75])
     """
-    if not stddev or len(sums) < 2 or not counts.any():
+    if not stddev or len(sums) < 2 or not counts.any() or not sums.size:
         return np.ones(len(sums))
     noise, error = _noise_fraction(sums, counts, stddev)
     factor = min(max(1 - noise, error), 1.0)

@@ -6,10 +6,11 @@ import math
 import re
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.data.schema.cells import WORD_PATTERN, to_datetime
 from fedkd.data.schema.model import Column
 from fedkd.errors import DataError
@@ -19,6 +20,7 @@ OTHER = "(other)"  # stands for all values outside a column's frequent ones
 MAX_BOUND = 1e15
 MAX_LEVELS = 1000  # Further categories count as other values.
 MAX_NAME_LENGTH = 1000
+MAX_OCTAVES = 16  # by which the bins next to zero are subdivided
 _DATE_RANGE = (-719_162, 2_932_896)  # years 1 to 9999, in days since 1970
 
 
@@ -66,26 +68,40 @@ class Bins(Cells):
 
     Attributes:
         edges: Ascending bounds, shape (num_bins + 1,). A bin excludes its upper bound.
+        grid: The regular edges that these subdivide. A bin's feature is its position among them.
     """
 
     edges: Float64Array
+    grid: Float64Array
 
     @property
     def size(self) -> int:
         """The number of cells."""
         return len(self.edges)
 
+    @cached_property
+    def widths(self) -> Float64Array:
+        """The width of each bin, or 0 if it holds one exact decimal value, shape (num_bins,)."""
+        is_point = self.edges[1:] <= np.nextafter(self.edges[:-1], np.inf)
+        return np.where(is_point, 0.0, np.diff(self.edges))
+
+    @property
+    def is_exact(self) -> BoolArray:
+        """Whether each bin holds a single value, shape (num_bins,)."""
+        return self.widths <= _is_whole(self.column)
+
     @property
     def names(self) -> list[str]:
         """A readable name for each cell but the last."""
-        highs = self.edges[1:] - _is_whole(self.column)
-        pairs = zip(map(self._format, self.edges[:-1]), map(self._format, highs), strict=True)
+        highs = self.edges[:-1] + self.widths - _is_whole(self.column)
+        lows = self.edges[:-1]
+        pairs = zip(map(self._format, lows), map(self._format, highs), strict=True)
         return [low if low == high else f"{low} to {high}" for low, high in pairs]
 
     def _format(self, value: float) -> str:
         if self.column.kind == "date":
             return to_datetime(float(np.clip(value, *_DATE_RANGE))).date().isoformat()
-        return f"{value:.0f}" if _is_whole(self.column) else f"{value:.4g}"
+        return f"{value:.0f}" if _is_whole(self.column) else f"{round(value, 300):.4g}"
 
     def encode(self, values: AnyArray) -> Int64Array:
         """Return the cell of each parsed value, shape (num_samples,)."""
@@ -95,14 +111,15 @@ class Bins(Cells):
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         bins = cells.clip(max=self.size - 2)
-        offsets = uniforms * np.diff(self.edges)[bins]
+        offsets = uniforms * self.widths[bins]
         values = self.edges[bins] + (np.floor(offsets) if _is_whole(self.column) else offsets)
         return np.where(cells == bins, values, np.nan)
 
     def features(self, *, missing: bool) -> Int64Array:
-        """Return the centered bin index and maybe a missing indicator, shape (size, 1 or 2)."""
+        """Return the centered position and maybe a missing indicator, shape (size, 1 or 2)."""
+        centers = np.interp(self.edges[:-1] + self.widths / 2, self.grid, range(len(self.grid)))
         features = np.zeros((self.size, 2), np.int64)
-        features[:-1, 0] = np.rint(np.linspace(-FEATURE_SCALE, FEATURE_SCALE, self.size - 1))
+        features[:-1, 0] = np.rint(np.interp(centers, centers[[0, -1]], (-1, 1)) * FEATURE_SCALE)
         features[-1, 1] = FEATURE_SCALE
         return features[:, : 1 + missing]
 
@@ -172,7 +189,8 @@ def divide_column(column: Column, num_bins: int) -> list[Cells]:
         DataError: If the schema lacks the column's range or categories.
     """
     if column.is_numeric:
-        return [Bins(column, _edges(column, num_bins))]
+        grid = _grid(column, num_bins)
+        return [Bins(column, _subdivide(column, grid), grid)]
     names = column.vocabulary if column.kind == "text" else column.levels
     if names is None or any(len(name) > MAX_NAME_LENGTH for name in names):
         raise _undeclared(column, "`vocabulary`" if column.kind == "text" else "`enum`")
@@ -183,7 +201,7 @@ def divide_column(column: Column, num_bins: int) -> list[Cells]:
     return [Categories(column, tuple(levels) or (OTHER,))]
 
 
-def _edges(column: Column, num_bins: int) -> Float64Array:
+def _grid(column: Column, num_bins: int) -> Float64Array:
     """Space the edges evenly, or more densely where the schema expects most values."""
     typical = column.typical_bounds
     low, high = column.bounds
@@ -209,7 +227,31 @@ def _edges(column: Column, num_bins: int) -> Float64Array:
     edges = np.concatenate([[low], edges[1:-1].clip(low, high), [high]])
     if is_whole:  # Rounding first gives the same number of bins on any CPU.
         return np.unique(np.ceil(edges.round(4)))
+    edges[1:-1] *= np.abs(edges[1:-1]) > 1e-9 * np.diff(edges)[1:]  # also zero on any CPU
     return edges if low < high else edges[:2]
+
+
+def _subdivide(column: Column, grid: Float64Array) -> Float64Array:
+    """Add the edges that real columns need and that no schema announces.
+
+    Zero and the declared bounds often hold many rows, so each gets its own bin. A range that was
+    declared without seeing the data can be far too wide, so the bins double in width from ±1.
+    """
+    low, high = grid[[0, -1]]
+    is_whole = _is_whole(column)
+    last = high - is_whole
+    edges = [grid]
+    if not column.typical_range:
+        top = math.floor(math.log2(max(np.diff(grid).min(), 1) * 0.75))
+        powers = 2.0 ** np.arange(max(top - MAX_OCTAVES, 0), top + 1)
+        edges += [powers[(low < powers) & (powers < last)]]
+        edges += [-powers[(low < -powers) & (-powers < last)]]
+    points = [bound for bound in (low, last) if bound in column.bounds]
+    points += [0.0] if low <= 0 <= last else []
+    for point in points if column.kind != "date" else ():
+        edges.append(np.array([point, point + 1 if is_whole else np.nextafter(point, np.inf)]))
+    distinct = np.unique(np.concatenate(edges))
+    return distinct if len(distinct) > 1 else grid
 
 
 def _is_whole(column: Column) -> bool:

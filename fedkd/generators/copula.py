@@ -9,7 +9,7 @@ from functools import cached_property
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import BoolArray, Float64Array, Int64Array
 from fedkd.generators.base import log_prior
 from fedkd.generators.columns import Bins, Cells
 from fedkd.generators.moments import clipped_eigh, discriminant_temperature
@@ -18,11 +18,12 @@ TYPICAL_CORRELATION = 0.1  # prior standard deviation, for shrinking noisy corre
 MAX_CORRELATION = 0.98
 MAX_COMMUNALITY = 0.99
 BALANCED_SIZE = 50  # Smaller classes have less say in the variances of the classifier.
-NOISE_RIDGE = 6  # per unit of noise in the covariance matrix
 MIN_RIDGE = 0.01
-PSEUDO_COUNT = 5.0  # samples of the pooled distribution that smooth each class's histogram
-NONLINEAR_WEIGHT = 0.5
-BANDWIDTH = 0.04  # of the kernel that smooths a numeric histogram, relative to the range
+import os
+DIAG = 1
+RIDGE_C = float(os.environ.get("RIDGE_C", 1))
+NLW = float(os.environ.get("NLW", 0))
+DN = float(os.environ.get("DN", 2))
 
 
 @dataclass(frozen=True)
@@ -32,30 +33,25 @@ class Marginal:
     Attributes:
         cells: The column's partition.
         probs: Cell probabilities, shape (num_classes, num_cells).
+        histograms: The noisy counts, of the same shape. Unlike ``probs``, they are unbiased.
+        resolved: The cells whose counts are worth reading, shape (num_cells,).
         features: The cells' features in [-1, 1], shape (num_cells, num_features). There are none
-            if the second moments do not cover this column.
+            if the second moments have no room for this column.
     """
 
     cells: Cells
     probs: Float64Array
+    histograms: Float64Array
+    resolved: BoolArray
     features: Float64Array
+    sums: Float64Array | None = None
 
 
 @dataclass(frozen=True)
 class TableMoments:
-    """The first and second moments of a table's features.
-
-    Attributes:
-        marginals: The columns.
-        counts: Class sizes, shape (num_classes,).
-        gram: Sum of the features' outer products, shape (num_features, num_features).
-        count_noise: Standard deviation of the noise in a histogram's cell.
-        gram_noise: The same for an entry of ``gram``.
-    """
-
     marginals: Sequence[Marginal]
     counts: Float64Array
-    gram: Float64Array
+    gram: Float64Array | None
     count_noise: float
     gram_noise: float
 
@@ -77,46 +73,106 @@ class TableMoments:
         return np.hstack([marginal.probs @ marginal.features for marginal in self.marginals])
 
     @cached_property
-    def _within(self) -> tuple[Float64Array, Float64Array]:
+    def _center(self) -> Float64Array:
+        return self._prior @ self._means
+
+    @cached_property
+    def _contrasts(self):
+        """class mean - center (unbiased), and noise variance of a class sum"""
+        sums, noise, offsets = [], [], []
+        for m, span in zip(self.marginals, self._spans, strict=True):
+            centered = (m.features - self._center[span]) * m.resolved[:, None]
+            pooled = self._prior @ m.probs
+            excess = m.histograms - np.outer(self._prior, m.histograms.sum(axis=0))
+            if (pooled[~m.resolved] == 0).all():
+                centered[m.resolved] -= centered[m.resolved].mean(axis=0)
+            else:
+                centered -= m.resolved[:, None] * ((pooled * ~m.resolved) @ (m.features - self._center[span]) / pooled[~m.resolved].sum())
+            sums.append(excess @ centered)
+            noise.append(np.square(centered).sum(axis=0))
+            if m.sums is not None:
+                sums[-1][:, 0] = m.sums - self._prior * m.sums.sum()
+                noise[-1][0] = (1 + self._center[span][0] ** 2) / 25
+        return np.hstack(sums) / self.counts.clip(1)[:, None] * (self.counts > 0)[:, None], self.count_noise**2 * np.concatenate(noise)
+
+    @cached_property
+    def _floor(self):
+        ranges = [np.ptp(m.features[m.probs.any(axis=0)], axis=0) for m in self.marginals]
+        return np.square(np.concatenate(ranges)) * (1e-4 + 0.1 / self._total) + 1e-12
+
+    @cached_property
+    def _within(self):
         """The pooled within-class standard deviations and correlation matrix."""
-        between = (self._means.T * self._prior) @ self._means
-        covariance = self.gram / self._total - between
+        means = self._means.copy()
+        has_sums = np.zeros(means.shape[1], bool)
+        for m, span in zip(self.marginals, self._spans, strict=True):
+            if m.sums is not None:
+                means[:, span.start] = (m.sums / self.counts.clip(1)).clip(-1, 1)
+                has_sums[span.start] = True
+        between = (means.T * self._prior) @ means
+        rough = (self._means.T * self._prior) @ self._means
+        covariance = np.zeros(between.shape) if self.gram is None else self.gram / self._total - between
         is_exact = np.zeros(covariance.shape, bool)
+        direct = np.diag(covariance).copy()
         for marginal, span in zip(self.marginals, self._spans, strict=True):
             # Within a column, the histogram has the same information with less noise.
             second = (marginal.features.T * (self._prior @ marginal.probs)) @ marginal.features
-            covariance[span, span] = second - between[span, span]
+            covariance[span, span] = second - rough[span, span]
             is_exact[span, span] = True
-        stddevs = np.sqrt(np.diag(covariance).clip(0) + 1e-4 + 0.1 / self._total)
+        own = np.diag(covariance).copy()
+        self.__dict__["_ratio"] = 1.0
+        if DIAG:
+            better = np.where(has_sums & (own > 1e-11), np.maximum(direct, np.minimum(own, self.gram_noise / self._total)), own)
+            np.fill_diagonal(covariance, better)
+            self.__dict__["_ratio"] = np.sqrt((better.clip(0) + self._floor) / (own.clip(0) + self._floor))
+        stddevs = np.sqrt(np.diag(covariance).clip(0) + self._floor)
         scales = np.outer(stddevs, stddevs)
-        noise = np.where(is_exact, 0, self.gram_noise / self._total / scales)
-        correlation = covariance / scales / (1 + (noise / TYPICAL_CORRELATION) ** 2)
+        mean_noise = np.outer(len(self.counts) * self._contrasts[1], self._center**2)
+        noise = (self.gram_noise**2 + mean_noise + mean_noise.T) / (self._total * scales) ** 2
+        noise = np.where(is_exact, 0, noise + 1e12 * (self.gram is None))
+        observed = covariance / scales
+        signal = np.maximum(observed.clip(-1, 1) ** 2 - 2 * noise, TYPICAL_CORRELATION**2)
+        trust = signal / (signal + noise)
+        correlation = observed * trust
         np.fill_diagonal(correlation, 1)
-        return stddevs, correlation.clip(-1, 1)
+        varies = np.diag(covariance) > 1e-11
+        correlation *= np.outer(varies, varies) + np.diag(~varies)
+        return stddevs, correlation.clip(-1, 1), np.sqrt((trust * noise) @ varies), varies
 
     def classifier(self) -> tuple[Float64Array, Float64Array]:
-        """Fit an additive classifier: LDA on the features, plus naive Bayes for what they miss.
-
-        Returns:
-            Each cell's logits, shape (num_classes, total_cells), and biases, shape (num_classes,).
-        """
-        _, correlation = self._within
-        stddevs = self._balanced_stddevs()
-        center = self._prior @ self._means
-        pseudo_count = PSEUDO_COUNT + self.count_noise
-        trust = (self.counts / (self.counts + pseudo_count))[:, None]
-        means = trust * (self._means - center) / stddevs
+        _, correlation, uncertainty, varies = self._within
+        stddevs = self._balanced_stddevs() * self._ratio
+        contrasts, noise = self._contrasts
+        means = contrasts / stddevs
         values, vectors = clipped_eigh(correlation)
-        noise = self.gram_noise / self._total * len(values) ** 0.5
-        ridge = MIN_RIDGE + 2 * len(values) / self._total + NOISE_RIDGE * noise
-        weights = means @ (vectors / (values + ridge)) @ vectors.T
-        separations = (weights * means).sum(axis=1)
+        ridge = MIN_RIDGE + DN * varies.sum() / self._total + RIDGE_C * uncertainty
+        covariance = (vectors * values) @ vectors.T + np.diag(ridge)
+        p = self._prior
+        sizes = self.counts.clip(1)
+        noise = np.outer((1 - 2 * p + len(p) * p**2).clip(0) / sizes**2, noise / stddevs**2)
+        sampling = ((1 - p) / sizes)[:, None] + 1e-12
+        spreads = (1 - 2 * p + p @ p).clip(1e-12)[:, None]
+        signal = 1.0
+        errors = (noise + sampling)[:, varies]
+        for _ in range(10):
+            w = spreads / (spreads * signal + errors) ** 2
+            info = (w * spreads).sum() + 1e-12
+            signal = max((w * (means[:, varies] ** 2 - errors)).sum() / info, (2 * len(p) / max(len(p) - 1, 1) / info) ** 0.5 / 2)
+        weights = np.zeros(means.shape)
+        for c in range(len(p)):
+            tau = spreads[c] * signal
+            weights[c] = tau * np.linalg.solve((tau + sampling[c]) * covariance + np.diag(noise[c]), means[c])
+        separations = ((weights @ covariance) * weights).sum(axis=1)
         temperature = discriminant_temperature(separations, self.counts)
-        bias = log_prior(self.counts) - separations / 2 / temperature
+        bias = -separations / 2 / temperature
         logits = []
         for marginal, span in zip(self.marginals, self._spans, strict=True):
-            linear = weights[:, span] @ ((marginal.features - center[span]) / stddevs[span]).T
-            logits.append(linear + self._naive_bayes(marginal))
+            linear = weights[:, span] @ ((marginal.features - self._center[span]) / stddevs[span]).T
+            weight = 1.0
+            if marginal.features.size:
+                others = np.delete(correlation[span], span, axis=1)
+                weight = NLW or 1 / (1 + np.square(others).sum(axis=1).max())
+            logits.append(linear + weight * self._naive_bayes(marginal))
         return np.hstack(logits) / temperature, bias
 
     def _balanced_stddevs(self) -> Float64Array:
@@ -128,29 +184,27 @@ class TableMoments:
         weights = self.counts / (self.counts + BALANCED_SIZE + 10 * self.count_noise)
         squares = np.hstack([marginal.probs @ marginal.features**2 for marginal in self.marginals])
         variances = weights @ (squares - self._means**2) / max(weights.sum(), 1e-9)
-        return np.asarray(np.sqrt(variances.clip(0) + 1e-4 + 1 / self._total))
+        return np.asarray(np.sqrt(variances.clip(0) + 3 * self._floor))
 
     def _naive_bayes(self, marginal: Marginal) -> Float64Array:
         """Return the log-likelihood ratios that the features cannot express, one per cell."""
-        probs = marginal.probs.copy()
-        size = probs.shape[1]
-        if isinstance(marginal.cells, Bins):
-            positions = np.linspace(0, 1, size - 1)
-            kernel = scipy.special.softmax(
-                -0.5 * (np.subtract.outer(positions, positions) / BANDWIDTH) ** 2, axis=1
-            )
-            probs[:, :-1] = probs[:, :-1] @ kernel
-        pooled = self._prior @ probs + 1e-9
-        # A cell's ratio is shrunk until its expected count stands out from chance and noise.
+        pooled = self._prior @ marginal.probs
         expected = np.outer(self.counts, pooled)
+        # A cell's ratio is shrunk until its expected count stands out from chance and noise.
         smoothing = 1 + self.count_noise
-        ratios = np.log((self.counts[:, None] * probs + smoothing) / (expected + smoothing))
-        if not marginal.features.size:
-            return np.asarray(ratios)
-        design = np.column_stack([np.ones(size), marginal.features])
+        ratios = np.log((self.counts[:, None] * marginal.probs + smoothing) / (expected + smoothing))
+        design = np.column_stack([np.ones(len(pooled)), marginal.features])
         root = np.sqrt(pooled)[:, None]
-        fitted = design @ np.linalg.lstsq(root * design, root * ratios.T, rcond=1e-3)[0]
-        return np.asarray(NONLINEAR_WEIGHT * (ratios - fitted.T).clip(-3, 3))
+        solver = np.linalg.pinv(root * design, rcond=1e-6)
+        residuals = ratios - (design @ solver @ (root * ratios.T)).T
+        residuals *= pooled > 0
+        dof = (marginal.resolved.sum() - np.linalg.matrix_rank((root * design)[marginal.resolved])) * (len(self.counts) - 1) if marginal.resolved.any() else 0
+        if dof <= 0:
+            return np.zeros(ratios.shape)
+        variances = (expected + self.count_noise**2 + 1e-9) / (expected + smoothing) ** 2
+        chi2 = (residuals**2 / variances)[:, marginal.resolved].sum()
+        factor = max(0, 1 - (dof + 2 * (2 * dof) ** 0.5) / max(chi2, 1e-9))
+        return np.asarray(factor * residuals.clip(-3, 3))
 
     def copula(self, rank: int) -> tuple[Float64Array, Float64Array]:
         """Fit the correlations of two latent normal variables per column: value and missingness.
@@ -163,7 +217,7 @@ class TableMoments:
             Factor loadings of shape (2 * num_columns, rank), and a score of shape (total_cells,)
             by which each column's cells are sorted.
         """
-        stddevs, correlation = self._within
+        stddevs, correlation, *_ = self._within
         mixing = np.zeros((len(stddevs), 2 * len(self.marginals)))
         slopes = np.zeros((len(self.counts), mixing.shape[1]))
         orders = []
@@ -209,23 +263,3 @@ def _mean_slopes(probs: Float64Array, scores: Float64Array) -> Float64Array:
     thresholds = scipy.special.ndtri(cumulative.clip(0, 1))
     densities = np.exp(-(thresholds**2) / 2) / np.sqrt(2 * np.pi)
     return np.asarray(mass * (densities @ np.diff(scores[order])))
-
-
-def to_probabilities(histograms: Float64Array, counts: Float64Array) -> Float64Array:
-    """Project noisy histograms onto those with the given totals (Duchi et al., 2008).
-
-    Clipping negative counts alone would add mass to every empty cell.
-
-    Args:
-        histograms: Counts of shape (num_classes, num_cells). The result has the same shape.
-        counts: Class sizes, shape (num_classes,). Empty classes get the pooled distribution.
-    """
-    descending = -np.sort(-histograms, axis=1)
-    excess = np.cumsum(descending, axis=1) - counts[:, None]
-    shifts = (excess / np.arange(1, histograms.shape[1] + 1)).max(axis=1, keepdims=True)
-    projected = (histograms - shifts).clip(0)
-    pooled = projected.sum(axis=0)
-    if not pooled.any():
-        pooled[:-1] = 1
-    projected[~projected.any(axis=1)] = pooled
-    return np.asarray(projected / projected.sum(axis=1, keepdims=True))

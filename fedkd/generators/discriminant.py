@@ -12,6 +12,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import scale_to_norm
 from fedkd.generators.base import log_prior, signal_fraction
 from fedkd.generators.moments import discriminant_temperature
+from fedkd.generators.perturbation import SampleWeights
 
 COUNT_FEATURE = 0.2  # A constant first feature, whose sum estimates the class sizes.
 RIDGE = 0.1  # relative to the mean eigenvalue of the covariance
@@ -23,24 +24,21 @@ def normalize(values: Float64Array | Int64Array) -> Float64Array:
 
 
 def sum_directions(
-    directions: Float64Array, labels: Int64Array, num_classes: int, sensitivity: float
-) -> Int64Array:
-    """Sum unit vectors by class, after a constant first feature that counts them.
+    directions: Float64Array, weights: SampleWeights, sensitivity: float
+) -> Float64Array:
+    """Sum unit vectors by class as integers, after a constant first feature that counts them.
 
     Args:
         directions: Shape (num_samples, dim).
-        labels: Their class indices, shape (num_samples,).
-        num_classes: Number of classes.
-        sensitivity: Bound on the L2 norm of each sample's integer contribution.
+        weights: Their classes and weights.
+        sensitivity: Bound on the L2 norm of each sample's integers.
 
     Returns:
-        Integers of shape (num_classes, 1 + dim).
+        Sums of shape (num_classes, 1 + dim).
     """
     scaled = directions * math.sqrt(1 - COUNT_FEATURE**2)
     rows = scale_to_norm(np.insert(scaled, 0, COUNT_FEATURE, axis=1), sensitivity)
-    sums = np.zeros((num_classes, rows.shape[1]), np.int64)
-    np.add.at(sums, labels, rows)
-    return sums
+    return weights.sum_by_class(rows)
 
 
 def count_unit(sensitivity: float) -> int:

@@ -28,13 +28,14 @@ from fedkd.generators.discriminant import (
     sum_directions,
 )
 from fedkd.generators.moments import GramCode, clipped_eigh
-from fedkd.generators.suppression import Suppression
+from fedkd.generators.perturbation import SampleWeights
 
 MAX_DIM = 16_384
 MAX_MOMENT_DIM = 1024  # Further dimensions count as independent within a class.
 MAX_RANK = 256  # The remaining variance is sampled independently per dimension.
 MOMENT_SHARE = 0.3  # of the squared sensitivity, and thus of the privacy budget
 NORM_SHARE = 0.01
+NOISE_PEOPLE = 4  # Without DP, the noise in a sum is like that of so many random unit vectors.
 MAX_MOMENT_NOISE = 3.0  # spectral norm of the noise, relative to the mean eigenvalue
 FEATURE_NORM = 2**12  # of the integer vectors in the Gram matrix
 LOG_NORM_CENTER = 3.0  # Norms are clipped to 2 ** (center ± radius).
@@ -121,6 +122,11 @@ class EmbeddingKind(GeneratorKind):
         return np.eye(1, 1 + self.dim).ravel() / count_unit(self._sum_norm)
 
     @property
+    def perturbation_stddev(self) -> float:
+        """The standard deviation of the noise that a client without DP adds to each value."""
+        return self._sum_norm * math.sqrt(NOISE_PEOPLE / self.dim)
+
+    @property
     def _norm_unit(self) -> int:
         return math.floor(SENSITIVITY * math.sqrt(NORM_SHARE))
 
@@ -153,23 +159,19 @@ class EmbeddingKind(GeneratorKind):
             "bias": (self.num_classes,),
         }
 
-    def _compute(
-        self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
-    ) -> dict[str, Int64Array]:
-        keep = suppression.common_classes(labels, people) if suppression else slice(None)
-        embeddings = self.clean(inputs)[keep]
-        labels = labels[keep]
+    def _compute(self, inputs: Any, weights: SampleWeights) -> dict[str, Float64Array]:
+        embeddings = self.clean(inputs)
         directions = self._directions(embeddings)
         log_norms = np.log2(np.linalg.norm(embeddings, axis=1).clip(1e-100))
         scaled = ((log_norms - LOG_NORM_CENTER) / LOG_NORM_RADIUS).clip(-1, 1) * self._norm_unit
         arrays = {
-            "sums": sum_directions(directions, labels, self.num_classes, self._sum_norm),
-            "log_norms": np.rint(scaled).astype(np.int64).sum(keepdims=True),
+            "sums": sum_directions(directions, weights, self._sum_norm),
+            "log_norms": np.atleast_1d(weights.total @ np.rint(scaled)),
         }
         if self.moment_dim:
             features = scale_to_norm(directions, FEATURE_NORM)[:, : self.moment_dim]
-            arrays["moments"] = self.gram.encode(features, labels, suppression, people[keep])
-        return {name: arrays[name] for name in self.shapes}
+            arrays["moments"] = self.gram.encode(features, weights.total)
+        return arrays
 
     def _directions(self, embeddings: Float64Array) -> Float64Array:
         return normalize(embeddings)
@@ -234,7 +236,7 @@ class EmbeddingGenerator(Generator):
     """Class Gaussians on a sphere, and linear discriminant analysis of unit embeddings.
 
     Some samples are mixed with another one (Zhang et al., 2018), to cover the class boundaries.
-    All are spread out, since suppression hides correlations along which real samples vary.
+    All are spread out, since noise hides correlations along which real samples vary.
     """
 
     kind: EmbeddingKind

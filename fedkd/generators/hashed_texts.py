@@ -32,7 +32,7 @@ from fedkd.generators.base import (
     check_integer,
     signal_fraction,
 )
-from fedkd.generators.suppression import Suppression
+from fedkd.generators.perturbation import Perturbation, SampleWeights
 from fedkd.generators.texts import draw_texts, naive_bayes_logits
 from fedkd.models.bow.ngrams import PREFIX_LENGTH, list_ngrams, prefix
 
@@ -60,7 +60,7 @@ SEARCH_CHUNK = 2**16
 class HashedTextKind(GeneratorKind):
     """Class sizes, and histograms of hashed word stems: a pooled one, and a smaller one per class.
 
-    The statistics are only meant to be released with DP noise. Exact ones are not suppressed.
+    The statistics can only be released with DP noise.
 
     Proof of the sensitivity. A text adds one integer vector to each of the three parts. Each is
     scaled to that part's share of the squared norm after hashing, and then rounded down.
@@ -71,7 +71,7 @@ class HashedTextKind(GeneratorKind):
     Example:
         >>> texts, labels = ["good film"] * 50 + ["bad film"] * 50, np.arange(100) // 50
         >>> kind = HashedTextKind.plan(num_classes=2)
-        >>> generator = kind.fit(kind.compute(texts, labels, suppression=None))
+        >>> generator = kind.fit(kind.compute(texts, labels, perturbation=None))
         >>> generator.predict_proba(["Bad!"]).argmax(1)
         array([1])
     """
@@ -109,6 +109,11 @@ class HashedTextKind(GeneratorKind):
         return np.eye(1, 1 + self.num_buckets).ravel() / _unit(SIZE_SHARE)
 
     @property
+    def perturbation_stddev(self) -> float:
+        """Zero, since every client adds DP noise."""
+        return 0.0
+
+    @property
     def shapes(self) -> Shapes:
         """One histogram per class, with its size in the first column, and the pooled one."""
         return {"counts": (self.num_classes, 1 + self.num_buckets), "pooled": (NUM_HASHES,)}
@@ -128,22 +133,19 @@ class HashedTextKind(GeneratorKind):
         """Return each text's unit vector in its class's histogram, shape (num_samples, buckets)."""
         return _unit_rows(_stem_weights(texts), self.num_buckets)
 
-    def _compute(
-        self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
-    ) -> dict[str, Int64Array]:
-        if suppression is not None:
-            message = "Hashed words are only protected by DP noise, so $key must be None."
-            raise ArgumentError(message, key="suppression", hint="Use `TextKind` without DP.")
+    def _compute(self, inputs: Any, weights: SampleWeights) -> dict[str, Float64Array]:
         stems = _stem_weights(inputs)
-        counts = np.zeros(self.shapes["counts"], np.int64)
-        np.add.at(counts[:, 0], labels, _unit(SIZE_SHARE))
-        cells = _unit_rows(stems, self.num_buckets).tocoo()
-        values = (cells.data * _unit(SKETCH_SHARE)).astype(np.int64)
-        np.add.at(counts, (labels[cells.row], 1 + cells.col), values)
-        pooled = np.zeros(NUM_HASHES, np.int64)
-        cells = _unit_rows(stems, NUM_HASHES).tocoo()
-        np.add.at(pooled, cells.col, (cells.data * _unit(POOLED_SHARE)).astype(np.int64))
-        return {"counts": counts, "pooled": pooled}
+        sizes = weights.sum_by_class(np.full((len(inputs), 1), _unit(SIZE_SHARE)))
+        sketch = (_unit_rows(stems, self.num_buckets) * _unit(SKETCH_SHARE)).floor()
+        pooled = (_unit_rows(stems, NUM_HASHES) * _unit(POOLED_SHARE)).floor()
+        counts = np.hstack([sizes, weights.sum_by_class(sketch)])
+        return {"counts": counts, "pooled": weights.total @ pooled}
+
+    def _compute_noisy(
+        self, inputs: Any, labels: Int64Array, perturbation: Perturbation, people: Int64Array
+    ) -> dict[str, Float64Array]:
+        message = "Hashed words are only protected by DP noise, so $key must be None."
+        raise ArgumentError(message, key="perturbation", hint="Use `TextKind` without DP.")
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
         parameters = {name: np.zeros(shape) for name, shape in self.parameter_shapes.items()}

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.generators.suppression import Suppression
 
 MAX_SEPARATION = 4.0  # per nat of the labels' maximum entropy; chosen on validation sets
 
@@ -43,25 +42,16 @@ class GramCode:
             return 1
         return math.ceil(self.max_norm / (self.sensitivity - math.sqrt(self.size)))
 
-    def encode(
-        self,
-        features: Int64Array,
-        labels: Int64Array,
-        suppression: Suppression | None,
-        people: Int64Array,
-    ) -> Int64Array:
-        """Return a client's second moments, shape (size,).
+    def encode(self, features: Int64Array, weights: Float64Array) -> Float64Array:
+        """Return a client's second moments as whole numbers, shape (size,).
 
         Args:
             features: Shape (num_samples, dim). Sums of their products must stay below 2⁵³.
-            labels: Class indices, shape (num_samples,).
-            suppression: What to withhold, or None.
-            people: Index of each sample's person, shape (num_samples,).
+            weights: Shape (num_samples,). The sensitivity holds if all are 1.
         """
         values = features.astype(np.float64)  # exact, and much faster than an integer product
-        gram = suppression.gram(values, labels, people) if suppression else values.T @ values
-        upper = np.rint(gram[np.triu_indices(self.dim)]).astype(np.int64)
-        return (upper + self.divisor // 2) // self.divisor
+        upper = ((values.T * weights) @ values)[np.triu_indices(self.dim)]
+        return np.asarray((upper + self.divisor // 2) // self.divisor)
 
     def decode(self, values: Float64Array) -> Float64Array:
         """Convert a sum of shape (size,) to the Gram matrix, shape (dim, dim)."""

@@ -1,18 +1,63 @@
-"""Zero-mean noise that hides small cells in statistics without DP."""
+"""Zero-mean noise that hides small cells in statistics without DP.
+
+It is no formal guarantee and is not accounted. ``benchmarks/quality/statistic_attacks.py`` measures
+what it stops. Nothing here depends on the values of a sample's features, and nothing is withheld
+from one class but not from another: either would reverse associations when many sites are summed.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import secrets
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 
 COUNT_NOISE = 1.5  # standard deviation, in people, of the noise in a released count
+MAX_PERSON_SHARE = 2 / 3  # of a class, beyond which the class's sum is one person's record
 _KEY_BYTES = 32
+
+
+@dataclass(frozen=True)
+class SampleWeights:
+    """How much each sample counts toward each class.
+
+    Attributes:
+        labels: Class indices, shape (num_samples,).
+        own: Each sample's weight in its own class, shape (num_samples,).
+        shares: The weights of a mean over all classes, shape (num_samples,).
+        imputed: The multiple of that mean that is added to each class, shape (num_classes,).
+    """
+
+    labels: Int64Array
+    own: Float64Array
+    shares: Float64Array
+    imputed: Float64Array
+
+    @classmethod
+    def exact(cls, labels: Int64Array, num_classes: int) -> SampleWeights:
+        """Count each of ``labels``, shape (num_samples,), once."""
+        return cls(labels, np.ones(len(labels)), np.zeros(len(labels)), np.zeros(num_classes))
+
+    @property
+    def total(self) -> Float64Array:
+        """Each sample's weight over all classes, shape (num_samples,)."""
+        return self.own + self.imputed.sum() * self.shares
+
+    def sum_by_class(self, features: Any) -> Float64Array:
+        """Sum a dense or sparse matrix from shape (num_samples, width) to (num_classes, width).
+
+        With :meth:`exact` weights, sums of integers are exact below 2⁵³.
+        """
+        shape = len(self.imputed), len(self.labels)
+        members = scipy.sparse.csr_array((self.own, (self.labels, np.arange(shape[1]))), shape)
+        sums = members @ features
+        sums = sums.toarray() if scipy.sparse.issparse(sums) else sums
+        return np.asarray(sums + np.outer(self.imputed, self.shares @ features))
 
 
 @dataclass(frozen=True)
@@ -49,3 +94,35 @@ class Perturbation:
         seed = b"".join(hashlib.sha256(part).digest() for part in parts)
         bits = np.frombuffer(hashlib.shake_256(seed).digest(4 * values.size), "<u4")
         return np.asarray(scipy.special.ndtri((bits + 0.5) / 2**32)).reshape(np.shape(exact))
+
+    def weights(self, labels: Int64Array, people: Int64Array, num_classes: int) -> SampleWeights:
+        """Weight the samples such that no sum gives a class size or describes one person.
+
+        Each person counts once, as under person-level DP. A class is scaled to its size plus
+        noise, since many noisy cells together would give its exact size.
+
+        A class that is one person or nobody has the mean features of the site's other people. No
+        noise that leaves a signal hides one record in a wide table, and omitting the person would
+        make the site's whole case mix look protective. This weakens the site's evidence of an
+        association instead.
+
+        Args:
+            labels: Class indices, shape (num_samples,).
+            people: Index of each sample's person, shape (num_samples,).
+            num_classes: Number of classes.
+        """
+        rows_per_person = np.bincount(people)
+        weights = 1 / rows_per_person[people]
+        by_person = scipy.sparse.coo_array(
+            (weights, (labels, people)), (num_classes, len(rows_per_person) + 1)
+        ).tocsr()
+        sizes = by_person.sum(axis=1)
+        is_crowd = by_person.max(axis=1).toarray().ravel() < MAX_PERSON_SHARE * sizes
+        noisy = sizes + COUNT_NOISE * self.normal("class sizes", sizes)
+        weights = weights * is_crowd[labels]
+        return SampleWeights(
+            labels,
+            own=weights * noisy[labels] / sizes[labels],
+            shares=weights / (weights.sum() or 1),
+            imputed=noisy * ~is_crowd,
+        )

@@ -22,21 +22,26 @@ from fedkd.generators.base import (
     Totals,
     check_integer,
     inverse_cdf,
+    log_prior,
     shrinkage_factors,
     signal_fraction,
     standard_normal,
 )
 from fedkd.generators.columns import FEATURE_SCALE, Bins, Cells, Word, divide_column
-from fedkd.generators.copula import Marginal, TableMoments, to_probabilities
+from fedkd.generators.copula import Marginal, TableMoments
+from fedkd.generators.histograms import find_occupied, to_probabilities
 from fedkd.generators.moments import GramCode
-from fedkd.generators.suppression import Suppression, person_weights
+from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
 
 MAX_BINS = 48
+DEFAULT_BINS = 16
 MIN_NOISY_BINS = 4
 MAX_COLUMNS = 10_000
 MAX_MOMENT_FEATURES = 512  # Columns beyond these count as independent within a class.
 MAX_RANK = 64
-MOMENT_SHARE = 0.3  # of the squared sensitivity, and thus of the privacy budget
+MOMENT_SHARES = (0.0, 0.3, 0.5)  # of the squared sensitivity, by `TableKind.moments`
+SUM_SCALE = 5  # of a numeric column's half range in the class sums, relative to a histogram's count
+FULL_WEIGHT_SIZE = 30  # people. The noise hides little in a smaller site, unless it weighs less.
 MAX_MOMENT_NOISE = 0.03  # in a covariance of two features in [-1, 1]
 
 
@@ -67,7 +72,7 @@ class TableKind(GeneratorKind):
     has_only_counts: ClassVar[bool] = True
 
     schema: DataSchema
-    num_bins: int = MAX_BINS
+    num_bins: int = DEFAULT_BINS
     moments: int = 2
 
     def __post_init__(self) -> None:
@@ -107,8 +112,9 @@ class TableKind(GeneratorKind):
         histograms = f"per-class histograms with up to {self.num_bins} bins"
         if not self.gram.dim:
             return f"The whole budget goes to {histograms}, since noise would drown correlations."
+        share = self._moment_share
         return (
-            f"{1 - MOMENT_SHARE:.0%} of the budget goes to {histograms} and {MOMENT_SHARE:.0%} to "
+            f"{1 - share:.0%} of the budget goes to {histograms} and {share:.0%} to "
             "second moments, since there are enough samples to estimate correlations."
         )
 
@@ -127,8 +133,27 @@ class TableKind(GeneratorKind):
     @property
     def unit(self) -> int:
         """The integer that a row adds to its cell of a histogram."""
-        share = 1 - MOMENT_SHARE if self.gram.dim else 1
-        return math.floor(SENSITIVITY * math.sqrt(share / len(self.columns)))
+        squared_norm = len(self.columns) + SUM_SCALE**2 * self._num_sums
+        return math.floor(SENSITIVITY * math.sqrt((1 - self._moment_share) / squared_norm))
+
+    @cached_property
+    def _summed(self) -> list[int]:
+        """The indices of the numeric columns with features, which have class sums without DP."""
+        pairs = enumerate(zip(self.columns, self.features, strict=True))
+        return [index for index, (cells, table) in pairs if isinstance(cells, Bins) and table.size]
+
+    @property
+    def _num_sums(self) -> int:
+        return 2 + len(self._summed) if self.moments == 2 else 0
+
+    @property
+    def _moment_share(self) -> float:
+        return MOMENT_SHARES[self.moments]
+
+    @property
+    def perturbation_stddev(self) -> float:
+        """The standard deviation of the noise that a client without DP adds to each value."""
+        return COUNT_NOISE * self.unit
 
     @property
     def size_weights(self) -> Float64Array:
@@ -139,12 +164,12 @@ class TableKind(GeneratorKind):
     @cached_property
     def features(self) -> list[Int64Array]:
         """For each column, its cells' features in the Gram matrix, shape (num_cells, ≥ 0)."""
-        room = MAX_MOMENT_FEATURES if self.moments else 0
+        room = MAX_MOMENT_FEATURES
         tables = []
         for cells in self.columns:
             table = np.zeros((cells.size, 0), np.int64)
             if (2 if isinstance(cells, Bins) else cells.size) <= room:
-                table = cells.features(missing=self.moments == 2 and not isinstance(cells, Word))
+                table = cells.features(missing=self.moments != 1 and not isinstance(cells, Word))
             room -= table.shape[1]
             tables.append(table)
         return tables
@@ -152,15 +177,19 @@ class TableKind(GeneratorKind):
     @cached_property
     def gram(self) -> GramCode:
         """The encoding of the second moments."""
-        widths = [table.shape[1] for table in self.features if table.size]
+        widths = [table.shape[1] for table in self.features if table.size and self.moments]
         max_norm = FEATURE_SCALE**2 * math.sqrt(len(widths) * (len(widths) + 1) / 2)
-        return GramCode(sum(widths), max_norm, SENSITIVITY * math.sqrt(MOMENT_SHARE))
+        return GramCode(sum(widths), max_norm, SENSITIVITY * math.sqrt(self._moment_share))
 
     @property
     def shapes(self) -> Shapes:
         """The concatenated histograms of each class, and the Gram matrix's upper triangle."""
-        histograms = {"histograms": (self.num_classes, self.spans[-1].stop)}
-        return {**histograms, "moments": (self.gram.size,)} if self.gram.dim else histograms
+        shapes = {
+            "histograms": (self.num_classes, self.spans[-1].stop),
+            "sums": (self.num_classes, self._num_sums),
+            "moments": (self.gram.size,),
+        }
+        return {name: shape for name, shape in shapes.items() if all(shape)}
 
     @property
     def parameter_shapes(self) -> Shapes:
@@ -190,70 +219,69 @@ class TableKind(GeneratorKind):
         categorical = [column.name for column in self.schema.fields if not column.is_numeric]
         return {"columns": list(self.schema.names), "categorical": categorical}
 
-    def _compute(
-        self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
-    ) -> dict[str, Int64Array]:
+    def _compute(self, inputs: Any, weights: SampleWeights) -> dict[str, Float64Array]:
         cells = self.encode(inputs)
-        if suppression:
-            keep = suppression.common_classes(labels, people)
-            labels = labels[keep]
-            people = people[keep]
-            cells = self._merge_small_cells(cells[keep], labels, suppression, people)
-        histograms = np.zeros(self.shapes["histograms"], np.int64)
-        starts = [span.start for span in self.spans]
-        np.add.at(histograms, (labels[:, None], cells + starts), self.unit)
-        if not self.gram.dim:
-            return {"histograms": histograms}
-        features = np.hstack([table[c] for table, c in zip(self.features, cells.T, strict=True)])
-        moments = self.gram.encode(features, labels, suppression, people)
-        return {"histograms": histograms, "moments": moments}
+        indices = (cells + [span.start for span in self.spans]).ravel()
+        one_hot = scipy.sparse.csr_array(
+            (np.ones(cells.size), indices, np.arange(len(cells) + 1) * len(self.columns)),
+            shape=(len(cells), self.spans[-1].stop),
+        )
+        features = [table[c] for table, c in zip(self.features, cells.T, strict=True)]
+        arrays = {"histograms": self.unit * weights.sum_by_class(one_hot)}
+        if self._num_sums:
+            values = [features[index][:, 0] / FEATURE_SCALE for index in self._summed]
+            terms = np.column_stack([np.ones((len(cells), 2)), *values])
+            arrays["sums"] = weights.sum_by_class(np.trunc(SUM_SCALE * self.unit * terms))
+        if self.gram.dim:
+            arrays["moments"] = self.gram.encode(np.hstack(features), weights.total)
+        return arrays
 
-    def _merge_small_cells(
-        self, cells: Int64Array, labels: Int64Array, suppression: Suppression, people: Int64Array
-    ) -> Int64Array:
-        """Recode the rows themselves, so that the second moments cannot restore a small cell."""
-        weights = person_weights(people, labels)
-        for label in np.unique(labels):
-            rows = np.flatnonzero(labels == label)
-            for index, column in enumerate(self.columns):
-                own = cells[rows, index]
-                num_people = np.bincount(own, weights[rows], column.size)
-                moves = np.arange(column.size)
-                if isinstance(column, Bins):
-                    moves[:-1] = suppression.merge_bins(num_people[:-1])
-                merged = np.bincount(moves, num_people, column.size)
-                cells[rows, index] = suppression.merge_categories(merged)[moves[own]]
-        return cells
+    def _compute_noisy(
+        self, inputs: Any, labels: Int64Array, perturbation: Perturbation, people: Int64Array
+    ) -> dict[str, Float64Array]:
+        """Give a tiny site less weight, equally in all classes, except in the class sizes."""
+        arrays = self._compute(inputs, perturbation.weights(labels, people, self.num_classes))
+        site_weight = min(len(np.unique(people)) / FULL_WEIGHT_SIZE, 1) ** 2
+        weighted = {name: site_weight * array for name, array in arrays.items()}
+        if self._num_sums:
+            weighted["sums"][:, 0] = arrays["sums"][:, 0]
+        return self._add_noise(weighted, perturbation)
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
         histograms = total["histograms"] / self.unit
         noise = stddev / self.unit
         counts = (total["histograms"] @ self.size_weights).clip(0)
-        # Most columns are never missing, and noise in that cell would distort the other cells.
-        last = np.array([span.stop - 1 for span in self.spans if span.stop - span.start > 2], int)
-        is_noise = histograms[:, last].sum(axis=0) < 2 * noise * math.sqrt(self.num_classes)
-        denoised = histograms.copy()
-        denoised[:, last[is_noise]] = -counts[:, None] + histograms.min(initial=0)
-        probs = np.hstack([to_probabilities(denoised[:, span], counts) for span in self.spans])
+        sizes = counts
+        sums = {}
+        if self._num_sums:
+            sizes, counts, *values = total["sums"].T / (SUM_SCALE * self.unit)
+            sizes = sizes.clip(0)
+            counts = counts.clip(0)
+            sums = dict(zip(self._summed, values, strict=True))
+        occupied, resolved = find_occupied(self.columns, histograms, counts, noise)
+        probs = np.hstack(
+            [to_probabilities(histograms[:, s], counts, occupied[s], resolved[s]) for s in self.spans]
+        )
         pooled = counts @ probs / (counts.sum() or 1)
-        probs += (1 - shrinkage_factors(histograms, counts, noise))[:, None] * (pooled - probs)
+        factors = shrinkage_factors(histograms[:, resolved], counts, noise)
+        probs += (1 - factors)[:, None] * (pooled - probs)
         marginals = [
-            Marginal(cells, probs[:, span], table / FEATURE_SCALE)
-            for cells, span, table in zip(self.columns, self.spans, self.features, strict=True)
+            Marginal(cells, probs[:, s], histograms[:, s], resolved[s], table / FEATURE_SCALE, sums.get(i))
+            for i, (cells, s, table) in enumerate(zip(self.columns, self.spans, self.features, strict=True))
         ]
-        gram = self.gram.decode(total.get("moments", np.zeros(0))) / FEATURE_SCALE**2
+        gram = self.gram.decode(total["moments"]) / FEATURE_SCALE**2 if self.gram.dim else None
         gram_noise = stddev * self.gram.divisor / FEATURE_SCALE**2
         moments = TableMoments(marginals, counts, gram, noise, gram_noise)
         loadings, order = moments.copula(self.parameter_shapes["loadings"][1])
         logits, bias = moments.classifier()
         return {
-            "class_counts": counts,
-            "signal": np.array(signal_fraction(histograms, counts, noise)),
+            "class_counts": sizes,
+            "signal": np.array(signal_fraction(histograms[:, resolved], counts, noise)),
             "probs": probs,
             "order": order,
             "loadings": loadings,
             "logits": logits,
-            "bias": bias,
+            "bias": bias + log_prior(sizes),
         }
 
     def build(self, parameters: Totals) -> TableGenerator:
@@ -272,7 +300,7 @@ class TableKind(GeneratorKind):
 
 @dataclass(frozen=True)
 class ColumnSummary:
-    """One column's estimated distribution over all clients, after suppression or with noise.
+    """One column's estimated distribution over all clients, from noisy counts.
 
     Attributes:
         name: The column's name.
@@ -368,12 +396,14 @@ def schema_generator(schema: DataSchema, num_classes: int) -> TableGenerator:
     Raises:
         DataError: If the schema lacks a column's range or categories.
     """
-    kind = TableKind(num_classes, schema, moments=0)
+    kind = TableKind(num_classes, schema, MAX_BINS, moments=0)
     parameters = {name: np.zeros(shape) for name, shape in kind.parameter_shapes.items()}
     for cells, span in zip(kind.columns, kind.spans, strict=True):
         probs = np.append(np.full(cells.size - 1, 1 / (cells.size - 1)), 0)
-        if isinstance(cells, Bins) and not (cells.column.skewed or cells.column.typical_range):
-            widths = np.diff(cells.edges) + 1e-100  # Bins of integers differ in width.
-            probs[:-1] = widths / widths.sum()
+        if isinstance(cells, Bins):
+            is_even = not (cells.column.skewed or cells.column.typical_range)
+            positions = np.interp(cells.edges, cells.grid, range(len(cells.grid)))
+            masses = (cells.widths if is_even else np.diff(positions)) + 1e-100
+            probs[:-1] = masses / masses.sum()
         parameters["probs"][:, span] = (0.05, 0.95) if isinstance(cells, Word) else probs
     return kind.build(parameters)

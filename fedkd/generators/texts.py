@@ -6,7 +6,6 @@ import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import compress
 from typing import Any, ClassVar, Self
 
 import numpy as np
@@ -28,7 +27,8 @@ from fedkd.generators.base import (
     log_prior,
     signal_fraction,
 )
-from fedkd.generators.suppression import Suppression
+from fedkd.generators.histograms import project_counts
+from fedkd.generators.perturbation import Perturbation, SampleWeights
 
 MAX_VOCABULARY = 2**15
 MAX_WORD_BYTES = 20  # in UTF-8
@@ -36,7 +36,8 @@ MAX_WORDS = 128  # distinct words that count per text
 MAX_NOISY_WORDS = 16
 INDEPENDENT_WORDS = 4  # Words are correlated, so evidence beyond these grows as a square root.
 SMOOTHING = 0.2  # pseudo-count of naive Bayes
-NOISE_THRESHOLD = 2.0  # Noisy counts below this many standard deviations become zero.
+MIN_WORD_PEOPLE = 3  # at a client, over all classes, so that the threshold favors none
+WORD_NOISE = 1.0  # without DP, in a class's count of a word
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ class TextKind(GeneratorKind):
 
     Attributes:
         vocabulary: Distinct tokens. Under DP they must be public, or selected with DP.
-        max_words: Only a text's first distinct words count, up to this many. With suppression,
+        max_words: Only a text's first distinct words count, up to this many. Without DP,
             they are chosen among all of the client's common words, so that a word's counts do not
             depend on the rest of the vocabulary.
 
@@ -103,6 +104,11 @@ class TextKind(GeneratorKind):
         return np.eye(1, 1 + len(self.vocabulary)).ravel() / self.unit
 
     @property
+    def perturbation_stddev(self) -> float:
+        """The noise of a client without DP in each class's count of a word that it releases."""
+        return WORD_NOISE * self.unit
+
+    @property
     def shapes(self) -> Shapes:
         """One row per class, with its size in the first column."""
         return {"counts": (self.num_classes, 1 + len(self.vocabulary))}
@@ -129,34 +135,41 @@ class TextKind(GeneratorKind):
         ones = np.ones(len(columns), np.int64)
         return scipy.sparse.csr_array((ones, columns, starts), (len(rows), len(self.vocabulary)))
 
-    def _compute(
-        self, inputs: Any, labels: Int64Array, suppression: Suppression | None, people: Int64Array
-    ) -> dict[str, Int64Array]:
-        keep = suppression.common_classes(labels, people) if suppression else labels >= 0
-        labels = labels[keep]
-        texts = list(compress(_distinct_words(inputs), keep))
-        if suppression:
-            # If a rare word counted toward `max_words`, the word that it displaces would reveal it.
-            texts = _drop_rare_words(texts, people[keep], suppression.min_word_count)
-            texts = [words[: self.max_words] for words in texts]
-            texts = _drop_rare_words(texts, people[keep], suppression.min_word_count)
-        rows, words = self._mark(texts).nonzero()
-        counts = np.zeros(self.shapes["counts"], np.int64)
-        np.add.at(counts[:, 0], labels, self.unit)
-        np.add.at(counts, (labels[rows], 1 + words), self.unit)
+    def _compute(self, inputs: Any, weights: SampleWeights) -> dict[str, Float64Array]:
+        return {"counts": self._count(self.encode(inputs), weights)}
+
+    def _count(self, words: scipy.sparse.csr_array, weights: SampleWeights) -> Float64Array:
+        sizes = weights.sum_by_class(np.ones((words.shape[0], 1)))
+        return self.unit * np.hstack([sizes, weights.sum_by_class(words)])
+
+    def _compute_noisy(
+        self, inputs: Any, labels: Int64Array, perturbation: Perturbation, people: Int64Array
+    ) -> dict[str, Float64Array]:
+        """Leave out rare words, and blur how the uses of the others are split among the classes.
+
+        A word's total is protected by the threshold, so its noise sums to zero over the classes.
+        """
+        # If a rare word counted toward `max_words`, the word that it displaces would reveal it.
+        texts = _drop_rare_words(_distinct_words(inputs), people)
+        words = self._mark(_drop_rare_words([text[: self.max_words] for text in texts], people))
+        counts = self._count(words, perturbation.weights(labels, people, self.num_classes))
+        for index in np.unique(words.indices).tolist():
+            # Each word has its own noise, or asking with other vocabularies would average it out.
+            noise = perturbation.normal(self.vocabulary[index], np.rint(counts[:, 1 + index]))
+            counts[:, 1 + index] += self.perturbation_stddev * (noise - noise.mean())
         return {"counts": counts}
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
         counts = total["counts"] / self.unit
-        noise = stddev / self.unit
         sizes = counts[:, 0].clip(0)
         words = counts[:, 1:]
-        frequencies = np.where(words > NOISE_THRESHOLD * noise, words, 0)
+        frequencies = project_counts(words.T, words.sum(axis=0).clip(0)).T
+        is_clear = words.sum(axis=0) > stddev / self.unit * math.sqrt(self.num_classes)
         return {
             "class_counts": sizes,
-            "signal": np.array(signal_fraction(words, sizes, noise)),
+            "signal": np.array(signal_fraction(words[:, is_clear], sizes, stddev / self.unit)),
             "frequencies": np.minimum(frequencies, sizes[:, None]),
-            "smoothing": np.array(SMOOTHING + noise / 2),
+            "smoothing": np.array(SMOOTHING),
         }
 
     def build(self, parameters: Totals) -> TextGenerator:
@@ -190,7 +203,7 @@ class TextGenerator(Generator):
     def _logits(self, inputs: Any) -> Float64Array:
         frequencies = self.parameters["frequencies"]
         smoothed = frequencies + max(float(self.parameters["smoothing"]), 1e-6)
-        # A word that every client suppressed says nothing about the class.
+        # A word that every client left out says nothing about the class.
         log_probs = np.log(smoothed / smoothed.sum(axis=1, keepdims=True)) * frequencies.any(axis=0)
         return naive_bayes_logits(self.kind.encode(inputs), log_probs, self.class_counts)
 
@@ -246,14 +259,12 @@ def _distinct_words(texts: Sequence[str]) -> list[list[str]]:
     return [list(dict.fromkeys(tokenize(text))) for text in texts]
 
 
-def _drop_rare_words(
-    texts: Sequence[Sequence[str]], people: Int64Array, min_count: int
-) -> list[list[str]]:
-    """Keep the words that at least ``min_count`` of ``people``, one per text, use."""
+def _drop_rare_words(texts: Sequence[Sequence[str]], people: Int64Array) -> list[list[str]]:
+    """Keep the words that at least :data:`MIN_WORD_PEOPLE` of ``people``, one per text, use."""
     pairs = zip(people.tolist(), texts, strict=True)
     uses = {(person, word) for person, words in pairs for word in words}
     counts = Counter(word for _, word in uses)
-    return [[word for word in words if counts[word] >= min_count] for words in texts]
+    return [[word for word in words if counts[word] >= MIN_WORD_PEOPLE] for words in texts]
 
 
 def is_word(token: object) -> bool:
