@@ -26,7 +26,12 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
-from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
+from fedkd.federation.privacy.keystream import (
+    PERTURBATION_KEY_FILE,
+    NoiseKey,
+    NoiseStream,
+    load_noise_secret,
+)
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.privacy.policy import check_accepts, read_policy
 from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
@@ -34,6 +39,7 @@ from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.receipts import EntrySigner, receipt_signer
 from fedkd.federation.protocol.release import RowRange
 from fedkd.federation.run_directory import ROUNDS_DIR, RunDirectory, run_name
+from fedkd.generators.perturbation import Perturbation
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.base import ModelConfig
 from fedkd.models.training.rare_features import drop_rare_features
@@ -188,6 +194,20 @@ class Client:
         return NoiseKey(
             derive_seed(seed, name, self.round, "noise") if self.round else seed, name, secret
         )
+
+    @property
+    def perturbation(self) -> Perturbation | None:
+        """Source of the noise that hides small counts, or None if DP protects the releases.
+
+        A deployed client keeps one secret key for all jobs, seeds, data versions and budgets, so
+        that the server cannot average the noise away. A simulation derives the key from the seed.
+        """
+        if self.policy.protected_unit:
+            return None
+        if self.config.deployed:
+            return Perturbation(load_noise_secret(self.root, PERTURBATION_KEY_FILE))
+        seed = derive_seed(self.config.seed, self.config.name, 0, "perturbation")
+        return Perturbation(seed.to_bytes(8, "big"))
 
     def release_once(
         self, request: str, mechanism: str, draw: Callable[[NoiseStream], dict[str, GenericArray]]

@@ -86,5 +86,6 @@ def load_test_data(client: Client, suppression: Suppression | None) -> PrivateDa
         teacher=client.config.teacher,
         groups=saved.get("groups", np.empty(0)).tolist(),
         suppression=suppression,
+        perturbation=client.perturbation,
         predictions=saved.get("probs", np.empty((0, len(client.config.class_names)))),
     )

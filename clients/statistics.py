@@ -151,6 +151,7 @@ class StatisticRequest:
             public_cache_dir=client.public_cache_dir,
             groups=columns.get("group", ()),
             suppression=suppression,
+            perturbation=client.perturbation,
             topic_teacher=_topic_teacher(client),
         )
 

@@ -19,6 +19,8 @@ from fedkd._utils.seeds import seed_material
 from fedkd.errors import PolicyError
 
 KEY_FILE = "noise.key"
+# Not derived from `KEY_FILE`: recreating that file would hide its loss from a new budget.
+PERTURBATION_KEY_FILE = "perturbation.key"
 TAIL_STDDEVS = 9  # A Gaussian exceeds this with probability below 2^-61.
 _KEY_BYTES = 32
 _PROPOSALS_PER_BATCH = 8192
@@ -116,16 +118,20 @@ def bits_to_uniform(bits: UInt64Array) -> Float64Array:
     return np.minimum(values, 1 - 2.0**-53)
 
 
-def load_noise_secret(folder: Path) -> bytes:
-    """Load a deployed client's key for hashing samples, creating it on first use.
+def load_noise_secret(folder: Path, name: str = KEY_FILE) -> bytes:
+    """Load one of a deployed client's lasting keys, creating it on first use.
+
+    Args:
+        folder: The client's state directory. The caller holds its lock.
+        name: ``KEY_FILE`` to hash samples, or ``PERTURBATION_KEY_FILE`` for noise without DP.
 
     Raises:
         PolicyError: If the key file is corrupt.
     """
-    file = folder / KEY_FILE
+    file = folder / name
     if not file.is_file():
         write_secret(file, secrets.token_bytes(_KEY_BYTES))
     secret = file.read_bytes()
     if len(secret) != _KEY_BYTES:  # A short key could be guessed.
-        raise PolicyError("$key is corrupt.", key=KEY_FILE, hint="Delete it to generate a new key.")
+        raise PolicyError("$key is corrupt.", key=name, hint="Delete it to generate a new key.")
     return secret

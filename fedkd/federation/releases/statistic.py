@@ -24,6 +24,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
+from fedkd.generators.perturbation import Perturbation
 from fedkd.generators.suppression import DEFAULT_SUPPRESSION, Suppression
 from fedkd.models.spec import ModelSpec
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -71,6 +72,8 @@ class PrivateData:
         public_cache_dir: Directory for the features of public samples.
         groups: The ID of each sample's person, or () if each sample is another person.
         suppression: What to withhold from exact values, or None if noise will protect them.
+        perturbation: The source of the noise that hides small cells, or None if DP noise will
+            protect the values. By default, it has a random key.
         predictions: Only for the student's evaluation, which is on the test set: its
             probabilities, shape (num_samples, num_classes).
         topic_teacher: The topic model of a client that has one.
@@ -83,6 +86,7 @@ class PrivateData:
     public_cache_dir: Path | None = None
     groups: Sequence[str] = ()
     suppression: Suppression | None = DEFAULT_SUPPRESSION
+    perturbation: Perturbation | None = field(default_factory=Perturbation)
     predictions: Float64Array | None = None
     topic_teacher: TopicTeacher | None = None
 
