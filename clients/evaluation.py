@@ -16,7 +16,6 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.people import shuffle_records
 from fedkd.federation.privacy.policy import check_accepts
 from fedkd.federation.releases.statistic import PrivateData
-from fedkd.generators import Suppression
 
 from .client import Client
 
@@ -76,7 +75,7 @@ def save_predictions(client: Client, probs: Float64Array, test: StoredDataset) -
     write_arrays(client.folder / PREDICTIONS_FILE, arrays)
 
 
-def load_test_data(client: Client, suppression: Suppression | None) -> PrivateData:
+def load_test_data(client: Client) -> PrivateData:
     """Return the saved predictions, or no samples if there are none: failing would tell why."""
     file = client.folder / PREDICTIONS_FILE
     saved: dict[str, AnyArray] = read_arrays(file) if file.is_file() else {}
@@ -85,7 +84,6 @@ def load_test_data(client: Client, suppression: Suppression | None) -> PrivateDa
         labels=saved.get("labels", np.empty(0, np.int64)),
         teacher=client.config.teacher,
         groups=saved.get("groups", np.empty(0)).tolist(),
-        suppression=suppression,
         perturbation=client.perturbation,
         predictions=saved.get("probs", np.empty((0, len(client.config.class_names)))),
     )

@@ -140,7 +140,7 @@ class StatisticRequest:
     def _read_data(self, suppression: Suppression | None) -> PrivateData:
         client = self.client
         if self.statistic.name == EVALUATION:
-            return load_test_data(client, suppression)
+            return load_test_data(client)
         sampling = client.config.sampling
         columns = client.load_private_data("private")
         return PrivateData(

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -26,6 +27,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
 from fedkd.federation.protocol.release import Release, RowRange
 from fedkd.federation.releases.predictions import Bias, Probabilities
+from fedkd.federation.releases.replies import SCORES
 from fedkd.federation.run_directory import ROUNDS_DIR
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods.subclass.query import (
@@ -34,6 +36,7 @@ from fedkd.methods.subclass.query import (
     describe_query,
     query_name,
 )
+from fedkd.metrics.additive import scores_from_sums, sum_scores
 from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
@@ -269,28 +272,47 @@ class ClassifierClient:
         )
 
     def evaluate(self) -> Metrics:
-        """Evaluate the teacher and, after round 0, the personalized model on local test data."""
-        metrics = self.evaluate_round_teacher()
+        """Release test metrics of the teacher and, after round 0, of the personalized model."""
+        metrics = self._noisy_metrics()
         if self.client.round and metrics["num_samples"]:
             personal = replace(self.client, round=get_personalized_round(self.client))
             scores = metrics
             if personal != self.client:
-                scores = ClassifierClient(personal).evaluate_round_teacher()
+                scores = ClassifierClient(personal)._noisy_metrics()
             metrics |= {f"personal_{key}": scores[key] for key in scores if key != "num_samples"}
         return metrics
 
     def evaluate_round_teacher(self) -> Metrics:
-        """Evaluate this round's teacher on the local test set."""
+        """Evaluate this round's teacher on the local test set, exactly and only for local use."""
         test = self.client.load_private_data("test")
-        pretrained = get_pretrained_teacher(self.client)
-        if not test["inputs"] or (pretrained is not None and pretrained.sends_texts):
-            return {"num_samples": 0}
-        if pretrained is not None:
-            probs = predict_pretrained(self.client, pretrained, test["inputs"])
-        else:
-            with single_thread():
-                probs = trainer.predict_proba(self.teacher(private_inputs=True), test["inputs"])
+        probs = self._predict_test(test["inputs"])
         return score_predictions(probs, test["label"], self.client.config.label_set)
+
+    def _noisy_metrics(self) -> Metrics:
+        """Evaluate this round's teacher with the noise of the student's evaluation.
+
+        Otherwise, the accuracy of a teacher that always predicts one class would count that class.
+        """
+        test = self.client.load_private_data("test")
+        probs = merge_classes(self._predict_test(test["inputs"]), self.client.config.label_set)
+        labels = np.asarray(test["label"], np.int64)
+        valid = prediction_mask(probs) & (labels >= 0)
+        if not valid.any():
+            return {"num_samples": 0}
+        groups = list(compress(test.get("group", ()), valid))
+        sums = sum_scores(probs[valid], labels[valid], self.client.perturbation, groups)
+        scores = scores_from_sums(sums)
+        return {"num_samples": int(valid.sum())} | {name: scores[name] for name in SCORES}
+
+    def _predict_test(self, inputs: Sequence[Any]) -> Float64Array:
+        """Predict private samples, shape (num_samples, num_classes). Zero rows are missing."""
+        pretrained = get_pretrained_teacher(self.client)
+        if not inputs or (pretrained is not None and pretrained.sends_texts):
+            return np.zeros((len(inputs), len(self.client.config.class_names)))
+        if pretrained is not None:
+            return predict_pretrained(self.client, pretrained, inputs)
+        with single_thread():
+            return trainer.predict_proba(self.teacher(private_inputs=True), inputs)
 
     def _fit(self) -> Metrics:
         metrics = self._fit_teacher()

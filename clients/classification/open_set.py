@@ -11,6 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
 from fedkd._utils.files import write_array
+from fedkd.aggregation.class_frequencies import noisy_frequencies, typical_rows_per_person
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights
 from fedkd.federation.protocol.encoding import prediction_mask
@@ -23,6 +24,8 @@ from fedkd.models.training.open_set import fit_open_set, open_set_config, predic
 
 from ..adversary import claimed_class_counts
 from ..client import Client
+
+_ROWS_PER_PERSON_FILE = "rows_per_person.npy"  # only if the data has groups
 
 
 def train_open_set(client: Client) -> None:
@@ -45,7 +48,11 @@ def train_open_set(client: Client) -> None:
         )
     model.save(_folder(client), [str(index) for index in range(model.num_classes)])
     (_folder(client) / README_FILE).unlink(missing_ok=True)
-    write_array(_folder(client) / "labels.npy", label)  # Every chunk needs the class prior.
+    # Every chunk needs the class prior.
+    write_array(_folder(client) / "labels.npy", label)
+    if data.get("group"):
+        rows = typical_rows_per_person(label, data["group"], len(client.config.class_names))
+        write_array(_folder(client) / _ROWS_PER_PERSON_FILE, rows)
 
 
 def has_open_set(client: Client) -> bool:
@@ -60,7 +67,7 @@ def open_set_odds(client: Client, inputs: Sequence[Any]) -> Float64Array:
 
 
 def class_prior(client: Client, probs: AnyArray) -> Float32Array:
-    """Return the private class frequencies. An adversary reports what suits its attack.
+    """Return noisy class frequencies. An adversary reports what suits its attack.
 
     Args:
         client: The client.
@@ -69,11 +76,15 @@ def class_prior(client: Client, probs: AnyArray) -> Float32Array:
     Returns:
         Frequencies that sum to 1, shape (num_classes,).
     """
-    labels = np.load(_folder(client) / "labels.npy")
-    counts: AnyArray = np.bincount(labels, minlength=probs.shape[1])
     if client.config.adversary is not None:
-        counts = claimed_class_counts(probs, client.config.adversary)
-    return np.asarray(counts / counts.sum(), np.float32)
+        claimed = claimed_class_counts(probs, client.config.adversary)
+        return np.asarray(claimed / claimed.sum(), np.float32)
+    perturbation = client.perturbation
+    assert perturbation is not None, "a client with DP sends no instance weights"
+    counts = np.bincount(np.load(_folder(client) / "labels.npy"), minlength=probs.shape[1])
+    file = _folder(client) / _ROWS_PER_PERSON_FILE
+    rows_per_person = np.load(file) if file.is_file() else 1.0
+    return noisy_frequencies(counts, perturbation, rows_per_person).astype(np.float32)
 
 
 def fit_class_scales(transfer: Release) -> Float64Array:

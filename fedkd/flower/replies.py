@@ -15,11 +15,13 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from fedkd._utils.array_checks import as_non_negative, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
+from fedkd.aggregation.class_frequencies import noisy_frequencies
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.types import to_inputs
 from fedkd.errors import ArgumentError, ReleaseError, StructuredError
 from fedkd.flower.synthetic import SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
+from fedkd.generators.perturbation import Perturbation
 from fedkd.methods.distillation.augmentation import unwrap
 from fedkd.methods.distillation.inputs import default_columns, read_inputs
 from fedkd.methods.distillation.teachers import (
@@ -44,7 +46,7 @@ class Reply:
         probs: Class probabilities, shape (num_samples, num_classes).
         size: Training set size.
         odds: Open-set odds, shape (num_samples,).
-        class_counts: Training samples per class, shape (num_classes,).
+        class_counts: Relative class counts, shape (num_classes,).
         groups: The client's label set, shape (num_classes,), as in ``merge_label_sets``.
     """
 
@@ -72,6 +74,7 @@ def reply_with_predictions(
     input_column: str | Sequence[str] = "text",
     odds: Any = None,
     class_counts: Any = None,
+    perturbation: Perturbation | None = None,
     label_map: Mapping[Any, Any] | None = None,
 ) -> Message:
     """Reply to a :class:`DistillationStrategy` with a model's class probabilities.
@@ -88,7 +91,10 @@ def reply_with_predictions(
         num_examples: Training set size, sent for weighting. Pass 1 on all clients to hide it.
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         odds: The result of ``fedkd.open_set_odds``, shape (num_samples,), as instance weights.
-        class_counts: Training samples per class, shape (num_classes,), for calibration.
+        class_counts: Training samples per class, shape (num_classes,), for calibration. Count
+            people if one has several samples. The server gets them with zero-mean noise.
+        perturbation: The source of that noise, which ``class_counts`` requires. Keep its key
+            secret and reuse it, or the server can average several replies.
         label_map: If the model has its own classes, the ``class_names`` that each one covers, as in
             ``{"bad": [1, 2], "good": [4, 5]}``. The server learns this grouping.
 
@@ -117,14 +123,28 @@ def reply_with_predictions(
             probs, groups = align_label_set(output, classes, label_map, "label_map")
             arrays["groups"] = Array(np.array(groups))
         arrays["probs"] = Array(probs)
-        for key, value, axis in (("odds", odds, 0), ("class_counts", class_counts, 1)):
-            if value is not None:
-                arrays[key] = Array(as_non_negative(key, value, (probs.shape[axis],)))
+        if odds is not None:
+            arrays["odds"] = Array(as_non_negative("odds", odds, probs.shape[:1]))
+        if class_counts is not None:
+            counts = as_non_negative("class_counts", class_counts, probs.shape[1:])
+            arrays["class_counts"] = Array(_hide_counts(counts, perturbation))
     except Exception as error:
         return error_reply(message, error)
     metrics = MetricRecord({"num-examples": size})
     content = RecordDict({"arrays": arrays, "metrics": metrics, "task": task})
     return Message(content, reply_to=message)
+
+
+def _hide_counts(counts: AnyArray, perturbation: Perturbation | None) -> AnyArray:
+    """Return noisy class frequencies for counts of shape (num_classes,)."""
+    if not isinstance(perturbation, Perturbation):
+        message = "`class_counts` requires $key, since exact counts reveal small classes."
+        hint = "Pass `Perturbation(key)` with 32 secret bytes that this client keeps."
+        raise ArgumentError(message, key="perturbation", hint=hint)
+    if not counts.any() or (counts % 1).any():
+        message = "$key must be whole numbers that are not all zero, since noise is added to them."
+        raise ArgumentError(message, key="class_counts")
+    return noisy_frequencies(counts, perturbation)
 
 
 def read_request(

@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 from flwr.app import RecordDict
 
-from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import hash_file
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
@@ -23,7 +22,7 @@ from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.evaluation import StudentEvaluation
 from fedkd.federation.releases.statistic import Query
-from fedkd.metrics.additive import scores_from_sums, scores_with_noise
+from fedkd.metrics.additive import could_be_honest, scores_with_noise
 from fedkd.models.safe_load import architecture_hash
 from fedkd.models.serialization import WEIGHTS_FILE
 
@@ -47,14 +46,14 @@ class ClientEvaluation:
         withheld: Clients that evaluated the student but are not part of ``scores``.
         absent: Clients that did not receive the student.
         scores: Metrics over all other clients' test samples. Empty if there are no such clients.
-        noise_errors: Under DP, the 95% half-width of the noise in each metric.
-        reported: Metrics by client, if they sent exact sums without masks.
+        noise_errors: The 95% half-width of the noise in each metric.
+        reported: Metrics by client, if they sent sums without DP or masks.
     """
 
     withheld: tuple[str, ...]
     absent: tuple[str, ...]
     scores: Mapping[str, float] = field(default_factory=dict)
-    noise_errors: Mapping[str, float] | None = None
+    noise_errors: Mapping[str, float] = field(default_factory=dict)
     reported: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
     def describe(self, method: str) -> dict[str, object]:
@@ -102,8 +101,8 @@ def evaluate_on_clients(
         withheld=tuple(client for client in received if client not in total.clients),
         absent=absent,
         scores=scores,
-        noise_errors=errors if total.stddev else None,
-        reported={client: scores_from_sums(sums) for client, sums in parts.items()},
+        noise_errors=errors,
+        reported={client: scores_with_noise(sums, 0)[0] for client, sums in parts.items()},
     )
 
 
@@ -151,13 +150,8 @@ def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) ->
 
 
 def _without_impossible_sums(total: Total) -> Total | None:
-    """Leave out the clients whose exact sums no test set could have."""
-
-    def is_possible(sums: Mapping[str, Float64Array]) -> bool:
-        counts = [values for name, values in sums.items() if name != "confidence"]
-        return all(((values >= 0) & (values <= sums["totals"][0])).all() for values in counts)
-
-    parts = {client: sums for client, sums in total.parts.items() if is_possible(sums)}
+    """Leave out the clients whose sums without DP no test set could have."""
+    parts = {client: sums for client, sums in total.parts.items() if could_be_honest(sums)}
     if not parts:
         return None
     arrays = {

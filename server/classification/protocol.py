@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from math import log
 from typing import Self
 
 from flwr.app import RecordDict
@@ -15,7 +14,7 @@ from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import Metrics, parse_metrics
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.metrics.calibration import PROB_FLOOR
+from fedkd.metrics.additive import MAX_NLL
 
 from ..protocol import (
     MAX_SAMPLES,
@@ -30,13 +29,7 @@ from ..store import PublicSet
 from .consensus import Consensus, send_consensus
 from .store import PredictionStore
 
-_METRIC_LIMITS = {
-    "num_samples": MAX_SAMPLES,
-    "accuracy": 1,
-    "macro_f1": 1,
-    "nll": -log(PROB_FLOOR),
-    "ece": 1,
-}
+_METRIC_LIMITS = {"num_samples": MAX_SAMPLES, "accuracy": 1, "nll": MAX_NLL}
 _TOLERANCE = 1e-9
 
 

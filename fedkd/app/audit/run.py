@@ -243,7 +243,7 @@ def _describe_predictions(
     if not predictions:
         yield Notice("The run has no client predictions to attack.", code="no_predictions")
     if any("class_prior" in entry["arrays"] for entry in entries):
-        message = "Clients with instance weights also sent their exact class distribution."
+        message = "Clients with instance weights also sent their approximate class frequencies."
         yield Notice(message, code="class_prior_released")
 
 

@@ -8,6 +8,7 @@ from typing import ClassVar, Literal
 from fedkd._utils.arrays import AnyArray
 from fedkd.federation.releases.base import Protections
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
+from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.metrics.additive import SENSITIVITY, sum_scores, sum_shapes
 
 
@@ -15,7 +16,7 @@ class StudentEvaluation(Statistic):
     """Sums and histograms of the student's predictions on a client's test set.
 
     Its parameter is the hash of the student's weights. A masked sum is therefore over one student,
-    and an earlier student's noisy values are never replayed for a new one. Without noise, a
+    and an earlier student's noisy values are never replayed for a new one. Without DP, a
     deployed client evaluates one student per job, since two releases could be subtracted.
     """
 
@@ -24,6 +25,7 @@ class StudentEvaluation(Statistic):
     reveals: ClassVar[str] = (
         "class counts, summed losses and histograms of the student's predictions on the test set"
     )
+    exact_note = f"with noise of {COUNT_NOISE:g} people in each count, which is no guarantee"
     protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
     parameter_names = ("sha256",)
 
@@ -36,7 +38,6 @@ class StudentEvaluation(Statistic):
         return SENSITIVITY
 
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
-        """Sum over the test samples. Without noise, small cells are suppressed."""
+        """Sum over the test samples. Without DP, zero-mean noise hides small cells."""
         assert data.predictions is not None, "clients pass their test set to this statistic"
-        suppress = data.suppression is not None
-        return sum_scores(data.predictions, data.labels, suppress=suppress, groups=data.groups)
+        return sum_scores(data.predictions, data.labels, data.perturbation, data.groups)

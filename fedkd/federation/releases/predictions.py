@@ -25,7 +25,7 @@ class Probabilities(ArrayRelease):
     """Class probabilities, where an all-zero row marks a missing prediction.
 
     They may be quantized as described in :mod:`fedkd.federation.protocol.encoding`. The optional
-    arrays are for instance weights. They come from the private data without any noise.
+    arrays are for instance weights. DP does not cover them.
     """
 
     kind = "probabilities"
@@ -39,7 +39,7 @@ class Probabilities(ArrayRelease):
             is_distribution=True,
             protected_by=WITHOUT_MECHANISM,
             is_optional=True,
-            reveals="the client's class frequencies",
+            reveals="the client's class frequencies, with noise that hides small counts",
         ),
         "log_odds": ArraySpec(
             FLOATS,

@@ -1,4 +1,4 @@
-"""Replies that consist of named scalars, such as metrics. They never carry noise."""
+"""Replies that consist of named scalars, such as metrics. They never carry DP noise."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedkd.federation.protocol.fields import REFUSED, REFUSED_CODE, REFUSED_KEY
 from fedkd.federation.releases.base import ANY_PROTECTION, WITHOUT_DP, Declaration, Protection
 from fedkd.federation.releases.predictions import Embeddings, Probabilities
 
-SCORES = ("accuracy", "macro_f1", "nll", "ece")
+SCORES = ("accuracy", "nll")
 
 
 class ScalarReply(Declaration):
@@ -18,7 +18,7 @@ class ScalarReply(Declaration):
 
     Attributes:
         public_fields: Fields that do not depend on private data, or that count as public.
-        private_fields: Exact functions of private data, which are never sent under DP.
+        private_fields: Functions of private data, which are never sent under DP.
     """
 
     public_fields: ClassVar[frozenset[str]] = frozenset()
@@ -66,9 +66,12 @@ class CodistillationMetrics(TrainingMetrics):
 
 
 class Evaluation(ScalarReply):
-    """Exact metrics of a teacher or a co-distilled model on private test data."""
+    """Metrics of a teacher or a co-distilled model on private test data.
 
-    reveals = "metrics on the client's local test set"
+    A classifier's have the noise of :func:`~fedkd.metrics.additive.sum_scores`.
+    """
+
+    reveals = "metrics on the client's local test set (a classifier's are noisy, but not DP)"
     protected_by = WITHOUT_DP
     private_fields = frozenset(
         {

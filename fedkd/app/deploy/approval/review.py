@@ -52,6 +52,7 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
         and plan.private
     ):
         text = "  instance weights: each sample's similarity to the private data; class frequencies"
+        text += ", with noise that hides small counts but not which classes occur"
         yield Notice(text, code="release", kind="instance_weights")
     opt_ins = {
         "allow_codistillation": config.rounds is not None and config.rounds.count > 1,
@@ -222,7 +223,8 @@ def _describe_exact_evaluation(plan: JobPlan) -> Iterator[str]:
     is_allowed = policy.allow_student_evaluation and "evaluate" in policy.effective_requests
     is_implied = EVALUATION in policy.served_statistics.keys() - policy.released_statistics.keys()
     if plan.seeds[0].config.student and is_allowed and is_implied:
-        text = f"  {EVALUATION}: {policy.served_statistics[EVALUATION].reveals}, without noise"
+        content = policy.served_statistics[EVALUATION].describe_content(uses_dp=False)
+        text = f"  {EVALUATION}: {content}"
         text += ", for one student. Subtracting two jobs' totals can reveal test labels"
         yield Notice(text, code="release", kind=EVALUATION)
 

@@ -11,6 +11,7 @@ from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import METRIC_SPECS, RISK_SPECS
 from fedkd.errors import Notice
 
+_POOLED_ROW = "All clients"
 _SPECS = METRIC_SPECS | RISK_SPECS
 _COLUMNS = ("accuracy", "balanced_accuracy", "macro_f1", "nll", "brier")
 _BINARY_COLUMNS = ("auroc", "average_precision", "calibration_slope", "predicted_observed")
@@ -29,10 +30,11 @@ def federated_headline(results: Sequence[SeedResult]) -> tuple[str, ...]:
     total = len(results[0].clients)
     names = ("auroc", "brier", "accuracy") if "auroc" in scores else ("accuracy",)
     values = [f"{_SPECS[n].noun} {_format(n, scores, errors)}" for n in names if n in scores]
-    count = f"{scores['num_samples']:,.0f} " if "num_samples" in scores else ""
+    size = scores.get("num_samples")
+    count = "" if size is None else f"{'' if size.is_integer() else 'about '}{size:,.0f} "
     text = (
         f"The {first['method']} student has {join_words(values)} on "
-        f"{'about ' if errors and count else ''}{count}local test samples, as reported by "
+        f"{count}local test samples, as reported by "
         f"{total - len(first['withheld']) - len(first['absent'])} of {total} clients."
     )
     return (Notice(text, code="federated_accuracy", accuracy=scores["accuracy"]),)
@@ -53,8 +55,10 @@ def client_evaluation_section(results: Sequence[SeedResult]) -> str:
             what = reason if always else f"{reason} in some seeds"
             notes.append(f"{len(clients)} of {total} clients {what}: {join_words(clients)}.")
     errors = results[0].client_evaluation.get("noise_errors")
-    if errors is not None:
+    if errors:
         notes.append("± is the 95 % range of the privacy noise. Noisier metrics are not estimable.")
+    if any("student" in client for client in results[0].clients.values()):
+        notes.append("A single client's metrics are noisier than those of all clients.")
     is_binary = len(results[0].class_names) == 2
     columns = (*_BINARY_COLUMNS, *_COLUMNS) if is_binary else _COLUMNS
     header = ["", "Test samples", *(_SPECS[name].title for name in columns)]
@@ -62,7 +66,8 @@ def client_evaluation_section(results: Sequence[SeedResult]) -> str:
     local_only = dict(_local_accuracies(results))
     for name, scores in _scores_by_row(results):
         size = f"{scores['num_samples']:,.0f}" if "num_samples" in scores else DASH
-        row = [name, size, *(_format(column, scores, errors) for column in columns)]
+        row_errors = errors if name == _POOLED_ROW else None
+        row = [name, size, *(_format(column, scores, row_errors) for column in columns)]
         rows.append([*row, local_only.get(name, DASH)] if local_only else row)
     return render_template(
         "sections/client_evaluation.html",
@@ -75,7 +80,7 @@ def client_evaluation_section(results: Sequence[SeedResult]) -> str:
 
 def _scores_by_row(results: Sequence[SeedResult]) -> Iterator[tuple[str, Scores]]:
     """Yield the pooled metrics, and those of each client that reported its own."""
-    rows = {"All clients": [result.client_evaluation.get("scores", {}) for result in results]}
+    rows = {_POOLED_ROW: [result.client_evaluation.get("scores", {}) for result in results]}
     for name in results[0].clients:
         rows[name] = [result.clients.get(name, {}).get("student", {}) for result in results]
     for name, seeds in rows.items():
@@ -102,8 +107,7 @@ def _average(seeds: Sequence[Scores]) -> dict[str, float]:
 def _format(name: str, scores: Scores, errors: Scores | None) -> str:
     if name not in scores:
         return NOT_ESTIMABLE
-    # Exact replies round their means to three decimals.
-    decimals = min(_SPECS[name].decimals, 3)
+    decimals = min(_SPECS[name].decimals, 3)  # Further digits are noise.
     text = format_number(scores[name], decimals)
     return (
         f"{text} ± {format_number(errors[name], decimals)}" if errors and name in errors else text
