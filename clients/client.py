@@ -21,7 +21,7 @@ from fedkd._utils.files import (
     read_arrays,
     write_arrays,
 )
-from fedkd._utils.seeds import derive_seed, teacher_seed
+from fedkd._utils.seeds import derive_seed, seed_material, teacher_seed
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import StoredDataset, fingerprint, load_dataset
 from fedkd.errors import DataError, ReleaseError
@@ -206,8 +206,8 @@ class Client:
             return None
         if self.config.deployed:
             return Perturbation(load_noise_secret(self.root, PERTURBATION_KEY_FILE))
-        seed = derive_seed(self.config.seed, self.config.name, 0, "perturbation")
-        return Perturbation(seed.to_bytes(8, "big"))
+        material = seed_material(str(self.config.seed), self.config.name, "perturbation")
+        return Perturbation(hashlib.sha256(material).digest())
 
     def release_once(
         self, request: str, mechanism: str, draw: Callable[[NoiseStream], dict[str, GenericArray]]

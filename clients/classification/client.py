@@ -21,6 +21,7 @@ from fedkd.aggregation.weights import bias_vector
 from fedkd.data.label_sets import LabelSet
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
+from fedkd.federation.privacy.metric_noise import noisy_sums
 from fedkd.federation.protocol.client_config import TOPIC_CONFIG_FILE, read_allowed_queries
 from fedkd.federation.protocol.encoding import prediction_mask, probability_dtype, value_dtype
 from fedkd.federation.protocol.fields import Fields
@@ -36,7 +37,7 @@ from fedkd.methods.subclass.query import (
     describe_query,
     query_name,
 )
-from fedkd.metrics.additive import scores_from_sums, sum_scores
+from fedkd.metrics.additive import scores_from_sums
 from fedkd.metrics.scores import compute_scores
 from fedkd.models import Classifier, classifier, parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
@@ -300,7 +301,7 @@ class ClassifierClient:
         if not valid.any():
             return {"num_samples": 0}
         groups = list(compress(test.get("group", ()), valid))
-        sums = sum_scores(probs[valid], labels[valid], self.client.perturbation, groups)
+        sums = noisy_sums(probs[valid], labels[valid], self.client.perturbation, groups)
         scores = scores_from_sums(sums)
         return {"num_samples": int(valid.sum())} | {name: scores[name] for name in SCORES}
 

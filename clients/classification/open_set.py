@@ -11,9 +11,9 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
 from fedkd._utils.files import write_array
-from fedkd.aggregation.class_frequencies import noisy_frequencies, typical_rows_per_person
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights
+from fedkd.federation.privacy.class_frequencies import noisy_frequencies, typical_rows_per_person
 from fedkd.federation.protocol.encoding import prediction_mask
 from fedkd.federation.protocol.release import Release
 from fedkd.models import parse_teacher

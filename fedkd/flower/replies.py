@@ -15,10 +15,10 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, MetricRec
 
 from fedkd._utils.array_checks import as_non_negative, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
-from fedkd.aggregation.class_frequencies import noisy_frequencies
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.types import to_inputs
 from fedkd.errors import ArgumentError, ReleaseError, StructuredError
+from fedkd.federation.privacy.class_frequencies import noisy_frequencies
 from fedkd.flower.synthetic import SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
 from fedkd.generators.perturbation import Perturbation

@@ -15,6 +15,7 @@ from flwr.app import RecordDict
 from fedkd._utils.files import hash_file
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
+from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_metrics
 from fedkd.federation.protocol.release import check_field
@@ -22,7 +23,6 @@ from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import EVALUATION
 from fedkd.federation.releases.evaluation import StudentEvaluation
 from fedkd.federation.releases.statistic import Query
-from fedkd.metrics.additive import could_be_honest, scores_with_noise
 from fedkd.models.safe_load import architecture_hash
 from fedkd.models.serialization import WEIGHTS_FILE
 

@@ -9,10 +9,13 @@ from dataclasses import replace
 import pytest
 
 from clients.client import load_client
+from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.budget import start_new_budget
 from fedkd.federation.privacy.keystream import KEY_FILE, PERTURBATION_KEY_FILE
 from tests.clients.conftest import DeployedClient
+from tests.deploy.jobs import approve, submit
+from tests.deploy.reviews import deploy_reviews, reviews, write_csv
 from tests.errors import raises
 
 RUN = "job/0"
@@ -36,6 +39,17 @@ def test_deployed_key_outlasts_seeds_jobs_and_budgets(deployed):
     deployed.request(RUN, "query.predict")
     assert start_new_budget(deployed.state, "food", "new patients", ["an unseen text"])
     assert {key(deployed, run) for run in (RUN, "job/1", "other/0")} == {first}
+
+
+def test_deployed_key_outlasts_a_data_refresh(tmp_path):
+    client = deploy_reviews(root := tmp_path / "d")
+    keys = set()
+    for version in ("old", "new"):
+        write_csv(client / "private.csv", reviews(40, version))
+        refresh_data(client)
+        approve(client, job := submit(root))
+        keys.add(load_client(client / "state" / job.id / "0").perturbation.key)
+    assert len(keys) == 1
 
 
 def test_deployed_key_does_not_follow_from_the_job_or_the_data(deployed, tmp_path):

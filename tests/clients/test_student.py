@@ -71,7 +71,7 @@ def send_student(
     return reply
 
 
-def test_client_evaluates_student_and_reports_metrics_rounded_to_three_decimals(
+def test_client_evaluates_student_and_keeps_the_exact_metrics_to_itself(
     student, send_request, run_dir
 ):
     local_test = read_rows(run_dir.client(0) / "test.jsonl")
@@ -81,11 +81,11 @@ def test_client_evaluates_student_and_reports_metrics_rounded_to_three_decimals(
     assert parse_metrics(send_student(send_request, student, 5000)) == {"bytes": size}
     metrics = parse_scores(evaluate(send_request, student))
     assert metrics["num_samples"] == len(local_test["text"])
-    assert metrics["accuracy"] == pytest.approx(accuracy)
-    assert metrics["nll"] == pytest.approx(round(metrics["nll"], 3), abs=1e-4)
+    assert 0 < abs(metrics["accuracy"] - accuracy) * metrics["num_samples"] < 10
     saved = read_json(run_dir.client(0) / "student.json")
     assert saved["student"]["accuracy"] == pytest.approx(accuracy)
-    assert saved["local_only"] == parse_metrics(send_request("evaluate.teacher"))
+    teacher = parse_metrics(send_request("evaluate.teacher"))
+    assert 0 < abs(teacher["accuracy"] - saved["local_only"]["accuracy"]) * len(probs) < 10
     assert np.array_equal(
         trainer.predict_proba(
             classifier.load_classifier(run_dir.client(0) / "student"), local_test["text"]
@@ -229,7 +229,7 @@ def test_nan_student_predictions_are_scored_as_uniform(student, send_request, ru
     metrics = parse_scores(evaluate(send_request, student))
     labels = len(read_json(run_dir.client(0) / "client.json")["class_names"])
     assert metrics["num_samples"] == len(texts)
-    assert metrics["nll"] == pytest.approx(round(np.log(labels), 3), abs=1e-4)
+    assert metrics["nll"] == pytest.approx(np.log(labels), abs=20 / len(texts))
 
 
 def test_reply_to_student_upload_is_independent_of_local_test_data(student, send_request, run_dir):

@@ -8,11 +8,13 @@ from pathlib import Path
 
 import tomli_w
 
+from clients.client import load_client
 from fedkd.app.deploy.demo import enroll_clients
 from fedkd.app.deploy.enrollment import init_server
 from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
+from fedkd.federation.privacy.keystream import PERTURBATION_KEY_FILE
 
 AGREED_SIZE = 5000
 
@@ -43,3 +45,11 @@ def init_deployment(root: Path, names: Sequence[str], host: str, port: int, file
         text = f"min_reply_seconds = 0\n{text}"
         (folder / "client.toml").write_text(f"{text}\n{table}")
         set_policy(folder)
+
+
+def share_noise(client: Path, simulated: Path) -> None:
+    """Give a deployed client the key of a simulated one, so that their results can be equal."""
+    perturbation = load_client(simulated).perturbation
+    if perturbation is not None:
+        (client / "state").mkdir(exist_ok=True)
+        (client / "state" / PERTURBATION_KEY_FILE).write_bytes(perturbation.key)

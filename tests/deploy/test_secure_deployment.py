@@ -9,7 +9,7 @@ import pytest
 from fedkd._utils.files import read_json
 from fedkd.errors import DataError, PolicyError
 from tests.deploy.conftest import CLIENTS
-from tests.deploy.federation import init_deployment, set_policy
+from tests.deploy.federation import init_deployment, set_policy, share_noise
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.topic_deployment import set_data
 from tests.errors import raises
@@ -35,6 +35,7 @@ def test_deployed_secure_aggregation_matches_simulation_and_requires_peer_keys(
     init_deployment(folder, CLIENTS, "localhost", 8443, file)
     for index, name in enumerate(CLIENTS):
         set_data(folder / "clients" / name, str(inline.client(index) / "private.jsonl"))
+        share_noise(folder / "clients" / name, inline.client(index))
     job = submit(folder)
     for seed in (0, 1):
         run_dir = run_job(folder, job, seed)
@@ -64,6 +65,7 @@ def test_deployed_secure_rounds_need_every_clients_consent(tmp_path: Path) -> No
     init_deployment(folder, CLIENTS, "localhost", 8443, file)
     for index, name in enumerate(CLIENTS):
         set_data(folder / "clients" / name, str(inline.client(index) / "private.jsonl"))
+        share_noise(folder / "clients" / name, inline.client(index))
     job = submit(folder)
     with raises(PolicyError, key="allow_codistillation"):
         approve(folder / "clients" / "food", job)

@@ -8,7 +8,7 @@ import pytest
 
 from fedkd._utils.files import read_json
 from tests.deploy.conftest import CLIENTS
-from tests.deploy.federation import init_deployment
+from tests.deploy.federation import init_deployment, share_noise
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.topic_deployment import set_data
 from tests.system.small import run, small, write_scenario, write_server_csv
@@ -31,6 +31,7 @@ def test_deployment_matches_simulation_without_sharing_server_data(tmp_path: Pat
     file.unlink()
     for index, name in enumerate(CLIENTS):
         set_data(folder / "clients" / name, inline.client(index) / "private.jsonl")
+        share_noise(folder / "clients" / name, inline.client(index))
         approve(folder / "clients" / name, job)
         files = [file for file in (folder / "clients" / name).rglob("*") if file.is_file()]
         assert not [file for file in files if b" indeed" in file.read_bytes()]

@@ -14,9 +14,11 @@ from sklearn.linear_model import LogisticRegression
 from torch import nn
 
 import fedkd
+from clients.client import load_client
 from fedkd._utils.files import read_rows
 from fedkd.errors import ArgumentError, QuorumError
 from fedkd.flower import DistillationStrategy, reply_with_predictions
+from fedkd.generators.perturbation import Perturbation
 from server.classification import distill as server
 from tests.errors import assert_error, raises
 from tests.flower import grids
@@ -75,18 +77,31 @@ def test_flower_strategy_soft_labels_match_distill_and_scenario_run(options, tmp
     [(_, stored, space, setup, trained)] = calls
     probs = [stored.read(k, slice(0, stored.num_samples)) for k in range(3)]
     # The stored sizes are already capped, and so no longer whole numbers.
-    sizes = [len(read_rows(folder.client(k) / "private.jsonl")["label"]) for k in range(3)]
+    labels = [read_rows(folder.client(k) / "private.jsonl")["label"] for k in range(3)]
+    sizes = list(map(len, labels))
     task = {"transfer": setup.transfer, "class_names": space.names}
 
     strategy = DistillationStrategy(**task, **options, epochs=1)
-    replies = zip(probs, sizes, stored.odds, stored.class_counts, strict=True)
-    strategy.start(
-        make_grid([client(p, n, odds=o, class_counts=c, **task) for p, n, o, c in replies])
-    )
+    nodes = []
+    for k, own in enumerate(labels):
+        counts = np.bincount(own, minlength=stored.num_classes)
+        noisy = {"class_counts": counts, "perturbation": load_client(folder.client(k)).perturbation}
+        nodes.append(client(probs[k], sizes[k], odds=stored.odds[k], **noisy, **task))
+    strategy.start(make_grid(nodes))
     weights = {"odds": stored.odds.T, "class_counts": stored.class_counts}
     direct = fedkd.distill(probs, **task, **options, **weights, sizes=sizes, epochs=1)
     for expected in (trained.targets.probs.numpy(), direct.soft_labels):
         np.testing.assert_allclose(strategy.distilled.soft_labels, expected, atol=1e-5, rtol=0)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"class_counts": [7, 3, 0]}, {"class_counts": [0.7, 0.3, 0], "perturbation": Perturbation()}],
+    ids=["no-key", "frequencies"],
+)
+def test_class_counts_are_not_sent_unless_they_can_be_noised(changes):
+    grid = make_grid([*CLIENTS[:2], client(PROBS[2], **changes)])
+    assert_only_last_node_is_skipped(grid, code="client_error")
 
 
 @pytest.mark.parametrize("cap", [1 / 3, 1 / 10])  # some clients may be absent

@@ -63,7 +63,7 @@ def test_client_with_invalid_metadata_is_excluded(change, key, tmp_path):
     ],
 )
 def test_local_metrics_with_invalid_names_or_values_are_rejected(change, key):
-    metrics = {"num_samples": 3, "accuracy": 1.0, "macro_f1": 1.0, "nll": 27.631, "ece": 0.0}
+    metrics = {"num_samples": 3, "accuracy": 1.0, "nll": 10.0}
     personal = {f"personal_{name}": 0.5 for name in metrics if name != "num_samples"}
     for valid in ({"num_samples": 0}, metrics, metrics | personal):
         assert parse_local_metrics(metrics_content(valid)) == valid

@@ -19,7 +19,7 @@ from fedkd.app.deploy.demo import imitate_client
 from fedkd.app.deploy.submit import JobClient
 from fedkd.app.scenario.config import Scenario
 from fedkd.federation.run_directory import RunDirectory
-from tests.deploy.federation import set_policy
+from tests.deploy.federation import set_policy, share_noise
 
 
 @dataclass(frozen=True)
@@ -41,6 +41,7 @@ class Deployment:
         consents = "".join(f"allow_{feature} = true\n" for feature in features)
         for index, folder in enumerate(self.clients):
             imitate_client(folder, scenario, inline, index)
+            share_noise(folder, inline.client(index))
             set_policy(folder, f"{consents}[approval]\nautomatic = true\n")
             refresh_data(folder)
 

@@ -54,7 +54,7 @@ def test_client_server_messages_contain_only_expected_fields(traffic):
         ("down", "query.bias"): {"transfer_id"},
         ("up", "query.bias"): {"bias"},
         ("down", "evaluate.teacher"): set(),
-        ("up", "evaluate.teacher"): {"num_samples", "accuracy", "macro_f1", "nll", "ece"},
+        ("up", "evaluate.teacher"): {"num_samples", "accuracy", "nll"},
     }
 
 

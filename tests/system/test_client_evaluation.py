@@ -20,8 +20,8 @@ from tests.errors import raises
 from tests.system.small import PowerCutError, run, same_result, small
 
 CLIENTS = {"count": 4, "partition": {"by": "domain"}, "evaluate_student": True}
-TOLERANCES = dict.fromkeys(("accuracy", "nll", "brier"), 6e-4)
-TOLERANCES |= {"ece": 0.01, "macro_f1": 0.01}  # Cells with under five people are suppressed.
+METRICS = ("accuracy", "nll", "brier")
+MAX_NOISE = 20  # in samples, or nats, of a client's sum
 
 
 def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
@@ -29,7 +29,7 @@ def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
     result = read_json(folder.result)
     main = next(iter(result["methods"]))
     evaluation = result["client_evaluation"]
-    assert evaluation.items() >= {"method": main, "noise_errors": None, **missing}.items()
+    assert evaluation.items() >= {"method": main, **missing}.items()
     reports = [client["student"] for client in result["clients"].values() if "student" in client]
     if reports:
         assert evaluation["scores"]["num_samples"] == sum(r["num_samples"] for r in reports)
@@ -37,9 +37,9 @@ def check_metrics(folder: RunDirectory, missing: dict[str, list[str]]) -> None:
         assert ("student" in client) == all(name not in names for names in missing.values())
         if "student" in client:
             scores = result["methods"][main]["clients"][name]
-            for key, tolerance in TOLERANCES.items():
-                if key != "macro_f1" or key in client["student"]:
-                    assert client["student"][key] == pytest.approx(scores[key], abs=tolerance), key
+            tolerance = MAX_NOISE / client["student"]["num_samples"]
+            for key in METRICS:
+                assert 0 < abs(client["student"][key] - scores[key]) < tolerance, key
 
 
 def test_client_metrics_match_central_evaluation_and_leave_results_unchanged(
@@ -119,7 +119,8 @@ def test_secure_aggregation_reveals_only_the_pooled_metrics(tmp_path):
     folder = run(small(tmp_path, clients=CLIENTS, method=method, privacy=privacy))
     result = read_json(folder.result)
     assert not any("student" in client for client in result["clients"].values())
-    for key, tolerance in TOLERANCES.items():
+    for key in METRICS:
+        tolerance = 2 * result["client_evaluation"]["noise_errors"][key]
         expected = pytest.approx(result["methods"]["cross-entropy"][key], abs=tolerance)
         assert result["client_evaluation"]["scores"][key] == expected
     assert not [e for e in folder.records("events") if e["event"] == "unusable reply"]

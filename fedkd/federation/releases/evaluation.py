@@ -6,10 +6,11 @@ from collections.abc import Mapping
 from typing import ClassVar, Literal
 
 from fedkd._utils.arrays import AnyArray
+from fedkd.federation.privacy.metric_noise import noisy_sums
 from fedkd.federation.releases.base import Protections
 from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
 from fedkd.generators.perturbation import COUNT_NOISE
-from fedkd.metrics.additive import SENSITIVITY, sum_scores, sum_shapes
+from fedkd.metrics.additive import SENSITIVITY, sum_shapes
 
 
 class StudentEvaluation(Statistic):
@@ -40,4 +41,4 @@ class StudentEvaluation(Statistic):
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
         """Sum over the test samples. Without DP, zero-mean noise hides small cells."""
         assert data.predictions is not None, "clients pass their test set to this statistic"
-        return sum_scores(data.predictions, data.labels, data.perturbation, data.groups)
+        return noisy_sums(data.predictions, data.labels, data.perturbation, data.groups)

@@ -68,7 +68,7 @@ class CodistillationMetrics(TrainingMetrics):
 class Evaluation(ScalarReply):
     """Metrics of a teacher or a co-distilled model on private test data.
 
-    A classifier's have the noise of :func:`~fedkd.metrics.additive.sum_scores`.
+    A classifier's have the noise of :func:`~fedkd.federation.privacy.metric_noise.noisy_sums`.
     """
 
     reveals = "metrics on the client's local test set (a classifier's are noisy, but not DP)"
