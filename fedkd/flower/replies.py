@@ -18,9 +18,9 @@ from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.types import to_inputs
 from fedkd.errors import ArgumentError, ReleaseError, StructuredError
-from fedkd.federation.privacy.class_frequencies import noisy_frequencies
 from fedkd.flower.synthetic import SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
+from fedkd.generators.class_frequencies import noisy_frequencies
 from fedkd.generators.perturbation import Perturbation
 from fedkd.methods.distillation.augmentation import unwrap
 from fedkd.methods.distillation.inputs import default_columns, read_inputs

@@ -153,7 +153,9 @@ def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root)
         read_json(f)["student"]["accuracy"] for f in root.glob("*/[bc]/state/*/0/student.json")
     ]
     (lead,) = federated_headline(load_results(run.root.parent))
-    assert lead.details["accuracy"] == pytest.approx(np.mean(local)) and min(local) > 0.6
+    noise = read_json(run.result)["client_evaluation"]["noise_errors"]["accuracy"]
+    assert lead.details["accuracy"] == pytest.approx(np.mean(local), abs=2 * noise)
+    assert min(local) > 0.6
     assert lead in write_report(run.root.parent).read_text()
     assert lead in (run.root / "student/README.md").read_text()
     assert releases(run_job(root, submit(root))) == releases(run), "including instance weights"

@@ -72,7 +72,7 @@ def _describe_content(kind: str, arrays: Collection[str], *, uses_dp: bool) -> s
 def describe_statistics(policy: PrivacyPolicy, *, secure: bool) -> dict[str, str]:
     """Say what each of a policy's statistics reveals, and with what protection, by name."""
     uses_dp = get_mechanism(policy).unit is not None
-    noise = get_mechanism(policy).description if uses_dp else "without noise"
+    noise = get_mechanism(policy).description if uses_dp else "with no privacy guarantee"
     receiver = "masked, so that the server sees their sum" if secure else "sent individually"
     return {
         name: f"{statistic.describe_content(uses_dp=uses_dp)}, {noise}; {receiver}"

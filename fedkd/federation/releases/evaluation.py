@@ -26,7 +26,7 @@ class StudentEvaluation(Statistic):
     reveals: ClassVar[str] = (
         "class counts, summed losses and histograms of the student's predictions on the test set"
     )
-    exact_note = f"with noise of {COUNT_NOISE:g} people in each count, which is no guarantee"
+    exact_note = f"with noise of {COUNT_NOISE:g} people in each count"
     protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
     parameter_names = ("sha256",)
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedkd.federation.privacy.class_frequencies import noisy_frequencies, typical_rows_per_person
+from fedkd.generators.class_frequencies import noisy_frequencies, typical_rows_per_person
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation
 
 SOURCES = [Perturbation(str(index).encode()) for index in range(2000)]
