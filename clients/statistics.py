@@ -140,7 +140,7 @@ class StatisticRequest:
     def _read_data(self, suppression: Suppression | None) -> PrivateData:
         client = self.client
         if self.statistic.name == EVALUATION:
-            return load_test_data(client, suppression)
+            return load_test_data(client)
         sampling = client.config.sampling
         columns = client.load_private_data("private")
         return PrivateData(
@@ -151,6 +151,7 @@ class StatisticRequest:
             public_cache_dir=client.public_cache_dir,
             groups=columns.get("group", ()),
             suppression=suppression,
+            perturbation=client.perturbation,
             topic_teacher=_topic_teacher(client),
         )
 
