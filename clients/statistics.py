@@ -27,7 +27,6 @@ from fedkd.federation.releases.statistic import (
     Statistic,
     TopicTeacher,
 )
-from fedkd.generators import Suppression
 
 from .client import Client
 from .declarations import check_layout
@@ -101,14 +100,14 @@ class StatisticRequest:
                 bind_test_set(client)
 
     def compute(self) -> Int64Array:
-        """Return the exact values of an admitted query in fixed point, shape (num_values,).
+        """Return the values of an admitted query before DP noise, shape (num_values,).
 
         They are the same with and without masks, since the server may know the peers' values.
         Call this only for a new release: each replay would let the server time it again for free.
         """
         client = self.client
         unit = client.policy.protected_unit
-        data = self._read_data(None if unit else Suppression())
+        data = self._read_data()
         encode = partial(self._encode, client_level=unit == "client")
         if unit == "person":
             values = sum_over_people(encode, data, self.statistic.sent_sensitivity(self.query))
@@ -137,7 +136,7 @@ class StatisticRequest:
             ) from error
         return self.statistic.encode(arrays, self.query, client_level=client_level)
 
-    def _read_data(self, suppression: Suppression | None) -> PrivateData:
+    def _read_data(self) -> PrivateData:
         client = self.client
         if self.statistic.name == EVALUATION:
             return load_test_data(client)
@@ -150,7 +149,6 @@ class StatisticRequest:
             cache_dir=client.cache_dir,
             public_cache_dir=client.public_cache_dir,
             groups=columns.get("group", ()),
-            suppression=suppression,
             perturbation=client.perturbation,
             topic_teacher=_topic_teacher(client),
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import compress
@@ -19,6 +20,7 @@ from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import parse_release
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query, Statistic
+from fedkd.generators.perturbation import COUNT_NOISE
 
 from .protocol import discover_clients
 from .requests import Request, require_quorum
@@ -27,7 +29,7 @@ from .task import RunContext
 
 _MAX_NOISE_MULTIPLIER = 1e15  # A client cannot even sample this much noise.
 _MAX_NOISE_RATIO = 10  # to the median client's noise
-_MIN_QUIET_WEIGHT = 0.5  # Honest clients with unusual data can be clipped a little.
+_MIN_QUIET_WEIGHT = 0.5  # Honest clients with a stricter budget are scaled down a little.
 # All members of a masked sum add the noise that the strictest needs, so the limits are tighter.
 _MAX_DEMAND_RATIO = 3
 _MAX_DEMAND_IF_EXACT = 4.0  # about epsilon = 1
@@ -39,15 +41,22 @@ class Total:
 
     Attributes:
         arrays: The declared arrays, in the units that the statistic computes.
-        stddev: Standard deviation of the noise in each value, or 0 if the sum is exact.
+        stddev: Standard deviation of the DP noise in each value, or 0.
         clients: The clients in the sum.
+        perturbation: The same for the noise of the clients without DP.
         parts: Each client's own arrays, unless they were masked.
     """
 
     arrays: Mapping[str, Float64Array]
     stddev: float
     clients: list[str]
+    perturbation: float = 0.0
     parts: Mapping[str, Mapping[str, Float64Array]] = field(default_factory=dict)
+
+    @property
+    def noise(self) -> float:
+        """The standard deviation of all noise in each value."""
+        return math.hypot(self.stddev, self.perturbation)
 
 
 def discover_contributors(context: RunContext) -> dict[str, int]:
@@ -103,6 +112,10 @@ def collect(
     sensitivity = statistic.sent_sensitivity(query)
     signals = {name: _num_units(context, name, size) * sensitivity for name, size in sizes.items()}
 
+    resolution = statistic.resolution(query)
+    perturbation = statistic.perturbation_stddev(query)
+    perturbation_norm = resolution * perturbation * statistic.num_values(query) ** 0.5
+    perturbation_norm += sensitivity * 3 * COUNT_NOISE * query.num_classes**0.5  # in class sizes
     values: dict[str, Float64Array] = {}
     stddevs: dict[str, float] = {}
 
@@ -115,7 +128,7 @@ def collect(
         stddev = _stddev(NoiseShare(_reported_noise(release), sensitivity))
         sent = statistic.flatten(release.arrays, query).astype(np.float64)
         # Limit a dishonest client to about the influence that its size allows.
-        max_norm = 2 * (signals[request.client] + stddev * sent.size**0.5)
+        max_norm = 2 * (signals[request.client] + (stddev * sent.size**0.5 or perturbation_norm))
         values[request.client] = sent / max(1, float(np.linalg.norm(sent)) / max_norm)
         stddevs[request.client] = stddev
 
@@ -125,7 +138,6 @@ def collect(
     received = {client: stddevs[client] for client in clients}
     clients = _drop_noisy_clients(context, statistic.name, received, signals)
     noise = np.array([stddevs[client] for client in clients])
-    resolution = statistic.resolution(query)
     replies = [statistic.unflatten(values[client] / resolution, query) for client in clients]
     weights = statistic.client_weights(
         query, replies, [sizes[client] for client in clients], (noise / resolution).tolist()
@@ -133,7 +145,8 @@ def collect(
     if clipped := list(compress(clients, weights < _MIN_QUIET_WEIGHT)):
         text = (
             f"The {statistic.name} of {', '.join(clipped)} were scaled down by more than half, "
-            "since they are far larger or noisier than the median client's. Check their data."
+            "since their samples cannot give such values, or their DP noise is far above the "
+            "median client's."
         )
         context.folder.warn(Notice(text, code="clipped_statistic", clients=clipped))
     scaled = [
@@ -144,7 +157,9 @@ def collect(
     total = resolution * np.sum([statistic.flatten(arrays, query) for arrays in trimmed], axis=0)
     parts = {name: _decode(statistic, query, values[name], 0, [name]).arrays for name in clients}
     stddev = float(np.linalg.norm(weights * noise))
-    return replace(_decode(statistic, query, total, stddev, clients), parts=parts)
+    perturbation *= float(np.linalg.norm(weights[noise == 0]))
+    summed = _decode(statistic, query, total, stddev, clients)
+    return replace(summed, perturbation=perturbation, parts=parts)
 
 
 def planned_noise(context: RunContext, clients: Iterable[str]) -> float:
@@ -231,7 +246,9 @@ def _collect_masked(
     total, survivors = server.run(context.label_id, statistic.num_values(query))
     share = replace(share, num_honest=server.terms.tolerance.num_honest)  # It may have shrunk.
     signed = total.view(np.int32).ravel().astype(np.float64)
-    return _decode(statistic, query, signed, _stddev(share) * len(survivors) ** 0.5, survivors)
+    summed = _decode(statistic, query, signed, _stddev(share) * len(survivors) ** 0.5, survivors)
+    num_without_dp = sum(not dispatcher.noise_multipliers[client] for client in survivors)
+    return replace(summed, perturbation=statistic.perturbation_stddev(query) * num_without_dp**0.5)
 
 
 def _drop_high_noise_clients(

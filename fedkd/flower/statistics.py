@@ -14,14 +14,14 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from fedkd._utils.arrays import AnyArray, Int64Array
 from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.flower.replies import check_count, check_task, error_reply, read_array
-from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, Suppression, TableKind
+from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, Perturbation, TableKind
 from fedkd.generators.clipping import clipping_weights
-from fedkd.generators.suppression import DEFAULT_SUPPRESSION
+from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.methods.distillation.inputs import default_columns, read_declared, read_inputs
 from fedkd.methods.distillation.teachers import as_names
 
 MESSAGE_TYPE = "query.statistics"
-NORM_TOLERANCE = 2  # Suppression can move honest statistics slightly beyond their sensitivity.
+NORM_TOLERANCE = 2  # relative to the longest statistics with typical noise
 
 
 def reply_with_statistics(
@@ -31,14 +31,14 @@ def reply_with_statistics(
     labels: Any,
     *,
     class_names: Sequence[Any],
+    perturbation: Perturbation,
     groups: Any = None,
-    suppression: Suppression = DEFAULT_SUPPRESSION,
     input_column: str = "text",
 ) -> Message:
     """Reply to a :class:`DistillationStrategy` with the statistics for a synthetic transfer set.
 
-    The server sees this client's class sizes and its histograms, class sums or word counts. Small
-    cells are suppressed, but there is neither noise nor secure aggregation.
+    The server sees this client's class sizes and its histograms, class sums or word counts. Noise
+    hides small counts, but there is neither DP nor secure aggregation.
 
     Args:
         message: The message that the ClientApp's ``query("statistics")`` handler received.
@@ -48,9 +48,9 @@ def reply_with_statistics(
             the schema's order, texts, or embeddings of shape (num_samples, dim).
         labels: Their classes, as in ``class_names``, shape (num_samples,).
         class_names: The server's classes, in the same order.
-        groups: The ID of each sample's person, shape (num_samples,), so that suppression counts
-            people instead of samples.
-        suppression: The smallest numbers of people that a released value may describe.
+        perturbation: The source of the noise. Keep its key secret and reuse it, or the server can
+            average several replies.
+        groups: The ID of each sample's person, shape (num_samples,), so that each counts once.
         input_column: The text column of a DataFrame or Dataset.
 
     Returns:
@@ -62,19 +62,19 @@ def reply_with_statistics(
         >>> app = ClientApp()
         >>> @app.query("statistics")
         ... def statistics(message, context):
-        ...     return reply_with_statistics(message, kind, rows, labels, class_names=["no", "yes"])
+        ...     options = {"class_names": ["no", "yes"], "perturbation": Perturbation(secret_key)}
+        ...     return reply_with_statistics(message, kind, rows, labels, **options)
     """
     try:
         classes = as_names(class_names, "class_names")
         task = describe_statistics(kind, classes)
         check_task(message, task)
-        if not isinstance(suppression, Suppression):
-            raise ArgumentError(
-                "$key must be a `Suppression`, got $value.", key="suppression", value=suppression
-            )
+        if not isinstance(perturbation, Perturbation):
+            text = "$key must be a `Perturbation`, got $value."
+            raise ArgumentError(text, key="perturbation", value=type(perturbation).__name__)
         samples = _read_private(inputs, kind, input_column)
         people = [] if groups is None else list(map(str, groups))
-        arrays = kind.compute(samples, _encode_labels(labels, classes), suppression, people)
+        arrays = kind.compute(samples, _encode_labels(labels, classes), perturbation, people)
     except Exception as error:
         return error_reply(message, error)
     record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
@@ -114,7 +114,9 @@ def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> 
             raise ReleaseError(message, key=name, value=f"{array.dtype} {array.shape}")
         arrays[name] = array.astype(np.float64)
     norm = np.linalg.norm([np.linalg.norm(array) for array in arrays.values()])
-    if norm > NORM_TOLERANCE * SENSITIVITY * size:
+    noise = kind.perturbation_stddev * sum(array.size for array in arrays.values()) ** 0.5
+    max_size = size + 3 * COUNT_NOISE * kind.num_classes**0.5
+    if norm > NORM_TOLERANCE * (SENSITIVITY * max_size + noise):
         message = "The statistics are too large for $key = $value."
         raise ReleaseError(message, key="num-examples", value=size, code="extreme_statistics")
     return arrays
@@ -129,7 +131,8 @@ def fit_generator(kind: GeneratorKind, replies: Iterable[Mapping[str, AnyArray]]
     """
     ordered = sorted(replies, key=lambda arrays: [array.tobytes() for array in arrays.values()])
     weights = clipping_weights(kind, ordered)
-    return kind.fit({n: np.tensordot(weights, [r[n] for r in ordered], 1) for n in kind.shapes})
+    total = {name: np.tensordot(weights, [own[name] for own in ordered], 1) for name in kind.shapes}
+    return kind.fit(total, kind.perturbation_stddev * float(np.linalg.norm(weights)))
 
 
 def _read_private(inputs: Any, kind: GeneratorKind, input_column: str) -> Any:

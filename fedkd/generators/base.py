@@ -78,6 +78,19 @@ class GeneratorKind(ABC):
     def perturbation_stddev(self) -> float:
         """The standard deviation of the noise that a client without DP adds to each value."""
 
+    @property
+    def sample_norms(self) -> Mapping[str, float]:
+        """The largest L2 norm that one sample adds to each statistic, by name."""
+        return dict.fromkeys(self.shapes, SENSITIVITY)
+
+    def mismatch(self, arrays: Totals) -> float:
+        """Return how far one client's values are from any that real samples could give.
+
+        It is in the units of the values, and 0 for exact ones. Noise adds a few standard
+        deviations.
+        """
+        return max(-float(arrays[self.class_array].min()), 0) if self.has_only_counts else 0.0
+
     @abstractmethod
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""

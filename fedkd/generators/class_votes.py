@@ -12,10 +12,11 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.generators.base import SENSITIVITY
-from fedkd.generators.clipping import MIN_CLIENTS, NUM_STDDEVS
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.embeddings import EmbeddingKind
 
+MIN_CLIENTS = 3  # for a median that one client cannot choose
+NUM_STDDEVS = 4  # Noise is taken to be within this many standard deviations.
 MIN_SPREAD = 3.0  # of a class along an axis, relative to the mean dimension of a unit vector
 HETEROGENEITY_TOLERANCE = 2.0  # relative to the median client's largest deviation
 
@@ -37,7 +38,7 @@ def class_weights(kind: EmbeddingKind, sums: Float64Array, stddevs: Float64Array
     Example:
         >>> kind, labels = EmbeddingKind(num_classes=2, dim=64), np.arange(2000) % 2
         >>> features = np.eye(64)[labels] + 2
-        >>> sums = [kind.compute(features, y)["sums"] for y in (labels, labels, 1 - labels)]
+        >>> sums = [kind.compute(features, y, None)["sums"] for y in (labels, labels, 1 - labels)]
         >>> class_weights(kind, 100.0 * np.array(sums), np.zeros(3)) < 1
         array([[False, False],
                [False, False],

@@ -1,24 +1,23 @@
-"""Norm clipping of unmasked statistics, which limits what one dishonest client can do.
+"""Clipping of unmasked statistics to what a client's number of samples allows.
 
-Clipping every client to the median norm (Sun et al., 2019) would discard most of a large client,
-and of one whose samples are all in one class. The limit here is per class and grows with the
-class size, so it does not depend on the partition: the sum of n vectors of norm s, whose mean has
-norm m, has a squared norm of about n s² + n² m², and m is about the same on all honest clients.
+Every limit holds for any real data, so an honest client keeps its weight however unusual it is.
+Comparing clients with the median one would catch more lies, but also a site with a compact class.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
 import numpy as np
+import scipy
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd.generators.base import SENSITIVITY, GeneratorKind
+from fedkd.generators.base import SENSITIVITY, GeneratorKind, Totals
+from fedkd.generators.perturbation import COUNT_NOISE
 
-MIN_CLIENTS = 3  # for a median that one client cannot choose
-NORM_TOLERANCE = 1.25  # relative to the median client's mean
 SIZE_TOLERANCE = 1.1  # Declared sizes may be rounded.
-NUM_STDDEVS = 4  # Noise is taken to be within this many standard deviations.
+FALSE_ALARM_RATE = 1e-6  # of each check, due to an honest client's noise
 
 
 def clipping_weights(
@@ -29,15 +28,14 @@ def clipping_weights(
 ) -> Float64Array:
     """Return the factor by which to scale each client's statistics before summing them.
 
-    It is 1 unless a client has negative counts, more samples than it declared, or a class mean
-    that is longer than the median client's. A dishonest client can then do about as much as it
-    could with wrong samples.
+    It is 1 unless a client has negative counts, more samples than it declared, or sums that so many
+    samples cannot give. A dishonest client can then do about as much as with wrong samples.
 
     Args:
         kind: The kind that computed the statistics.
         statistics: Each client's untrusted but finite arrays, with the shapes of ``kind.shapes``.
         sizes: The number of samples that each client declared. By default, its statistics say.
-        stddevs: The noise that each client reports in each value. By default, there is none.
+        stddevs: The DP noise that each client reports in each value. By default, there is none.
             Clients with more than the median are scaled down, so that they cannot drown the rest.
 
     Returns:
@@ -45,73 +43,54 @@ def clipping_weights(
 
     Example:
         >>> from fedkd.generators import EmbeddingKind
-        >>> kind, labels = EmbeddingKind(num_classes=1, dim=4), np.zeros(50, int)
-        >>> honest = kind.compute(np.ones((50, 4)), labels)
-        >>> clipping_weights(kind, [honest, honest, {n: -a for n, a in honest.items()}])
-        array([1., 1., 0.])
+        >>> kind, labels = EmbeddingKind(num_classes=1, dim=400), np.zeros(5000, int)
+        >>> honest = kind.compute(np.ones((5000, 400)), labels)
+        >>> clipping_weights(kind, [honest, {n: -a for n, a in honest.items()}]).round(2)
+        array([1., 0.])
     """
     reported = np.zeros(len(statistics)) if stddevs is None else np.array(stddevs, np.float64)
-    noise = reported.clip(max=np.median(reported) or SENSITIVITY)
-    size_weights = kind.size_weights
-    margins = NUM_STDDEVS * noise * np.linalg.norm(size_weights)
-    counts = np.array([arrays[kind.class_array] @ size_weights for arrays in statistics])
-    totals = counts.sum(axis=1).clip(0)
-    declared = totals if sizes is None else np.array(sizes, np.float64)
-    max_totals = SIZE_TOLERANCE * declared + margins * kind.num_classes**0.5
-    limits = [
-        _shrink(reported, noise),
-        _shrink(totals, max_totals),
-        _shrink(-counts.min(axis=1), margins),
+    accepted = reported.clip(max=np.median(reported) or SENSITIVITY)
+    weights = []
+    for index, own in enumerate(statistics):
+        arrays = {name: np.asarray(own[name], np.float64) for name in kind.shapes}
+        size = None if sizes is None else sizes[index]
+        weights.append(_clip(kind, arrays, size, float(accepted[index])))
+    return np.minimum(weights, _shrink(reported, accepted))
+
+
+def _clip(kind: GeneratorKind, arrays: Totals, size: float | None, dp_stddev: float) -> float:
+    """Return the largest factor that brings one client's arrays within all limits."""
+    # Without DP, a class's noisy size moves each of its counts about as much as their own noise.
+    stddev = dp_stddev or 2 * kind.perturbation_stddev
+    size_noise = math.hypot(stddev * np.linalg.norm(kind.size_weights), COUNT_NOISE)
+    margin = _max_deviation(kind.num_classes) * size_noise
+    counts = arrays[kind.class_array] @ kind.size_weights
+    total = max(float(counts.sum()), 0)
+    max_total = SIZE_TOLERANCE * (total if size is None else size)
+    max_total += margin * math.sqrt(kind.num_classes)
+    num_values = sum(array.size for array in arrays.values())
+    factors = [
+        _shrink(total, max_total),
+        _shrink(-counts.min(), margin),
+        _shrink(kind.mismatch(arrays), _max_deviation(num_values) * stddev),
     ]
-    if kind.has_only_counts:
-        lowest = np.array([arrays[kind.class_array].min() for arrays in statistics])
-        limits.append(_shrink(-lowest, (NUM_STDDEVS + 1) * noise))  # There are many cells.
-    if len(statistics) < MIN_CLIENTS:
-        return np.asarray(np.min(limits, axis=0))
-    votes = declared.clip(1, max(declared.mean(), 1))  # No large client decides the median.
-    for name in kind.shapes:
+    for name, array in arrays.items():
         is_by_class = name == kind.class_array
-        row_sizes = counts.clip(0) if is_by_class else np.minimum(totals, declared)[:, None]
-        rows = [np.atleast_2d(arrays[name]).astype(np.float64) for arrays in statistics]
-        if is_by_class and np.count_nonzero(size_weights) == 1:
-            rows = [values[:, size_weights == 0] for values in rows]  # Sizes are limited above.
-        max_sizes = row_sizes + margins[:, None] / 2
-        limits.append(_limit_norms(rows, row_sizes, max_sizes, noise, votes))
-    return np.asarray(np.min(limits, axis=0))
+        rows = array if is_by_class else array.reshape(1, -1)
+        max_sizes = counts.clip(0) + margin if is_by_class else max_total
+        signal = max_sizes * kind.sample_norms[name]
+        # Noise in many values is nearly orthogonal to the signal.
+        limits = np.hypot(signal, stddev * math.sqrt(rows.shape[1]))
+        limits += _max_deviation(len(rows)) * stddev
+        factors.append(_shrink(np.linalg.norm(rows, axis=1), limits).min())
+    return float(np.min(factors))
 
 
-def _limit_norms(
-    rows: Sequence[Float64Array],
-    sizes: Float64Array,
-    max_sizes: Float64Array,
-    noise: Float64Array,
-    votes: Float64Array,
-) -> Float64Array:
-    """Return the factors that keep all rows of each client within the limit, shape (num_clients,).
-
-    Args:
-        rows: Each client's sums, shape (num_rows, width).
-        sizes: The number of samples in each sum, shape (num_clients, num_rows).
-        max_sizes: The same with a margin for their noise.
-        noise: Standard deviation of each client's values, shape (num_clients,).
-        votes: Each client's weight in the median, shape (num_clients,).
-    """
-    energies = np.array([np.square(values).sum(axis=1) for values in rows])
-    noise_energy = noise[:, None] ** 2 * rows[0].shape[1]
-    squared_means = (energies - noise_energy).sum(axis=1) / np.square(sizes).sum(axis=1).clip(1)
-    has_samples = sizes.sum(axis=1) >= 1  # Suppression can leave a client with none.
-    typical = _weighted_median(squared_means.clip(0), votes * has_samples)
-    signal = max_sizes * SENSITIVITY**2 + typical * np.square(NORM_TOLERANCE * max_sizes)
-    limits = np.sqrt(noise_energy + signal) + NUM_STDDEVS * noise[:, None]
-    return np.asarray(_shrink(np.sqrt(energies), limits).min(axis=1))
+def _max_deviation(num_values: int) -> float:
+    """Return the number of standard deviations that normal noise stays within in all values."""
+    return float(-scipy.special.ndtri(FALSE_ALARM_RATE / num_values))
 
 
-def _weighted_median(values: Float64Array, weights: Float64Array) -> float:
-    order = np.argsort(values)
-    cumulative = np.cumsum(weights[order])
-    return float(values[order][np.searchsorted(cumulative, cumulative[-1] / 2)])
-
-
-def _shrink(values: Float64Array, limits: Float64Array) -> Float64Array:
+def _shrink(values: Float64Array | float, limits: Float64Array | float) -> Float64Array:
     """Return the factors that bring values down to their limits, which are not negative."""
-    return np.where(values > limits, limits / values.clip(1e-100), 1.0)
+    return np.where(values > limits, limits / np.maximum(values, 1e-100), 1.0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, ClassVar, Self
@@ -144,6 +145,12 @@ class EmbeddingKind(GeneratorKind):
         """Class sums with the scaled class size first, the log norms, and the upper triangle."""
         shapes = {"sums": (self.num_classes, 1 + self.dim), "log_norms": (1,)}
         return {**shapes, "moments": (self.gram.size,)} if self.moment_dim else shapes
+
+    @property
+    def sample_norms(self) -> Mapping[str, float]:
+        """The largest L2 norm that one sample adds to each statistic."""
+        moments = self.gram.sensitivity
+        return {"sums": self._sum_norm, "log_norms": self._norm_unit, "moments": moments}
 
     @property
     def parameter_shapes(self) -> Shapes:

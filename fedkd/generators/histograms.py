@@ -4,69 +4,116 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd.generators.base import shrinkage_factors
 from fedkd.generators.columns import Bins, Cells, Word
 
 FALSE_DISCOVERY_RATE = 0.05
 MIN_STDDEVS = 2.0  # of the rows in all unresolved cells of a column together
 
 
-def find_occupied(
+@dataclass(frozen=True)
+class Marginal:
+    """One column's estimated distribution in each class.
+
+    Attributes:
+        cells: The column's partition.
+        histograms: The noisy counts, shape (num_classes, num_cells).
+        noise: Standard deviation of the noise in each count.
+        resolved: The cells whose counts stand out from the noise, shape (num_cells,). The others
+            are empty, or share the remaining rows evenly.
+        probs: Cell probabilities, with the shape of ``histograms``.
+    """
+
+    cells: Cells
+    histograms: Float64Array
+    noise: float
+    resolved: BoolArray
+    probs: Float64Array
+
+    def sum_features(
+        self, features: Float64Array, counts: Float64Array
+    ) -> tuple[Float64Array, Float64Array]:
+        """Sum features of the cells over each class. Unlike ``probs``, this clips no noise.
+
+        Args:
+            features: Shape (num_cells, num_features).
+            counts: Class sizes, shape (num_classes,).
+
+        Returns:
+            Sums of shape (num_classes, num_features), and the variance of the noise in each
+            feature's sums, shape (num_features,).
+        """
+        # What the resolved cells lack of a class's size lies in the others, or else is noise.
+        thin = self.probs.any(axis=0) & ~self.resolved
+        remainder = features[thin if thin.any() else self.resolved].mean(axis=0)
+        excess = features[self.resolved] - remainder
+        sums = self.histograms[:, self.resolved] @ excess + np.outer(counts, remainder)
+        return sums, self.noise**2 * np.square(excess).sum(axis=0)
+
+
+def estimate_marginals(
     columns: Sequence[Cells], histograms: Float64Array, counts: Float64Array, noise: float
-) -> tuple[BoolArray, BoolArray]:
-    """Tell the cells that hold rows from those that hold only noise.
+) -> list[Marginal]:
+    """Tell the cells that hold rows from those that hold only noise, and estimate the former.
 
     The procedure of Benjamini and Hochberg (1995) adapts its threshold: it is strict among many
-    empty cells and lenient among full ones. If too few rows are found, the others must be spread
-    thinly, and all of the column's cells count as occupied.
+    empty cells and lenient among full ones. Noisy classes are shrunk toward the pooled rows.
 
     Args:
         columns: The cells of each column.
         histograms: Their concatenated noisy counts, shape (num_classes, num_cells).
         counts: Class sizes, shape (num_classes,).
         noise: Standard deviation of the noise in each count.
-
-    Returns:
-        Whether each cell can hold rows, and whether its own counts are worth reading, both of
-        shape (num_cells,). The latter implies the former.
     """
     p_values = _p_values(histograms, noise)
-    stops = np.cumsum([cells.size for cells in columns])
     is_special = np.concatenate([_is_special(cells) for cells in columns])
     resolved = np.zeros(len(p_values), bool)
     resolved[is_special] = _discoveries(p_values[is_special])
-    occupied = resolved.copy()
-    for cells, stop in zip(columns, stops, strict=True):
-        own = np.arange(stop - cells.size, stop)
-        regular = own[~is_special[own]]
+    stops = np.cumsum([cells.size for cells in columns]).tolist()
+    spans = list(map(slice, [0, *stops], stops))
+    for cells, span in zip(columns, spans, strict=True):
+        regular = span.start + np.flatnonzero(~is_special[span])
         found = _discoveries(p_values[regular])
         if isinstance(cells, Bins):  # The next bin has the tail, and noise there does no harm.
             found = scipy.ndimage.binary_dilation(found)
         resolved[regular] = found
-        pooled = histograms[:, own[resolved[own]]].sum()
-        error = noise * math.sqrt(len(counts) * resolved[own].sum())
-        is_spread = counts.sum() - pooled > MIN_STDDEVS * error + 0.5 or not resolved[own].any()
-        occupied[regular] = found | is_spread
-    return occupied, resolved
+    factors = shrinkage_factors(histograms[:, resolved], counts, noise)[:, None]
+    marginals = []
+    for cells, span in zip(columns, spans, strict=True):
+        own = histograms[:, span]
+        thin = ~(resolved[span] | is_special[span])
+        thin &= _lacks_rows(own[:, resolved[span]], counts, noise)
+        probs = _to_probabilities(own, counts, resolved[span], thin)
+        pooled = np.average(probs, axis=0, weights=counts + 1e-9)
+        probs = factors * probs + (1 - factors) * pooled
+        marginals.append(Marginal(cells, own, noise, resolved[span], probs))
+    return marginals
 
 
-def to_probabilities(
-    histograms: Float64Array, counts: Float64Array, occupied: BoolArray, resolved: BoolArray
+def _lacks_rows(histograms: Float64Array, counts: Float64Array, noise: float) -> bool:
+    """Return whether some cells, shape (num_classes, num_cells), clearly lack some of the rows."""
+    error = noise * math.sqrt(histograms.size)
+    return not histograms.size or counts.sum() - histograms.sum() > MIN_STDDEVS * error + 0.5
+
+
+def _to_probabilities(
+    histograms: Float64Array, counts: Float64Array, resolved: BoolArray, thin: BoolArray
 ) -> Float64Array:
     """Estimate each class's distribution over the cells of one column.
 
     Args:
         histograms: Noisy counts, shape (num_classes, num_cells). The result has the same shape.
         counts: Class sizes, shape (num_classes,). Empty classes get the pooled distribution.
-        occupied: The cells that can hold rows, shape (num_cells,).
-        resolved: Those whose counts are used. The others share the remaining rows evenly.
+        resolved: The cells whose counts are used, shape (num_cells,).
+        thin: Other cells, which share the remaining rows evenly.
     """
     estimates = np.zeros(histograms.shape)
-    thin = occupied & ~resolved
     known = histograms[:, resolved]
     if thin.any():
         projected = project_counts(np.column_stack([known, counts - known.sum(axis=1)]), counts)
@@ -75,7 +122,7 @@ def to_probabilities(
     else:
         estimates[:, resolved] = project_counts(known, counts)
     pooled = estimates.sum(axis=0)
-    estimates[~estimates.any(axis=1)] = pooled if pooled.any() else occupied
+    estimates[~estimates.any(axis=1)] = pooled if pooled.any() else resolved | thin
     return np.asarray(estimates / estimates.sum(axis=1, keepdims=True))
 
 
@@ -117,4 +164,6 @@ def _is_special(cells: Cells) -> BoolArray:
 
 
 def _discoveries(p_values: Float64Array) -> BoolArray:
-    return np.asarray(scipy.stats.false_discovery_control(p_values) <= FALSE_DISCOVERY_RATE)
+    ascending = np.sort(p_values)
+    limits = FALSE_DISCOVERY_RATE * np.arange(1, len(ascending) + 1) / max(len(ascending), 1)
+    return np.asarray(p_values <= ascending[ascending <= limits].max(initial=-1))

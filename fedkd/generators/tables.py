@@ -12,8 +12,10 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd.data.samples import format_truncated
 from fedkd.data.schema.model import DataSchema
 from fedkd.data.types.table import TableRows
+from fedkd.errors import Notice
 from fedkd.generators.base import (
     SENSITIVITY,
     Generator,
@@ -23,15 +25,15 @@ from fedkd.generators.base import (
     check_integer,
     inverse_cdf,
     log_prior,
-    shrinkage_factors,
-    signal_fraction,
     standard_normal,
 )
 from fedkd.generators.columns import FEATURE_SCALE, Bins, Cells, Word, divide_column
-from fedkd.generators.copula import Marginal, TableMoments
-from fedkd.generators.histograms import find_occupied, to_probabilities
+from fedkd.generators.copula import fit_copula
+from fedkd.generators.histograms import estimate_marginals
 from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
+from fedkd.generators.table_classifier import fit_classifier
+from fedkd.generators.table_moments import ClassSums, TableMoments
 
 MAX_BINS = 48
 DEFAULT_BINS = 16
@@ -43,6 +45,8 @@ MOMENT_SHARES = (0.0, 0.3, 0.5)  # of the squared sensitivity, by `TableKind.mom
 SUM_SCALE = 5  # of a numeric column's half range in the class sums, relative to a histogram's count
 FULL_WEIGHT_SIZE = 30  # people. The noise hides little in a smaller site, unless it weighs less.
 MAX_MOMENT_NOISE = 0.03  # in a covariance of two features in [-1, 1]
+MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide
+MAX_UNRESOLVED_SHARE = 0.5
 
 
 @dataclass(frozen=True)
@@ -50,13 +54,16 @@ class TableKind(GeneratorKind):
     """Per-class histograms of each column, and one Gram matrix of bin indices and categories.
 
     Proof of the sensitivity. A row adds ``unit`` to one cell of each of d histograms, a norm of
-    ``unit`` √d. Each of the c columns in the Gram matrix gives it at most one feature that is not
-    zero, so its outer product has at most c (c + 1) / 2 such entries in the upper triangle.
+    ``unit`` √d, and at most ``SUM_SCALE * unit`` to each of its class's sums, if there are any.
+    Each of the c columns in the Gram matrix gives it at most one feature that is not zero, so its
+    outer product has at most c (c + 1) / 2 such entries in the upper triangle.
 
     Attributes:
         schema: The input columns, with their ranges and categories.
-        num_bins: The most bins of a numeric column.
-        moments: 0 for no second moments, 1 for those of the values, and 2 to add missingness.
+        num_bins: The number of regular bins of a numeric column. Some are subdivided.
+        moments: 0 for no second moments, and 1 for those of the values. 2 is for clients without
+            DP. It adds those of missingness, and class sums of the numeric columns: noise that
+            hides a histogram's cells would also hide its mean.
 
     Example:
         >>> age = {"name": "age", "type": "integer", "constraints": {"minimum": 0, "maximum": 99}}
@@ -183,13 +190,25 @@ class TableKind(GeneratorKind):
 
     @property
     def shapes(self) -> Shapes:
-        """The concatenated histograms of each class, and the Gram matrix's upper triangle."""
+        """Each class's concatenated histograms and its sums, and the Gram matrix's upper triangle.
+
+        The sums start with the class size, before and after the site's weight.
+        """
         shapes = {
             "histograms": (self.num_classes, self.spans[-1].stop),
             "sums": (self.num_classes, self._num_sums),
             "moments": (self.gram.size,),
         }
         return {name: shape for name, shape in shapes.items() if all(shape)}
+
+    @property
+    def sample_norms(self) -> Mapping[str, float]:
+        """The largest L2 norm that one row adds to each statistic."""
+        return {
+            "histograms": self.unit * math.sqrt(len(self.columns)),
+            "sums": SUM_SCALE * self.unit * math.sqrt(self._num_sums),
+            "moments": self.gram.sensitivity,
+        }
 
     @property
     def parameter_shapes(self) -> Shapes:
@@ -200,6 +219,7 @@ class TableKind(GeneratorKind):
             "class_counts": (self.num_classes,),
             "signal": (),
             "probs": (self.num_classes, num_cells),
+            "resolved": (num_cells,),
             "order": (num_cells,),
             "loadings": (num_latents, min(num_latents, self.gram.dim, MAX_RANK)),
             "logits": (self.num_classes, num_cells),
@@ -250,39 +270,54 @@ class TableKind(GeneratorKind):
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
         histograms = total["histograms"] / self.unit
         noise = stddev / self.unit
-        counts = (total["histograms"] @ self.size_weights).clip(0)
-        sizes = counts
-        sums = {}
+        sizes = counts = (total["histograms"] @ self.size_weights).clip(0)
+        direct_sums = {}
         if self._num_sums:
-            sizes, counts, *values = total["sums"].T / (SUM_SCALE * self.unit)
-            sizes = sizes.clip(0)
-            counts = counts.clip(0)
-            sums = dict(zip(self._summed, values, strict=True))
-        occupied, resolved = find_occupied(self.columns, histograms, counts, noise)
-        probs = np.hstack(
-            [to_probabilities(histograms[:, s], counts, occupied[s], resolved[s]) for s in self.spans]
+            sums = total["sums"].T / (SUM_SCALE * self.unit)
+            sizes, counts = sums[:2].clip(0)
+            starts = np.cumsum([0, *(table.shape[1] for table in self.features)])
+            variance = np.array((noise / SUM_SCALE) ** 2)
+            for column, values in zip(self._summed, sums[2:], strict=True):
+                direct_sums[int(starts[column])] = ClassSums(values, variance)
+        marginals = estimate_marginals(self.columns, histograms, counts, noise)
+        moments = TableMoments(
+            marginals,
+            [table / FEATURE_SCALE for table in self.features],
+            counts,
+            gram=self.gram.decode(total["moments"]) / FEATURE_SCALE**2 if self.gram.dim else None,
+            gram_noise=stddev * self.gram.divisor / FEATURE_SCALE**2,
+            direct_sums=direct_sums,
         )
-        pooled = counts @ probs / (counts.sum() or 1)
-        factors = shrinkage_factors(histograms[:, resolved], counts, noise)
-        probs += (1 - factors)[:, None] * (pooled - probs)
-        marginals = [
-            Marginal(cells, probs[:, s], histograms[:, s], resolved[s], table / FEATURE_SCALE, sums.get(i))
-            for i, (cells, s, table) in enumerate(zip(self.columns, self.spans, self.features, strict=True))
-        ]
-        gram = self.gram.decode(total["moments"]) / FEATURE_SCALE**2 if self.gram.dim else None
-        gram_noise = stddev * self.gram.divisor / FEATURE_SCALE**2
-        moments = TableMoments(marginals, counts, gram, noise, gram_noise)
-        loadings, order = moments.copula(self.parameter_shapes["loadings"][1])
-        logits, bias = moments.classifier()
+        loadings, order = fit_copula(moments, self.parameter_shapes["loadings"][1])
+        logits, bias = fit_classifier(moments)
+        resolved = np.concatenate([marginal.resolved for marginal in marginals])
         return {
             "class_counts": sizes,
-            "signal": np.array(signal_fraction(histograms[:, resolved], counts, noise)),
-            "probs": probs,
+            "signal": np.array(moments.signal),
+            "probs": np.hstack([marginal.probs for marginal in marginals]),
+            "resolved": resolved.astype(np.float64),
             "order": order,
             "loadings": loadings,
             "logits": logits,
             "bias": bias + log_prior(sizes),
         }
+
+    def mismatch(self, arrays: Totals) -> float:
+        """Also compare each column's total, and any class sums, with the class sizes."""
+        sizes = arrays["histograms"] @ self.size_weights * self.unit
+        totals = np.add.reduceat(arrays["histograms"], [span.start for span in self.spans], axis=1)
+        widths = np.array([cells.size for cells in self.columns])
+        errors = [np.abs(totals - sizes[:, None]) / np.sqrt(widths)]
+        if self._num_sums:
+            sums = arrays["sums"].T / SUM_SCALE
+            full, weighted = sums[:2]
+            errors += [
+                np.abs(weighted - sizes) / math.sqrt(widths.mean()),
+                np.abs(sums[2:]) - np.abs(weighted),
+                weighted - full,
+                full - weighted - FULL_WEIGHT_SIZE * self.unit,
+            ]
+        return max(super().mismatch(arrays), *(error.max(initial=0) for error in errors))
 
     def build(self, parameters: Totals) -> TableGenerator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
@@ -338,6 +373,35 @@ class TableGenerator(Generator):
                     ColumnSummary(name, cells.names, is_ordered, probs[:, :-1], missing)
                 )
         return summaries
+
+    def warnings(self) -> list[Notice]:
+        """Also name the columns that the statistics cannot resolve."""
+        coarse = []
+        thin = []
+        pooled = np.average(self.parameters["probs"], axis=0, weights=self.class_counts + 1e-9)
+        for cells, span in zip(self.kind.columns, self.kind.spans, strict=True):
+            present = pooled[span][:-1]
+            if pooled[span] @ self.parameters["resolved"][span] < 1 - MAX_UNRESOLVED_SHARE:
+                thin.append(cells.column.name)
+            elif isinstance(cells, Bins):
+                largest = present[~cells.is_exact].max(initial=0)
+                coarse += [cells.column.name] * bool(largest > MAX_BIN_SHARE * present.sum())
+        notices = super().warnings()
+        if coarse:
+            text = (
+                f"Most values of {format_truncated(coarse)} fall into one bin, so the statistics "
+                "cannot tell them apart. Declare a narrower range or a `typicalRange` in "
+                "`data.schema`."
+            )
+            notices.append(Notice(text, code="coarse_columns", columns=coarse))
+        if thin:
+            text = (
+                f"Most values of {format_truncated(thin)} are too rare to stand out from the "
+                "noise, so the statistics say little about them. Merge rare categories, or use "
+                "more samples."
+            )
+            notices.append(Notice(text, code="thin_columns", columns=thin))
+        return notices
 
     @property
     def _sample_width(self) -> int:

@@ -113,6 +113,11 @@ class TextKind(GeneratorKind):
         """One row per class, with its size in the first column."""
         return {"counts": (self.num_classes, 1 + len(self.vocabulary))}
 
+    def mismatch(self, arrays: Totals) -> float:
+        """Also compare each word's count with the size of its class."""
+        counts = arrays["counts"]
+        return max(super().mismatch(arrays), float((counts[:, 1:] - np.abs(counts[:, :1])).max()))
+
     @property
     def parameter_shapes(self) -> Shapes:
         """The estimated document frequencies, and the pseudo-count of naive Bayes."""
@@ -164,10 +169,11 @@ class TextKind(GeneratorKind):
         sizes = counts[:, 0].clip(0)
         words = counts[:, 1:]
         frequencies = project_counts(words.T, words.sum(axis=0).clip(0)).T
-        is_clear = words.sum(axis=0) > stddev / self.unit * math.sqrt(self.num_classes)
+        # A rare word has the noise of only the few clients that released it.
+        is_common = words.sum(axis=0) >= np.median(words.sum(axis=0))
         return {
             "class_counts": sizes,
-            "signal": np.array(signal_fraction(words[:, is_clear], sizes, stddev / self.unit)),
+            "signal": np.array(signal_fraction(words[:, is_common], sizes, stddev / self.unit)),
             "frequencies": np.minimum(frequencies, sizes[:, None]),
             "smoothing": np.array(SMOOTHING),
         }

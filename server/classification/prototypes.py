@@ -81,7 +81,7 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     secure = scenario.privacy is not None and scenario.privacy.secure_aggregation
     members = eligible_members(dispatcher.folder, sizes) if secure else sizes
     total = collect(context, ClassSums(), query, members, secure=secure)
-    weight, bias = fit_head(total.arrays["sums"], total.stddev, public, projection)
+    weight, bias = fit_head(total.arrays["sums"], total.noise, public, projection)
 
     def predict(samples: Sequence[Any]) -> Float64Array:
         features = public if samples is inputs else embed(samples)
@@ -91,7 +91,7 @@ def run_prototype_protocol(context: RunContext, settings: ProtocolSettings) -> C
     replies = store_classifier(dispatcher.folder, settings, predict, num_samples)
     head = np.column_stack([weight, bias]).astype(np.float32)
     write_array(replies.transfer.folder / HEAD_FILE, head)
-    prior, variance = estimate_prior(total.arrays["sums"], total.stddev)
+    prior, variance = estimate_prior(total.arrays["sums"], total.noise)
     write_array(replies.transfer.folder / PRIOR_FILE, np.append(prior, variance))
     return replies
 

@@ -38,7 +38,6 @@ from .store import insert_teacher
 MIN_ACCURACY_GAIN = 0.002
 MIN_NLL_GAIN = 0.02  # relative
 MIN_MAE_GAIN = 0.01  # relative
-MIN_COVERED_FRACTION = 0.5  # of the samples, after suppression
 
 
 @dataclass(frozen=True)
@@ -99,7 +98,7 @@ def sample_transfer_set(context: RunContext) -> FittedGenerator | None:
         generator = load_generator(folder.generator.read_bytes())
         num_samples = int(read_arrays(folder.statistic(sampling.statistic))["_num_samples"])
         fitted = FittedGenerator(context, generator, num_samples)
-        for notice in _check_signal(generator, num_samples):
+        for notice in generator.warnings():
             folder.warn(notice)
     else:
         generator = template.uniform_generator(len(context.manifest.class_names))
@@ -150,9 +149,9 @@ class _GeneratorStage:
 
         def fit() -> None:
             with atomic_open(folder.generator) as file:
-                file.write(kind.fit(total, float(total["_stddev"])).to_bytes())
+                file.write(kind.fit(total, float(total["_noise"])).to_bytes())
 
-        inputs = [kind.to_dict(), {key: total[key] for key in (*kind.shapes, "_stddev")}]
+        inputs = [kind.to_dict(), {key: total[key] for key in (*kind.shapes, "_noise")}]
         output = str(folder.generator.relative_to(folder.root))
         folder.cache.run("generators", inputs, folder.root, [output], fit)
 
@@ -205,6 +204,7 @@ class _GeneratorStage:
             context.folder.warn(Notice(text, code="missing_statistics", clients=absent))
         metadata = {
             "_stddev": np.array(total.stddev),
+            "_noise": np.array(total.noise),
             "_clients": np.array(total.clients),
             "_num_samples": np.array(sum(sizes[client] for client in total.clients)),
             "_parameters": np.array(json.dumps(dict(parameters))),
@@ -216,20 +216,8 @@ class _GeneratorStage:
         return arrays, json.loads(str(arrays["_parameters"]))
 
 
-def _check_signal(generator: Generator, num_samples: int) -> Iterator[Notice]:
-    """Warn if noise or suppression left too little of the clients' data in the statistics."""
-    yield from generator.warnings()
-    fraction = float(generator.class_counts.sum()) / num_samples
-    if generator.signal == 1 and fraction < MIN_COVERED_FRACTION:
-        text = (
-            f"The statistics cover only {fraction:.0%} of the samples, because clients withhold "
-            "classes of a few people. Merge rare classes, or provide public data."
-        )
-        yield Notice(text, code="suppressed_statistics", fraction=fraction)
-
-
 def check_constant_columns(inputs: Inputs) -> Iterator[Notice]:
-    """Name the columns of synthetic rows that have one value, as when rare ones are suppressed."""
+    """Name the columns of synthetic rows that have one value, as when noise hides the rare ones."""
     if not isinstance(inputs, TableRows):
         return
     columns = inputs.summarize()["columns"]
@@ -242,9 +230,8 @@ def check_constant_columns(inputs: Inputs) -> Iterator[Notice]:
     if names:
         text = (
             f"The synthetic samples do not vary in {format_truncated(names)}, so the student "
-            "cannot learn from these columns. Without DP, a client withholds any value that fewer "
-            "than five people of a class have. If such values matter, use fewer classes or bins, "
-            "or provide public data."
+            "cannot learn from these columns. Any other values are too rare to stand out from the "
+            "noise in the statistics. If they matter, provide public data."
         )
         yield Notice(text, code="constant_synthetic_columns", columns=names)
 

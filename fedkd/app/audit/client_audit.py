@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
-from fedkd._utils.seeds import make_rng
+from fedkd._utils.seeds import make_rng, seed_material
 from fedkd._utils.text import tokenize
 from fedkd.aggregation.open_set import MAX_WEIGHT
 from fedkd.app.audit.attacks.membership import confidence_scores
@@ -49,7 +49,7 @@ from fedkd.generators import (
     EmbeddingKind,
     GeneratorKind,
     HashedTextKind,
-    Suppression,
+    Perturbation,
     TableKind,
     TextKind,
 )
@@ -314,8 +314,10 @@ class _Attacker:
         self, kind: GeneratorKind, encode: Callable[[Inputs], Any], samples: Samples
     ) -> dict[str, AnyArray]:
         labels = self._own_labels(samples).label
-        suppression = None if self._noise else Suppression()
-        return dict(kind.compute(encode(samples.inputs), labels, suppression, samples.group))
+        # The same key for every client is fine, since other values get other noise.
+        key = seed_material(str(self.job.config.seed), "noise of a rehearsal")
+        perturbation = None if self._noise else Perturbation(key)
+        return dict(kind.compute(encode(samples.inputs), labels, perturbation, samples.group))
 
     def _total(self, kind: GeneratorKind, encode: Callable[[Inputs], Any]) -> dict[str, AnyArray]:
         """Return the statistics that the server receives."""

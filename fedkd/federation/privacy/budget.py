@@ -220,7 +220,7 @@ def check_unmasked_epsilon(events: Sequence[PrivacyEvent], policy: PrivacyPolicy
 def check_coordinator_epsilon(own: PrivacyPolicy, epsilon: float) -> None:
     """Raise :class:`BudgetError` if the coordinator alone has chosen too large an epsilon.
 
-    DP replaces the safeguards of exact releases: the consent to statistics, the suppression of rare
+    DP replaces the safeguards of exact releases: the consent to statistics, the hiding of rare
     values, and equal survivors in all secure sums. Negligible noise must not switch them off.
 
     Args:

@@ -42,7 +42,6 @@ from fedkd.generators import (
     TextKind,
     schema_generator,
 )
-from fedkd.generators.dispersion import disperse
 from fedkd.models.spec import ModelSpec
 
 GENERATOR_FIELD = "generator"
@@ -136,8 +135,6 @@ class Template:
         # into any queries. They therefore follow from its hash, as in the Fiat-Shamir heuristic.
         seed = int(transfer_id[:30], 16)
         samples = generator.sample(num_samples, seed)
-        if isinstance(generator.kind, TableKind):
-            samples = disperse(samples, generator.kind, seed + 1)
         if isinstance(self.inputs, TableRows):
             samples = replace(samples, data_schema=self._schema_for_models())
         elif not isinstance(samples, Inputs):

@@ -12,7 +12,7 @@ from fedkd.errors import PolicyError
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import FRAMING_BYTES, Arrays
-from fedkd.federation.releases.generators import SMALL_CLASSES, GeneratorStatistic, encoder_mismatch
+from fedkd.federation.releases.generators import GeneratorStatistic, encoder_mismatch
 from fedkd.federation.releases.statistic import PrivateData, Query
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.prototypes import ClassSumKind, Projection
@@ -30,7 +30,6 @@ class ClassSums(GeneratorStatistic):
     name: Literal["class_sums"] = "class_sums"
 
     reveals: ClassVar[str] = "class sizes and per-class sums of private samples' features"
-    exact_note = f"{SMALL_CLASSES} are left out"
     parameter_names = ("projection", "num_features")
 
     def _kind(self, query: Query, *plan: Any) -> ClassSumKind:
@@ -41,7 +40,7 @@ class ClassSums(GeneratorStatistic):
     def check_exact(self, query: Query) -> None:
         """Refuse a projection, which only saves noise and could be aimed at one record."""
         if _decode(query.parameters)[1] is not None:
-            message = "Without noise, a client accepts no $key."
+            message = "Without DP, a client accepts no $key."
             raise PolicyError(message, key="projection", code="unplanned_query")
 
     def _inputs(self, data: PrivateData, query: Query) -> Float64Array:

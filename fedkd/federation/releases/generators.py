@@ -1,8 +1,8 @@
 """The statistics from which the server fits a generator of synthetic transfer samples.
 
 A request carries only a generator's plan, such as its number of bins. The sensitivity holds for
-any plan. Without noise, a client accepts only the plan that follows from the job, because releases
-with other bins or blocks could be subtracted to undo the suppression.
+any plan. Without DP, a client accepts only the plan that follows from the job, because releases
+with other bins would have other noise, which could be averaged.
 """
 
 from __future__ import annotations
@@ -37,14 +37,12 @@ from fedkd.generators import (
 )
 from fedkd.generators.class_votes import class_weights
 from fedkd.generators.clipping import clipping_weights
-from fedkd.generators.suppression import DEFAULT_SUPPRESSION
-from fedkd.generators.texts import MAX_WORDS
+from fedkd.generators.texts import MAX_WORDS, MIN_WORD_PEOPLE
 
 MAX_WORDS_PER_SAMPLE = 5  # keeps a vocabulary sketch within the norm that a client's size allows
-SMALL_CLASSES = f"classes of fewer than {DEFAULT_SUPPRESSION.min_count} people"
-_MOMENTS = (
-    f"second moments need {DEFAULT_SUPPRESSION.people_per_dim} people per feature; exact values "
-    "can still show whether a known person took part"
+NOISE_NOTE = (
+    "zero-mean noise hides small counts, but is no formal guarantee, and the values can still "
+    "show whether a known person took part"
 )
 
 
@@ -56,7 +54,8 @@ class GeneratorStatistic(Statistic):
     """
 
     protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
-    allows_query_per_seed = True  # All exact releases are parts of one table; see `check_exact`.
+    exact_note = NOISE_NOTE
+    allows_query_per_seed = True  # All releases without DP are parts of one table.
 
     def parameters(self, kind: GeneratorKind) -> Fields:
         """Return the request fields from which clients rebuild ``kind``."""
@@ -71,15 +70,15 @@ class GeneratorStatistic(Statistic):
     def _kind(self, query: Query, *plan: Any) -> GeneratorKind: ...
 
     def _exact_plan(self, kind: Any) -> Fields:
-        """Return the fields that ``kind`` must have without noise."""
+        """Return the fields that ``kind`` must have without DP."""
         return {}
 
     def check_exact(self, query: Query) -> None:
-        """Refuse any plan but the one without noise, which is the same for all seeds and jobs."""
+        """Refuse any plan but the one without DP, which is the same for all seeds and jobs."""
         kind = self.generator_kind(query)
         for name, value in self._exact_plan(kind).items():
             if getattr(kind, name) != value:
-                message = "Without noise, $key must be $value."
+                message = "Without DP, $key must be $value."
                 raise PolicyError(message, key=name, value=value, code="unplanned_query")
 
     def client_weights(
@@ -89,13 +88,13 @@ class GeneratorStatistic(Statistic):
         sizes: Sequence[int],
         stddevs: Sequence[float],
     ) -> Float64Array:
-        """Clip each client to what its size and the median client's norms explain.
+        """Clip each client to what its number of samples allows.
 
         Args:
             query: The query that the clients received.
             replies: Their unmasked arrays, with the shapes of :meth:`shapes`.
             sizes: The number of samples that each client declared.
-            stddevs: The standard deviation of the noise that each reports in its values.
+            stddevs: The standard deviation of the DP noise that each reports in its values.
 
         Returns:
             Factors from 0 to 1, shape (num_clients,).
@@ -107,7 +106,7 @@ class GeneratorStatistic(Statistic):
     ) -> Sequence[Arrays]:
         """Scale down the noisy class sums of embeddings that most of their class contradicts.
 
-        Exact sums stay whole: without noise, any real difference between sites would stand out.
+        Sums without DP stay whole, since any real difference between sites would stand out.
         """
         kind = self.generator_kind(query)
         if not (isinstance(kind, EmbeddingKind) and np.median(stddevs)):
@@ -124,10 +123,14 @@ class GeneratorStatistic(Statistic):
         """Return the bound that every kind proves, whatever its plan."""
         return SENSITIVITY
 
+    def perturbation_stddev(self, query: Query) -> float:
+        """Return the noise that the kind adds without DP."""
+        return self.generator_kind(query).perturbation_stddev
+
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
-        """Compute the kind's statistics, with suppression unless noise will be added."""
+        """Compute the kind's statistics, which are exact only if DP noise will be added."""
         kind = self.generator_kind(query)
-        return kind.compute(self._inputs(data, query), data.labels, data.suppression, data.groups)
+        return kind.compute(self._inputs(data, query), data.labels, data.perturbation, data.groups)
 
     def _inputs(self, data: PrivateData, query: Query) -> Any:
         return data.inputs
@@ -142,7 +145,6 @@ class TableStatistics(GeneratorStatistic):
         "class sizes, per-class histograms and missing rates of each column, and, if requested, "
         "correlations between columns"
     )
-    exact_note = f"{SMALL_CLASSES} are left out, cells of so few are merged, and {_MOMENTS}"
     parameter_names = ("num_bins", "moments")
 
     def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
@@ -154,8 +156,9 @@ class TableStatistics(GeneratorStatistic):
         return self.parameters(TableKind(kind.num_classes, kind.schema))
 
     def replay_key(self, query: Query) -> str:
-        """Include the schema, since other ranges give the same shapes another meaning."""
-        return fingerprint([json.dumps(self.generator_kind(query).to_dict(), sort_keys=True)])
+        """Include the schema and the layout, either of which changes what the values mean."""
+        kind = self.generator_kind(query)
+        return fingerprint([json.dumps([kind.to_dict(), kind.shapes], sort_keys=True)])
 
 
 class EmbeddingStatistics(GeneratorStatistic):
@@ -166,7 +169,6 @@ class EmbeddingStatistics(GeneratorStatistic):
     reveals: ClassVar[str] = (
         "class sizes, per-class sums and one covariance matrix of private samples' embeddings"
     )
-    exact_note = f"{SMALL_CLASSES} are left out and {_MOMENTS}"
     parameter_names = ("dim", "moment_dim")
 
     def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
@@ -190,10 +192,7 @@ class TextStatistics(GeneratorStatistic):
     reveals: ClassVar[str] = (
         "class sizes, and how many private texts of each class contain each word of a vocabulary"
     )
-    exact_note = (
-        f"{SMALL_CLASSES} and words of fewer than {DEFAULT_SUPPRESSION.min_word_count} are left "
-        "out; counts of 1 remain, and exact values can still show whether a known person took part"
-    )
+    exact_note = f"words of fewer than {MIN_WORD_PEOPLE} people are left out; {NOISE_NOTE}"
     parameter_names = ("vocabulary", "max_words")
 
     def parameters(self, kind: GeneratorKind) -> Fields:
@@ -236,7 +235,7 @@ class Words(Statistic):
 
     reveals: ClassVar[str] = (
         f"the most frequent words of private texts, each used by at least "
-        f"{DEFAULT_SUPPRESSION.min_word_count} people, without their counts"
+        f"{MIN_WORD_PEOPLE} people, without their counts"
     )
     protected_by: ClassVar[Protections] = WITHOUT_MECHANISM
     parameter_names = ("max_words", "capacity")
@@ -262,8 +261,7 @@ class Words(Statistic):
 
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
         """Insert the words of enough people, selected as for a topic model's vocabulary."""
-        min_count = (data.suppression or DEFAULT_SUPPRESSION).min_word_count
-        counts = release_word_counts(_by_person(data.inputs, data.groups), min_df=min_count)
+        counts = release_word_counts(_by_person(data.inputs, data.groups), min_df=MIN_WORD_PEOPLE)
         words = sorted(counts, key=lambda word: (-counts[word], word))
         limit = MAX_WORDS_PER_SAMPLE * len(data.inputs)
         return {"sketch": self.sketch(query).encode(words[:limit])}

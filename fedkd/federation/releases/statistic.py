@@ -25,7 +25,6 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
 from fedkd.generators.perturbation import Perturbation
-from fedkd.generators.suppression import DEFAULT_SUPPRESSION, Suppression
 from fedkd.models.spec import ModelSpec
 from fedkd.topics.data.vocabulary import Vocabulary
 
@@ -71,7 +70,6 @@ class PrivateData:
         cache_dir: Directory for the features of private samples.
         public_cache_dir: Directory for the features of public samples.
         groups: The ID of each sample's person, or () if each sample is another person.
-        suppression: What to withhold from exact values, or None if noise will protect them.
         perturbation: The source of the noise that hides small cells, or None if DP noise will
             protect the values. By default, it has a random key.
         predictions: Only for the student's evaluation, which is on the test set: its
@@ -85,7 +83,6 @@ class PrivateData:
     cache_dir: Path | None = None
     public_cache_dir: Path | None = None
     groups: Sequence[str] = ()
-    suppression: Suppression | None = DEFAULT_SUPPRESSION
     perturbation: Perturbation | None = field(default_factory=Perturbation)
     predictions: Float64Array | None = None
     topic_teacher: TopicTeacher | None = None
@@ -138,6 +135,10 @@ class Statistic(BaseConfig, Declaration):
         Round real values per record: rounding their sum would raise the sensitivity. Whether this
         method raises an error must not depend on the private data.
         """
+
+    def perturbation_stddev(self, query: Query) -> float:
+        """Return the standard deviation of any noise that :meth:`compute` adds to each value."""
+        return 0.0
 
     def check_exact(self, query: Query) -> None:
         """Raise ``PolicyError`` for parameters that are only safe with noise."""

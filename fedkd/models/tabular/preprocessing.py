@@ -22,6 +22,7 @@ from fedkd.errors import ModelError
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 MIN_WORD_COUNT = 3  # in distinct public texts
+_MIN_TYPICAL_SHARE = 1 / 3  # of a declared range. A smaller one says little about the scale.
 # Widths in standard deviations of a normal distribution.
 _INTERQUARTILE_WIDTH = 1.3489795
 _TYPICAL_WIDTH = 3.29  # from the 5th to the 95th percentile
@@ -92,7 +93,10 @@ class TableEncoder(BaseModel, frozen=True):
         state: dict[str, Any] = {"center": [], "scale": [], "incomplete": [], "codes": []}
         for index, (name, values) in enumerate(zip(rows.numeric, rows.numbers.T, strict=True)):
             column = columns[name]
-            center, spread = _declared_scaling(column) or _robust_scaling(values)
+            declared_scaling = (
+                None if _is_concentrated(column, values) else _declared_scaling(column)
+            )
+            center, spread = declared_scaling or _robust_scaling(values)
             state["center"].append(center)
             state["scale"].append(1 / spread if spread > 1e-300 else 0.0)
             if schema.origin == "inferred":
@@ -243,6 +247,16 @@ def _declared_scaling(column: Column) -> tuple[float, float] | None:
         return low + span / _SKEWED_RANGE_WIDTH, span / _SKEWED_RANGE_WIDTH
     is_binary = span == 1 and column.type in ("integer", "boolean")
     return low + span / 2, span / (2 if is_binary else _RANGE_WIDTH)
+
+
+def _is_concentrated(column: Column, values: Float64Array) -> bool:
+    """Return whether nearly all values lie in a small part of the range, and nothing says so."""
+    values = values[np.isfinite(values)]
+    if column.typical_range or not len(values):
+        return False
+    low, high = column.bounds
+    width = np.ptp(np.quantile(values, [0.05, 0.95])) or np.ptp(values)
+    return bool(0 < width < _MIN_TYPICAL_SHARE * (high - low))
 
 
 def _robust_scaling(values: Float64Array) -> tuple[float, float]:

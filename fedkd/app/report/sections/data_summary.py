@@ -57,7 +57,6 @@ def data_summary_section(result: SeedResult, labels: LabelSpace | None) -> str:
         is_noisy=any(float(total["_stddev"]) > 0 for total in totals),
         num_clients=min(len(total["_clients"]) for total in totals),
         num_samples=min(int(total["_num_samples"]) for total in totals),
-        num_counted=round(generator.class_counts.sum()),
         balance=draw_class_balance(generator, labels),
         colors=legend,
         histograms=[draw_histogram(column, prior, legend) for column in columns[:MAX_HISTOGRAMS]],

@@ -69,7 +69,7 @@ class Tolerance:
     def check_planned(self, policy: PrivacyPolicy, num_members: int, num_enrolled: int) -> None:
         """Raise ``PolicyError`` unless this is exactly the tolerance of an approved job's policy.
 
-        Promising more survivors looks stricter, but lowers each client's noise and suppression.
+        Promising more survivors looks stricter, but lowers each client's share of the noise.
         """
         planned = plan_tolerance(policy, num_members, num_enrolled)
         if self != planned:

@@ -1,0 +1,113 @@
+"""The classifier of table statistics: linear discriminant analysis, plus naive Bayes."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.generators.histograms import Marginal
+from fedkd.generators.moments import clipped_eigh, discriminant_temperature
+from fedkd.generators.table_moments import TableMoments
+
+MIN_RIDGE = 0.01
+NONLINEAR_WEIGHT = 0.5  # Columns are correlated, and naive Bayes counts their evidence twice.
+MAX_LOG_RATIO = 3.0
+NUM_SCORING_STEPS = 10
+
+
+def fit_classifier(moments: TableMoments) -> tuple[Float64Array, Float64Array]:
+    """Fit additive log-likelihood ratios: LDA on the features, and naive Bayes for what they miss.
+
+    Returns:
+        Each cell's logits, shape (num_classes, total_cells), and biases without the class prior,
+        shape (num_classes,).
+    """
+    correlations = moments.correlations
+    values, vectors = clipped_eigh(correlations.matrix)
+    ridge = MIN_RIDGE + 2 * moments.varies.sum() / moments.size + correlations.errors
+    covariance = (vectors * values) @ vectors.T + np.diag(ridge)
+    weights = _posterior_weights(moments, covariance)
+    separations = ((weights @ covariance) * weights).sum(axis=1)
+    temperature = discriminant_temperature(separations, moments.counts)
+    logits = []
+    for marginal, table, span in moments.columns:
+        standardized = (table - moments.center[span]) / moments.balanced_stddevs[span]
+        nonlinear = _residual_log_ratios(marginal, table, moments.counts)
+        discount = NONLINEAR_WEIGHT if table.size else 1
+        logits.append(weights[:, span] @ standardized.T + discount * nonlinear)
+    return np.hstack(logits) / temperature, -separations / 2 / temperature
+
+
+def _posterior_weights(moments: TableMoments, covariance: Float64Array) -> Float64Array:
+    """Return the inverse covariance times each class's expected offset from the overall mean.
+
+    The offsets have a normal prior with that covariance, whose scale is fitted (empirical Bayes).
+    A class that is mostly noise therefore gets weights near zero, and is predicted at its rate.
+
+    Returns:
+        Weights of the standardized features, shape (num_classes, num_features).
+    """
+    prior = moments.prior[:, None]
+    sizes = moments.counts.clip(1)[:, None]
+    sums, variances = moments.class_sums
+    offsets = (sums - prior * sums.sum(axis=0)) / sizes / moments.balanced_stddevs * moments.varies
+    # A large class pulls the overall mean toward its own, and thus away from the small ones.
+    spreads = (1 - 2 * prior + np.square(prior).sum()).clip(1e-12)
+    noise = (1 - 2 * prior + len(prior) * prior**2).clip(0) / sizes**2
+    noise = noise * variances / moments.balanced_stddevs**2 * moments.varies
+    sampling = (1 - prior) / sizes + 1e-12
+    varies = moments.varies
+    signals = spreads * _fit_scale(offsets[:, varies], spreads, (noise + sampling)[:, varies])
+    return np.array(
+        [
+            signal * np.linalg.solve((signal + chance) * covariance + np.diag(own_noise), offset)
+            for signal, chance, own_noise, offset in zip(
+                signals, sampling, noise, offsets, strict=True
+            )
+        ]
+    )
+
+
+def _fit_scale(offsets: Float64Array, spreads: Float64Array, errors: Float64Array) -> float:
+    """Maximize the likelihood of offsets with variance ``scale * spreads + errors``.
+
+    The result is at least about its standard error, so that a signal too weak to detect still ranks
+    the samples. ``spreads`` has shape (num_classes, 1), and the others (num_classes, width).
+    """
+    scale = 1.0
+    for _ in range(NUM_SCORING_STEPS):
+        weights = spreads / (scale * spreads + errors) ** 2
+        information = float((weights * spreads).sum()) + 1e-12
+        estimate = float((weights * (offsets**2 - errors)).sum()) / information
+        scale = max(estimate, information**-0.5)
+    return scale
+
+
+def _residual_log_ratios(
+    marginal: Marginal, features: Float64Array, counts: Float64Array
+) -> Float64Array:
+    """Return the log-likelihood ratios that a column's features cannot express.
+
+    They are dropped unless they exceed chance, or the sum over many columns would be noise.
+
+    Returns:
+        One ratio per class and cell, shape (num_classes, num_cells).
+    """
+    pooled = counts @ marginal.probs / max(counts.sum(), 1)
+    expected = np.outer(counts, pooled)
+    smoothing = 1 + marginal.noise
+    ratios = np.log((counts[:, None] * marginal.probs + smoothing) / (expected + smoothing))
+    design = np.column_stack([np.ones(len(pooled)), features])
+    root = np.sqrt(pooled)[:, None]
+    coefficients, _, rank, _ = np.linalg.lstsq(root * design, root * ratios.T, rcond=1e-6)
+    residuals = (ratios - (design @ coefficients).T) * (pooled > 0)
+    degrees_of_freedom = (np.count_nonzero(pooled * marginal.resolved) - rank) * (len(counts) - 1)
+    if degrees_of_freedom <= 0:
+        return np.zeros(ratios.shape)
+    variances = (expected + marginal.noise**2 + 1e-9) / (expected + smoothing) ** 2
+    chi_squared = (residuals**2 / variances)[:, marginal.resolved].sum()
+    by_chance = degrees_of_freedom + 2 * math.sqrt(2 * degrees_of_freedom)
+    factor = 1 - by_chance / max(chi_squared, by_chance)  # James and Stein (1961)
+    return np.asarray(factor * residuals.clip(-MAX_LOG_RATIO, MAX_LOG_RATIO))

@@ -1,0 +1,173 @@
+"""Estimate the first and second moments of a table's features from noisy statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+import numpy as np
+
+from fedkd._utils.arrays import BoolArray, Float64Array
+from fedkd.generators.base import signal_fraction
+from fedkd.generators.histograms import Marginal
+
+TYPICAL_CORRELATION = 0.1  # prior standard deviation, for shrinking noisy correlations
+BALANCED_SIZE = 50  # Smaller classes have less say in the variances of the classifier.
+
+
+class ClassSums(NamedTuple):
+    """Unbiased sums of features by class.
+
+    Attributes:
+        values: Shape (num_classes, num_features).
+        variances: The variance of the noise in each feature's sums, shape (num_features,).
+    """
+
+    values: Float64Array
+    variances: Float64Array
+
+
+class Correlations(NamedTuple):
+    """The within-class correlations of features, pooled over the classes.
+
+    Attributes:
+        matrix: Shape (num_features, num_features). Noise can make it indefinite.
+        errors: The expected norm of each row's error due to noise, shape (num_features,).
+    """
+
+    matrix: Float64Array
+    errors: Float64Array
+
+
+@dataclass(frozen=True)
+class TableMoments:
+    """The first and second moments of a table's features.
+
+    Attributes:
+        marginals: The columns.
+        features: For each column, its cells' features in [-1, 1], shape (num_cells, width). The
+            width is 0 if there is no room for the column.
+        counts: Class sizes, shape (num_classes,).
+        gram: Sum of the features' outer products, shape (num_features, num_features), or None.
+        gram_noise: Standard deviation of the noise in each of its entries.
+        direct_sums: Class sums of features that were released as such, by the feature's index.
+            They have less noise than those that follow from the histograms.
+    """
+
+    marginals: Sequence[Marginal]
+    features: Sequence[Float64Array]
+    counts: Float64Array
+    gram: Float64Array | None
+    gram_noise: float
+    direct_sums: dict[int, ClassSums]
+
+    @cached_property
+    def size(self) -> float:
+        """The number of rows, but at least 1."""
+        return max(float(self.counts.sum()), 1.0)
+
+    @cached_property
+    def prior(self) -> Float64Array:
+        """The class frequencies, shape (num_classes,)."""
+        return self.counts / self.size
+
+    @cached_property
+    def columns(self) -> list[tuple[Marginal, Float64Array, slice]]:
+        """Each column's distribution, its features, and their range among all features."""
+        stops = np.cumsum([table.shape[1] for table in self.features]).tolist()
+        spans = map(slice, [0, *stops], stops)
+        return list(zip(self.marginals, self.features, spans, strict=True))
+
+    @cached_property
+    def center(self) -> Float64Array:
+        """The mean of each feature, shape (num_features,)."""
+        return self.prior @ self._means
+
+    @cached_property
+    def varies(self) -> BoolArray:
+        """Whether each feature has more than one value, shape (num_features,)."""
+        return self._ranges > 0
+
+    @cached_property
+    def class_sums(self) -> ClassSums:
+        """Each class's sums of the features minus their :attr:`center`."""
+        parts = [
+            ClassSums(*marginal.sum_features(table - self.center[span], self.counts))
+            for marginal, table, span in self.columns
+        ]
+        values, variances = map(np.hstack, zip(*parts, strict=True))
+        for index, direct in self.direct_sums.items():
+            values[:, index] = direct.values - self.counts * self.center[index]
+            variances[index] = direct.variances * (1 + self.center[index] ** 2)
+        return ClassSums(values, variances)
+
+    @property
+    def signal(self) -> float:
+        """The fraction of the squared differences between the classes' sums that is not noise."""
+        sums, variances = self.class_sums
+        is_noisy = self.varies & (variances > 0)
+        if not self.marginals[0].noise:
+            return 1.0
+        whitened = [sums[:, is_noisy] / np.sqrt(variances[is_noisy])]
+        for marginal, table, _ in self.columns:
+            if not table.size:
+                whitened.append(marginal.histograms[:, marginal.resolved] / marginal.noise)
+        return signal_fraction(np.hstack(whitened), self.counts, 1.0)
+
+    @cached_property
+    def stddevs(self) -> Float64Array:
+        """The pooled within-class standard deviation of each feature, shape (num_features,)."""
+        return self._average_stddevs(self.prior)
+
+    @cached_property
+    def balanced_stddevs(self) -> Float64Array:
+        """The same with nearly equal weights for all classes.
+
+        Like logistic regression, this looks at the boundary between classes. The pooled variance
+        would exaggerate a feature that is rare in a large class but common in a small one.
+        """
+        weights = self.counts / (self.counts + BALANCED_SIZE + 10 * self.marginals[0].noise)
+        return self._average_stddevs(weights / max(weights.sum(), 1e-9))
+
+    @cached_property
+    def correlations(self) -> Correlations:
+        """Each correlation, shrunk toward zero as far as it could be noise (Wiener filter)."""
+        scales = np.outer(self.stddevs, self.stddevs)
+        observed = np.zeros(scales.shape)
+        noise = np.full(scales.shape, 1e12)
+        if self.gram is not None:
+            means = self._means.copy()
+            for index, direct in self.direct_sums.items():
+                means[:, index] = (direct.values / self.counts.clip(1)).clip(-1, 1)
+            observed = (self.gram / self.size - (means.T * self.prior) @ means) / scales
+            # Subtracting the means brings in their noise too.
+            from_means = np.outer(len(means) * self.class_sums.variances, self.center**2)
+            noise = (self.gram_noise**2 + from_means + from_means.T) / (self.size * scales) ** 2
+        for marginal, table, span in self.columns:  # Within a column, its histogram says it all.
+            second = (table.T * (self.prior @ marginal.probs)) @ table
+            between = (self._means[:, span].T * self.prior) @ self._means[:, span]
+            observed[span, span] = (second - between) / scales[span, span]
+            noise[span, span] = 0
+        signal = np.maximum(observed.clip(-1, 1) ** 2 - 2 * noise, TYPICAL_CORRELATION**2)
+        trust = np.outer(self.varies, self.varies) * signal / (signal + noise)
+        matrix = (trust * observed).clip(-1, 1)
+        np.fill_diagonal(matrix, 1)
+        return Correlations(matrix, np.sqrt((trust * noise).sum(axis=1)))
+
+    @cached_property
+    def _means(self) -> Float64Array:
+        """The class means that the histograms give, shape (num_classes, num_features)."""
+        return np.hstack([marginal.probs @ table for marginal, table, _ in self.columns])
+
+    @cached_property
+    def _ranges(self) -> Float64Array:
+        values = (table[marginal.probs.any(axis=0)] for marginal, table, _ in self.columns)
+        return np.concatenate([np.ptp(own, axis=0) for own in values])
+
+    def _average_stddevs(self, weights: Float64Array) -> Float64Array:
+        squares = np.hstack([marginal.probs @ table**2 for marginal, table, _ in self.columns])
+        # A feature that separates the classes perfectly must not get an infinite weight.
+        floor = self._ranges**2 * (1e-4 + 0.25 / self.size) + 1e-12
+        return np.asarray(np.sqrt((weights @ (squares - self._means**2)).clip(0) + floor))
