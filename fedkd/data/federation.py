@@ -22,6 +22,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset, find_server_only_classes, split_server_data
 from fedkd.data.transfer import split_transfer_set
+from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, Notice, rescope_error_key
 
 
@@ -68,7 +69,7 @@ class Federation:
         sites: All labeled samples by domain or source, before any split, for the coverage check.
         is_sampled: Whether the transfer set will be drawn from a generator during the run.
             ``transfer`` then has as many placeholders, for checks and forecasts only.
-        drafted_schema: Ranges and categories for that generator, if the data declares too few.
+        has_drafted_schema: Whether the run completed the schema from the clients' training sets.
     """
 
     class_names: tuple[str, ...]
@@ -82,7 +83,32 @@ class Federation:
     text_loss: tuple[str, ...] = ()
     sites: Mapping[str, Samples] = field(default_factory=dict, compare=False)
     is_sampled: bool = False
-    drafted_schema: DataSchema | None = None
+    has_drafted_schema: bool = False
+
+    def with_drafted_schema(self, schema: DataSchema) -> Federation:
+        """Read all tables with a schema that was drafted from the clients' training sets.
+
+        Other rows keep any values outside its ranges and categories, as in predictions.
+        """
+
+        def convert(samples: Samples) -> Samples:
+            assert isinstance(samples.inputs, TableRows)
+            return replace(samples, inputs=samples.inputs.apply(schema)[0])
+
+        server = self.server
+        if server is not None:
+            server = ServerDataset(convert(server.train), convert(server.validation))
+        return replace(
+            self,
+            clients=tuple(
+                ClientDataset(client.name, convert(client.train), convert(client.test))
+                for client in self.clients
+            ),
+            transfer=convert(self.transfer),
+            server=server,
+            sites={name: convert(samples) for name, samples in self.sites.items()},
+            has_drafted_schema=True,
+        )
 
     def with_coverage(self, notes: Sequence[Notice]) -> Federation:
         """Add the results of :func:`fedkd.models.coverage.check_coverage`."""

@@ -32,7 +32,6 @@ logger = logging.getLogger(__name__)
 _DONE = "DONE"
 ROUNDS_DIR = "rounds"
 TEMPLATE_FILE = "template.jsonl"  # no samples, but the input type and schema of a sampled set
-RANGES_FILE = "ranges.json"  # a schema for the generator, if a simulation had to draft one
 GENERATOR_FILE = "generator.bin"
 
 

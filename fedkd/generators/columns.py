@@ -11,13 +11,12 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.data.schema.cells import WORD_PATTERN, to_datetime
-from fedkd.data.schema.model import Column
+from fedkd.data.schema.model import MAX_CATEGORIES, Column
 from fedkd.errors import DataError
 
 FEATURE_SCALE = 64  # Features are integers of at most this magnitude.
 OTHER = "(other)"  # stands for all values outside a column's frequent ones
 MAX_BOUND = 1e15
-MAX_LEVELS = 1000  # Further categories count as other values.
 MAX_NAME_LENGTH = 1000
 _DATE_RANGE = (-719_162, 2_932_896)  # years 1 to 9999, in days since 1970
 
@@ -78,14 +77,14 @@ class Bins(Cells):
     @property
     def names(self) -> list[str]:
         """A readable name for each cell but the last."""
-        highs = self.edges[1:] - _is_whole(self.column)
+        highs = self.edges[1:] - self.column.is_whole
         pairs = zip(map(self._format, self.edges[:-1]), map(self._format, highs), strict=True)
         return [low if low == high else f"{low} to {high}" for low, high in pairs]
 
     def _format(self, value: float) -> str:
         if self.column.kind == "date":
             return to_datetime(float(np.clip(value, *_DATE_RANGE))).date().isoformat()
-        return f"{value:.0f}" if _is_whole(self.column) else f"{value:.4g}"
+        return f"{value:.0f}" if self.column.is_whole else f"{value:.4g}"
 
     def encode(self, values: AnyArray) -> Int64Array:
         """Return the cell of each parsed value, shape (num_samples,)."""
@@ -96,7 +95,7 @@ class Bins(Cells):
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         bins = cells.clip(max=self.size - 2)
         offsets = uniforms * np.diff(self.edges)[bins]
-        values = self.edges[bins] + (np.floor(offsets) if _is_whole(self.column) else offsets)
+        values = self.edges[bins] + (np.floor(offsets) if self.column.is_whole else offsets)
         return np.where(cells == bins, values, np.nan)
 
     def features(self, *, missing: bool) -> Int64Array:
@@ -177,9 +176,9 @@ def divide_column(column: Column, num_bins: int) -> list[Cells]:
     if names is None or any(len(name) > MAX_NAME_LENGTH for name in names):
         raise _undeclared(column, "`vocabulary`" if column.kind == "text" else "`enum`")
     if column.kind == "text":
-        return [Word(column, word) for word in names[:MAX_LEVELS]]
-    is_open = not column.is_closed or len(names) > MAX_LEVELS
-    levels = dict.fromkeys([*filter(None, names[:MAX_LEVELS]), *([OTHER] if is_open else [])])
+        return [Word(column, word) for word in names[:MAX_CATEGORIES]]
+    is_open = not column.is_closed or len(names) > MAX_CATEGORIES
+    levels = dict.fromkeys([*filter(None, names[:MAX_CATEGORIES]), *([OTHER] if is_open else [])])
     return [Categories(column, tuple(levels) or (OTHER,))]
 
 
@@ -192,8 +191,9 @@ def _edges(column: Column, num_bins: int) -> Float64Array:
         low = low if math.isfinite(low) else min(typical[0], high) - width
         high = high if math.isfinite(high) else max(typical[1], low) + width
     if not max(map(abs, (low, high, *(typical or ())))) <= MAX_BOUND:
-        raise _undeclared(column, "`minimum` and `maximum`")
-    if is_whole := _is_whole(column):
+        where = " in `relativeTo`" if column.relative_to else ""
+        raise _undeclared(column, f"`minimum` and `maximum`{where}")
+    if is_whole := column.is_whole:
         low = math.ceil(low)
         high = max(low, math.floor(high)) + 1
         if high - low <= num_bins:
@@ -210,10 +210,6 @@ def _edges(column: Column, num_bins: int) -> Float64Array:
     if is_whole:  # Rounding first gives the same number of bins on any CPU.
         return np.unique(np.ceil(edges.round(4)))
     return edges if low < high else edges[:2]
-
-
-def _is_whole(column: Column) -> bool:
-    return column.type in ("integer", "year", "boolean", "date")
 
 
 def _undeclared(column: Column, properties: str) -> DataError:

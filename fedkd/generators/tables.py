@@ -12,6 +12,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd.data.schema.differences import from_differences, to_differences
 from fedkd.data.schema.model import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.generators.base import (
@@ -115,7 +116,7 @@ class TableKind(GeneratorKind):
     @cached_property
     def columns(self) -> list[Cells]:
         """The partition of each column. The words of free-text columns come last."""
-        fields = sorted(self.schema.fields, key=lambda column: column.kind == "text")
+        fields = sorted(self.schema.model_columns, key=lambda column: column.kind == "text")
         return [cells for column in fields for cells in divide_column(column, self.num_bins)]
 
     @cached_property
@@ -180,7 +181,7 @@ class TableKind(GeneratorKind):
     def encode(self, rows: TableRows) -> Int64Array:
         """Return each row's cell in each of :attr:`columns`, shape (num_samples, num_columns)."""
         rows = rows.conform(self.layout, "The table")
-        values = dict(zip(rows.numeric, rows.numbers.T, strict=True))
+        values = dict(zip(rows.numeric, to_differences(rows.numbers, self.schema).T, strict=True))
         values |= zip(rows.categorical, rows.categories.T, strict=True)
         return np.column_stack([cells.encode(values[cells.column.name]) for cells in self.columns])
 
@@ -305,7 +306,7 @@ class TableGenerator(Generator):
                 probs = self.parameters["probs"][:, span]
                 is_ordered = isinstance(cells, Bins)
                 missing = float(prior @ probs[:, -1])
-                name = cells.column.name
+                name = cells.column.feature_name
                 summaries.append(
                     ColumnSummary(name, cells.names, is_ordered, probs[:, :-1], missing)
                 )
@@ -351,7 +352,8 @@ class TableGenerator(Generator):
                 rows = zip(*parts[name], strict=True)
                 categories[:, index] = [" ".join(filter(None, row)) for row in rows]
         empty = np.empty((num_samples, 0))
-        return TableRows(names, categorical, np.column_stack([empty, *numbers]), categories)
+        values = from_differences(np.column_stack([empty, *numbers]), self.kind.schema)
+        return TableRows(names, categorical, values, categories)
 
     def _logits(self, inputs: Any) -> Float64Array:
         logits = np.tile(self.parameters["bias"], (len(inputs), 1))

@@ -93,9 +93,8 @@ def test_first_job_cannot_declare_measurements_categorical(tmp_path):
 
 def test_forged_table_generator_cannot_repeat_the_bins_of_a_candidate():
     kind = TableKind(2, hospitals.INPUTS)
-    template = Template.of(
-        hospitals.schema_generator(hospitals.INPUTS, 2).sample(1, 0), hospitals.INPUTS
-    )
+    rows = hospitals.schema_generator(hospitals.INPUTS, 2).sample(1, 0)
+    template = Template.of(rows.apply(hospitals.INPUTS)[0])
     candidates = kind.encode(template.placeholders(2))
     parameters = {name: np.zeros(shape) for name, shape in kind.parameter_shapes.items()}
     parameters["class_counts"][:] = 1

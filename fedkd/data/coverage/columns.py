@@ -10,8 +10,8 @@ from typing import Self
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
+from fedkd.data.schema.draft import max_categories
 
-MAX_CATEGORIES = 100  # as many as a model encodes
 MAX_CODES = 12  # distinct numbers up to which a column may hold codes rather than measurements
 MIN_ROWS = 10  # for any statement about a distribution
 LEVELS = (0, 0.05, 0.25, 0.5, 0.75, 0.95, 1)
@@ -49,7 +49,8 @@ class ColumnSummary:
             counts = Counter(cells.tolist())
             del counts[""]
             ranked = sorted(counts.items(), key=lambda item: (-item[1], item[0]))
-            return cls(len(cells), counts.total(), len(counts), dict(ranked[:MAX_CATEGORIES]))
+            encoded = dict(ranked[: max_categories(len(cells))])
+            return cls(len(cells), counts.total(), len(counts), encoded)
         numbers = cells[np.isfinite(cells)]
         if not len(numbers):
             return cls(len(cells), 0, 0)

@@ -20,6 +20,7 @@ from fedkd.data.coverage.columns import (
 )
 from fedkd.data.coverage.findings import REFERENCE, Finding, Labels, Problem, Summary
 from fedkd.data.schema import DataSchema
+from fedkd.data.schema.differences import is_outside_range
 
 Columns = Mapping[str, AnyArray]
 BySite = Mapping[str, ColumnSummary]
@@ -66,7 +67,13 @@ IGNORED = Problem(
 UNKNOWN = Problem(
     "unknown_categories",
     f"Categories that are absent or too rare in {REFERENCE}",
-    "The student has not learned them. Correct them, or add transfer samples that have them.",
+    "The student has not learned them. Unless they are misspelled, merge them into broader ones "
+    "or add transfer samples that have them.",
+)
+TOO_MANY = Problem(
+    "too_many_categories",
+    "More categories than models tell apart",
+    "If the rare ones matter, merge them into broader ones.",
 )
 OUT_OF_RANGE = Problem(
     "out_of_range",
@@ -85,7 +92,7 @@ UNDECLARED = Problem(
     "The student has not learned such values, so check these rows.",
 )
 _OF_SITES = (OTHER_UNIT, OTHER_SPELLING, SWAPPED, CONSTANT, SENTINEL, MOSTLY_MISSING)
-_PROBLEMS_IN_ORDER = (*_OF_SITES, IGNORED, UNKNOWN, OUT_OF_RANGE, UNSEEN_MISSING)
+_PROBLEMS_IN_ORDER = (*_OF_SITES, IGNORED, UNKNOWN, TOO_MANY, OUT_OF_RANGE, UNSEEN_MISSING)
 
 
 def summarize_table(columns: Columns) -> Summary:
@@ -158,6 +165,21 @@ def find_undeclared(schema: DataSchema, site: str, columns: Columns) -> Iterator
         if found:
             examples = sites.quote(list(dict.fromkeys(found)))
             yield Finding(UNDECLARED, site, len(found), len(cells), column.name, examples)
+
+
+def find_undeclared_differences(
+    schema: DataSchema, site: str, columns: Columns
+) -> Iterator[Finding]:
+    """Like :func:`find_undeclared` for the differences of relative columns, given all columns."""
+    for difference in schema.model_columns:
+        if difference.relative_to:
+            values = columns[difference.name]
+            reference = columns[difference.relative_to.field]
+            gaps = (values - reference)[is_outside_range(difference, values, reference)]
+            if len(gaps):
+                examples = sites.quote(list(dict.fromkeys(map(value_name, gaps.tolist()))))
+                name = difference.feature_name
+                yield Finding(UNDECLARED, site, len(gaps), len(values), name, examples)
 
 
 def _check_column(name: str, site: str, column: ColumnSummary) -> Iterator[Finding]:
@@ -243,7 +265,10 @@ def _compare_public(
         yield found
     elif cells.dtype == object:
         unknown = Counter(cell for cell in cells.tolist() if cell and cell not in public.counts)
-        if is_many(unknown.total()):
+        if is_many(unknown.total()) and public.distinct > len(public.counts):
+            evidence = f"{public.distinct:,} categories, and the limit is {len(public.counts):,}"
+            yield Finding(TOO_MANY, site, unknown.total(), own.total, name, evidence)
+        elif is_many(unknown.total()):
             examples = sites.quote([value for value, _ in unknown.most_common(5)])
             yield Finding(UNKNOWN, site, unknown.total(), own.total, name, examples)
     elif public.is_numeric:

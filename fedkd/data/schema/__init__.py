@@ -12,8 +12,8 @@ Example:
     ([41.0, 90.0], 'out_of_range')
 """
 
-from fedkd.data.schema.draft import draft_column, draft_schema
-from fedkd.data.schema.model import Column, Constraints, DataSchema, ImageSchema
+from fedkd.data.schema.draft import draft_schema
+from fedkd.data.schema.model import Column, Constraints, DataSchema, ImageSchema, RelativeTo
 from fedkd.data.schema.sampling import sample_column
 from fedkd.data.schema.validation import Finding, apply_schema, report_findings
 
@@ -23,8 +23,8 @@ __all__ = [
     "DataSchema",
     "Finding",
     "ImageSchema",
+    "RelativeTo",
     "apply_schema",
-    "draft_column",
     "draft_schema",
     "report_findings",
     "sample_column",

@@ -21,11 +21,18 @@ from fedkd.data.schema.cells import (
     split_amount,
     to_datetime,
 )
-from fedkd.data.schema.model import Column, Constraints, DataSchema
+from fedkd.data.schema.differences import find_nearly_equal
+from fedkd.data.schema.model import (
+    MAX_CATEGORIES,
+    MIN_COUNT,
+    Column,
+    Constraints,
+    DataSchema,
+    RelativeTo,
+)
 from fedkd.data.schema.validation import apply_schema, read_number
 
-MIN_COUNT = 5  # Rarer categories and words could identify someone.
-MAX_CATEGORIES = 100  # per column
+MIN_CATEGORY_LIMIT = 100  # per column, however few rows it has
 MAX_WORDS = 200  # per column
 MAX_INTEGER_CODES = 8  # More distinct integers are a quantity, unless the name says otherwise.
 MIN_PARSED_FRACTION = 0.95  # of a column's distinct values; the others are then invalid
@@ -70,26 +77,50 @@ def draft_schema(tables: Iterable[Any], columns: Sequence[str] | None = None) ->
     """
     parts = list(map(to_columns, tables))
     names = dict.fromkeys(name for part in parts for name in part) if columns is None else columns
-    fields = [draft_column(n, [c for part in parts for c in part.get(n, ())]) for n in names]
-    return DataSchema(description=DRAFT_DESCRIPTION, origin="drafted", fields=tuple(fields))
+    cells = {
+        name: [cell for part in parts for cell in _cells_or_blanks(part, name)] for name in names
+    }
+    types = DataSchema(origin="inferred", fields=tuple(infer_type(n, cells[n]) for n in names))
+    return complete_schema(types, apply_schema(types, cells)[0])
 
 
-def draft_column(name: str, cells: Sequence[Any]) -> Column:
-    """Describe one column: its type, and its rounded range, frequent categories or words."""
-    column = infer_type(name, cells)
-    values = apply_schema(DataSchema(fields=(column,)), {name: cells})[0][name]
-    update: dict[str, Any]
-    if column.kind == "text":
-        update = {"vocabulary": tuple(frequent_words(values, MIN_COUNT))}
-    elif column.kind == "category":
-        update = _describe_categories(Counter(filter(None, values)))
-    elif not len(values := values[~np.isnan(values)]):
-        update = {}
-    elif column.kind == "date":
-        update = _describe_dates(values, column)
-    else:
-        update = _describe_numbers(values, name)
-    return column.model_copy(update=update)
+def _cells_or_blanks(table: Mapping[str, Any], name: str) -> Any:
+    """Return a column's cells, or empty ones if the table lacks it, to keep the rows aligned."""
+    return table[name] if name in table else [""] * len(next(iter(table.values()), ()))
+
+
+def complete_schema(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> DataSchema:
+    """Draft the ranges, categories and words that a schema lacks. Every draft comes from here.
+
+    Whatever the schema declares is kept. Only if its types were inferred may numbers become
+    integers or category codes, and nearly equal columns relative.
+
+    Args:
+        schema: The columns, with at least their types.
+        arrays: Their cells as :func:`apply_schema` parses them, shape (num_rows,).
+
+    Returns:
+        A schema that is marked as drafted, with a domain for each of its ``model_columns``.
+
+    Example:
+        >>> age = {"name": "age", "type": "integer", "constraints": {"minimum": 0}}
+        >>> schema = DataSchema.from_dict({"fields": [age]})
+        >>> complete_schema(schema, {"age": np.array([23.0, 88.0])})["age"].bounds
+        (0.0, 90.0)
+    """
+    is_inferred = schema.origin == "inferred"
+    fields = [_draft_column(c, arrays[c.name], is_inferred=is_inferred) for c in schema.fields]
+    description = schema.description or DRAFT_DESCRIPTION
+    update = {"description": description, "origin": "drafted", "fields": tuple(fields)}
+    schema = schema.model_copy(update=update)
+    references = find_nearly_equal(schema, arrays) if is_inferred else {}
+    for index, column in enumerate(fields):
+        if column.name in references:
+            relative = RelativeTo(field=references[column.name])
+            fields[index] = column.model_copy(update={"relative_to": relative})
+    differences = schema.model_copy(update={"fields": tuple(fields)}).model_columns
+    completed = (_draft_difference(c, d, arrays) for c, d in zip(fields, differences, strict=True))
+    return schema.model_copy(update={"fields": tuple(completed)})
 
 
 def has_domain(column: Column) -> bool:
@@ -99,28 +130,47 @@ def has_domain(column: Column) -> bool:
     return (column.vocabulary if column.kind == "text" else column.levels) is not None
 
 
-def complete_column(column: Column, values: AnyArray) -> Column:
-    """Draft the range, categories or words that a column lacks, without changing its kind.
+def max_categories(num_rows: int) -> int:
+    """Return how many of a column's categories models tell apart if no schema lists them.
 
-    Args:
-        column: The column as declared or inferred.
-        values: Its parsed cells, shape (num_rows,).
+    Example:
+        >>> max_categories(50), max_categories(3000), max_categories(100_000)
+        (100, 600, 1000)
     """
+    return min(max(MIN_CATEGORY_LIMIT, num_rows // MIN_COUNT), MAX_CATEGORIES)
+
+
+def _draft_column(column: Column, values: AnyArray, *, is_inferred: bool) -> Column:
+    """Give a column its rounded range, frequent categories or words, unless it has them."""
     if has_domain(column):
         return column
-    update: dict[str, Any]
     if column.kind == "text":
-        update = {"vocabulary": tuple(frequent_words(values, MIN_COUNT))}
-    elif column.kind == "category":
-        update = _describe_categories(Counter(filter(None, values)))
-    else:
-        present = values[np.isfinite(values)]
-        present = present if len(present) else np.zeros(1)
-        if column.kind == "date":
-            update = _describe_dates(present, column)
-        else:
-            update = _describe_range(present)
-    return column.model_copy(update=update)
+        return column.model_copy(update={"vocabulary": tuple(frequent_words(values, MIN_COUNT))})
+    if column.kind == "category":
+        return _with_categories(column, Counter(filter(None, values)))
+    present = values[np.isfinite(values)]
+    if not len(present):  # A generator needs some range, even if it never draws from it.
+        return _with_range(column, np.zeros(1))
+    if is_inferred and column.kind == "number" and _are_integers(present):
+        column = column.model_copy(update={"type": "integer"})
+        if are_codes(column.name, present):
+            return _with_categories(column, Counter(map(number_name, present.tolist())))
+    return _with_range(column, present)
+
+
+def _draft_difference(column: Column, difference: Column, arrays: Mapping[str, AnyArray]) -> Column:
+    """Give a relative column the range of its difference, unless it has one."""
+    if column.relative_to is None:
+        return column
+    gaps = arrays[column.name] - arrays[column.relative_to.field]
+    drafted = _draft_column(difference, gaps, is_inferred=False)
+    update = {
+        "minimum": drafted.constraints.minimum,
+        "maximum": drafted.constraints.maximum,
+        "skewed": drafted.skewed,
+        "typical_range": drafted.typical_range,
+    }
+    return column.model_copy(update={"relative_to": column.relative_to.model_copy(update=update)})
 
 
 def infer_type(name: str, cells: Sequence[Any]) -> Column:
@@ -176,12 +226,34 @@ def integer_codes(numbers: Float64Array) -> list[float]:
     return values.tolist() if is_few and (values % 1 == 0).all() else []
 
 
+def are_codes(name: str, numbers: Float64Array) -> bool:
+    """Return whether numbers name categories: by the column's name, or as few integers with gaps.
+
+    A few consecutive integers may be a scale or a count, whose order categories would lose. They
+    remain numbers, and models also get an indicator for each value.
+
+    Args:
+        name: The column's name.
+        numbers: Its values, shape (num_rows,). Those that are not finite are ignored.
+
+    Example:
+        >>> are_codes("thal", np.tile([3.0, 6, 7], 5)), are_codes("pain", np.tile([1.0, 2, 3], 5))
+        (True, False)
+    """
+    distinct = np.unique(numbers[np.isfinite(numbers)])
+    if len(distinct) <= 2 or not _are_integers(distinct):
+        return False
+    if _CODE_NAME.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()):
+        return True
+    return bool(integer_codes(numbers)) and bool((np.diff(distinct) > 1).any())
+
+
 def is_free_text(cells: Iterable[str]) -> bool:
     """Return whether cells are mostly distinct and have several words each."""
     counts = Counter(cells)
     distinct = [text for text in counts if category_name(text.strip())]
     num_present = sum(counts[text] for text in distinct)
-    if len(distinct) <= min(num_present / 2, MAX_CATEGORIES):
+    if len(distinct) <= min(num_present / 2, max_categories(num_present)):
         return False
     return sum(len(text.split()) for text in distinct) >= MIN_TEXT_WORDS * len(distinct)
 
@@ -255,40 +327,40 @@ def _reads_most(count: int, cells: Sequence[Any]) -> bool:
     return count >= MIN_PARSED_FRACTION * len(cells)
 
 
-def _describe_categories(counts: Mapping[str, int], *, integers: bool = False) -> dict[str, Any]:
+def _with_categories(column: Column, counts: Mapping[str, int]) -> Column:
     names = _most_common(counts, MIN_COUNT, MAX_CATEGORIES)
-    values = tuple(sorted(map(int, names)) if integers else names)
+    values = tuple(sorted(map(int, names)) if column.type == "integer" else names)
     if values and len(values) == len(counts):
-        return {"constraints": Constraints(enum=values)}
-    return {"frequent_values": values}
-
-
-def _describe_numbers(values: Float64Array, name: str) -> dict[str, Any]:
-    distinct, counts = np.unique(values, return_counts=True)
-    if _are_integers(values) and len(distinct) > 2:
-        is_named = _CODE_NAME.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())
-        if is_named or integer_codes(values):
-            codes = dict(zip(map(number_name, distinct.tolist()), counts.tolist(), strict=True))
-            return {"type": "integer"} | _describe_categories(codes, integers=True)
-    return _describe_range(values)
+        constraints = column.constraints.model_copy(update={"enum": values})
+        return column.model_copy(update={"constraints": constraints})
+    return column.model_copy(update={"frequent_values": values})
 
 
 def _are_integers(values: Float64Array) -> bool:
     return bool((values % 1 == 0).all() and np.abs(values).max() < 2**53)
 
 
-def _describe_range(values: Float64Array) -> dict[str, Any]:
-    is_integer = _are_integers(values)
-    update: dict[str, Any] = {"type": "integer" if is_integer else "number"}
-    distinct = np.unique(values)
-    low, high = _round_outward(distinct[0], distinct[-1], is_integer=is_integer)
-    update["constraints"] = Constraints(minimum=low, maximum=high)
+def _with_range(column: Column, values: Float64Array) -> Column:
+    """Add the bounds that a column lacks, and for numbers where most of the values lie."""
+    values = values.clip(*column.bounds)
+    bounds: tuple[float | str, float | str]
+    if column.kind == "date":
+        bounds = _whole_years(values, column)
+    else:
+        bounds = _round_outward(values.min(), values.max(), is_integer=column.is_whole)
+    drafted = dict(zip(("minimum", "maximum"), bounds, strict=True))
+    declared = column.constraints.model_dump(exclude_none=True)
+    column = column.model_copy(update={"constraints": Constraints(**(drafted | declared))})
+    if column.kind == "date" or len(np.unique(values)) <= MAX_INTEGER_CODES:
+        return column
+    low, high = column.bounds
     bottom, median, top = np.quantile(values, [0.05, 0.5, 0.95]).tolist()
-    if len(distinct) > MAX_INTEGER_CODES:
-        update["skewed"] = median - low < 0.1 * (high - low)
-        if 0 < 3 * (top - bottom) < high - low:
-            update["typical_range"] = _round_outward(bottom, top, is_integer=is_integer)
-    return update
+    update: dict[str, Any] = {}
+    if median - low < 0.1 * (high - low):
+        update["skewed"] = True
+    if 0 < 3 * (top - bottom) < high - low:
+        update["typical_range"] = _round_outward(bottom, top, is_integer=column.is_whole)
+    return column.model_copy(update=update)
 
 
 def _round_outward(low: float, high: float, *, is_integer: bool) -> tuple[float, float]:
@@ -302,11 +374,10 @@ def _round_outward(low: float, high: float, *, is_integer: bool) -> tuple[float,
     return (int(bottom), int(top)) if is_integer else (bottom, top)
 
 
-def _describe_dates(days: Float64Array, column: Column) -> dict[str, Any]:
+def _whole_years(days: Float64Array, column: Column) -> tuple[str, str]:
     """Widen the range of dates to whole years."""
     first = to_datetime(days.min()).replace(month=1, day=1, hour=0, minute=0, second=0)
     last = to_datetime(days.max()).replace(month=12, day=31, hour=23, minute=59, second=59)
     iso = "%Y-%m-%d" if column.type == "date" else "%Y-%m-%dT%H:%M:%SZ"
     pattern = iso if column.format == "default" else column.format
-    low, high = first.strftime(pattern), last.strftime(pattern)
-    return {"constraints": Constraints(minimum=low, maximum=high)}
+    return first.strftime(pattern), last.strftime(pattern)

@@ -19,6 +19,8 @@ from fedkd.errors import DataError, closest
 Kind = Literal["number", "date", "category", "text"]
 Bound = int | float | str
 Value = bool | int | float | str
+MIN_COUNT = 5  # Rarer categories and words could identify someone, so drafts leave them out.
+MAX_CATEGORIES = 1000  # per column
 _HINT = "See docs/schema.md for the supported properties."
 
 
@@ -67,6 +69,31 @@ class Constraints(_Descriptor):
     enum: Annotated[tuple[Value, ...], Field(min_length=1)] | None = None
 
 
+class RelativeTo(_Descriptor):
+    """Another column that models subtract from this one, and the range of that difference.
+
+    Attributes:
+        field: The other column's name.
+        minimum: Smallest valid difference. Those of dates are in days.
+        maximum: Largest valid difference.
+        skewed: Whether most differences are near the minimum.
+        typical_range: The range of about 90% of the differences.
+    """
+
+    field: str
+    minimum: int | float | None = None
+    maximum: int | float | None = None
+    skewed: bool = False
+    typical_range: tuple[int | float, int | float] | None = None
+
+    @model_validator(mode="after")
+    def _check_ranges(self) -> Self:
+        for low, high in filter(None, ((self.minimum, self.maximum), self.typical_range)):
+            if low is not None and high is not None and low > high:
+                raise ValueError("the minimum exceeds the maximum")
+        return self
+
+
 class Column(_Descriptor):
     """One field of a Table Schema. The attributes from ``unit`` on are fedkd's extensions.
 
@@ -90,6 +117,7 @@ class Column(_Descriptor):
         frequent_values: The known categories of a column in which other values are valid too.
         free_text: Whether the cells are sentences rather than categories.
         vocabulary: The lowercase words that models look for in free text.
+        relative_to: A nearly equal column. Models then read the difference instead of the value.
     """
 
     annotations = ("example", "rdfType", "categoriesOrdered")
@@ -113,6 +141,17 @@ class Column(_Descriptor):
     frequent_values: tuple[Value, ...] | None = None
     free_text: bool = False
     vocabulary: tuple[str, ...] | None = None
+    relative_to: RelativeTo | None = None
+
+    @property
+    def feature_name(self) -> str:
+        """The name of what models read, such as "age" or "discharged - admitted"."""
+        return f"{self.name} - {self.relative_to.field}" if self.relative_to else self.name
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the type only has whole numbers or days."""
+        return self.type in ("integer", "year", "boolean", "date")
 
     @property
     def kind(self) -> Kind:
@@ -235,6 +274,20 @@ class DataSchema(_Descriptor):
             raise ValueError(f"the field {repeated[0]!r} occurs more than once")
         return self
 
+    @model_validator(mode="after")
+    def _check_references(self) -> Self:
+        columns = {column.name: column for column in self.fields}
+        for column in self.fields:
+            if column.relative_to:
+                _check_reference(column, column.relative_to.field, columns)
+        return self
+
+    @property
+    def model_columns(self) -> tuple[Column, ...]:
+        """The fields, in which a relative one has the type and range of its difference."""
+        columns = {column.name: column for column in self.fields}
+        return tuple(_difference(column, columns) for column in self.fields)
+
     @property
     def names(self) -> tuple[str, ...]:
         """The column names, in order."""
@@ -254,7 +307,10 @@ class DataSchema(_Descriptor):
         return set(self.missing_values if own is None else own) - {""}
 
     def select(self, names: Iterable[str]) -> Self:
-        """Keep the given columns, in that order, or raise ``DataError`` for an undeclared one."""
+        """Keep the given columns, in that order, or raise ``DataError`` for an undeclared one.
+
+        A column whose reference is not among them is no longer relative.
+        """
         columns = {column.name: column for column in self.fields}
         names = list(names)
         for name in names:
@@ -266,7 +322,11 @@ class DataSchema(_Descriptor):
                     suggestion=closest(name, columns),
                     hint="Declare it, or remove it from `data.input_columns`.",
                 )
-        return self.model_copy(update={"fields": tuple(columns[name] for name in names)})
+        selected = {name: columns[name] for name in names}
+        for name, column in selected.items():
+            if column.relative_to and column.relative_to.field not in selected:
+                selected[name] = column.model_copy(update={"relative_to": None})
+        return self.model_copy(update={"fields": tuple(selected[name] for name in names)})
 
     def to_dict(self) -> dict[str, Any]:
         """Return the Table Schema descriptor, without default values."""
@@ -315,6 +375,39 @@ class DataSchema(_Descriptor):
         lines = [f"  {_to_json(key)}: {_to_json(value)}," for key, value in values.items()]
         text = "\n".join(["{", *lines, '  "fields": [', fields, "  ]", "}\n"])
         Path(path).write_text(text, encoding="utf-8")
+
+
+def _check_reference(column: Column, name: str, columns: Mapping[str, Column]) -> None:
+    """Raise ``ValueError`` unless the column called ``name`` can be subtracted from ``column``."""
+    claim = f"{column.name!r} is relative to {name!r}"
+    reference = columns.get(name)
+    if reference is None:
+        raise ValueError(f"{claim}, which is not a field")
+    if reference.relative_to:  # This also rules out cycles.
+        raise ValueError(f"{claim}, which must not have `relativeTo` itself")
+    are_quantities = column.is_numeric and "boolean" not in (column.type, reference.type)
+    if not are_quantities or column.kind != reference.kind:
+        raise ValueError(f"{claim}, so both must be numbers or both must be dates")
+    if column.unit and reference.unit and column.unit != reference.unit:
+        raise ValueError(f"{claim}, which has another unit")
+
+
+def _difference(column: Column, columns: Mapping[str, Column]) -> Column:
+    relative = column.relative_to
+    if relative is None:
+        return column
+    return Column(
+        name=column.name,
+        type="integer" if column.is_whole and columns[relative.field].is_whole else "number",
+        constraints=Constraints(
+            required=column.constraints.required and columns[relative.field].constraints.required,
+            minimum=relative.minimum,
+            maximum=relative.maximum,
+        ),
+        skewed=relative.skewed,
+        typical_range=relative.typical_range,
+        relative_to=relative,
+    )
 
 
 def _to_json(value: object) -> str:

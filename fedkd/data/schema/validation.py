@@ -19,7 +19,8 @@ from fedkd.data.schema.cells import (
     parse_number,
     split_amount,
 )
-from fedkd.data.schema.model import Column, DataSchema
+from fedkd.data.schema.differences import is_outside_range
+from fedkd.data.schema.model import MAX_CATEGORIES, MIN_COUNT, Column, DataSchema
 from fedkd.errors import DataError, Notice
 
 FindingKind = Literal[
@@ -29,6 +30,7 @@ FindingKind = Literal[
     "other_category",
     "invalid",
     "out_of_range",
+    "difference_out_of_range",
     "fractional",
     "unknown_category",
     "required",
@@ -38,10 +40,15 @@ MAX_EXAMPLES = 3
 _VIOLATIONS = {
     "invalid": ("They count as missing.", "list them in the column's `missingValues`"),
     "out_of_range": ("They were clipped.", "check their unit, widen the column's range"),
+    "difference_out_of_range": ("They were clipped.", "widen the range in `relativeTo`"),
     "fractional": ("They were rounded.", "change the column's type to 'number'"),
     "unknown_category": ("They count as missing.", "add them to the column's `enum`"),
     "required": ("They count as missing.", "remove the column's `required` constraint"),
 }
+_CATEGORY_LIMIT = (
+    f"A draft lists at most {MAX_CATEGORIES:,} categories, each in at least {MIN_COUNT} rows. If "
+    "the others matter, merge them into broader ones."
+)
 
 
 @dataclass(frozen=True)
@@ -53,8 +60,9 @@ class Finding:
     Attributes:
         column: The column's name.
         kind: What was found. The violations are "invalid" (not of the column's type),
-            "out_of_range", "fractional", "unknown_category" and "required". Valid are an "absent"
-            or "extra" column, a "missing_code", and an "other_category" beside the frequent ones.
+            "out_of_range", "difference_out_of_range", "fractional", "unknown_category" and
+            "required". Valid are an "absent" or "extra" column, a "missing_code", and an
+            "other_category" beside the frequent ones.
         count: Number of affected rows.
         examples: Some of the distinct cells.
         expected: What the schema asks for, such as "0 to 120".
@@ -79,9 +87,10 @@ class Finding:
             return f"The column {self.column!r} is not an input, so it is ignored."
         problem = {
             "missing_code": "with a code that counts as missing",
-            "other_category": "outside its frequent categories, which models cannot tell apart",
+            "other_category": f"outside its {self.expected}, which models cannot tell apart",
             "invalid": f"that cannot be read as {self.expected}",
             "out_of_range": f"outside the range {self.expected}",
+            "difference_out_of_range": f"whose difference from {self.expected}",
             "fractional": "with decimals instead of an integer",
             "unknown_category": f"outside the categories {self.expected}",
             "required": "missing, although it is required",
@@ -122,7 +131,29 @@ def apply_schema(
         findings += [Finding(column.name, "absent", num_rows)] if is_absent else []
         arrays[column.name], found = _read_column(column, values, codes, repair=repair)
         findings += found
+    for difference in schema.model_columns:
+        findings += _check_difference(difference, arrays, repair=repair)
     return arrays, findings
+
+
+def _check_difference(
+    difference: Column, arrays: dict[str, AnyArray], *, repair: bool
+) -> list[Finding]:
+    """Find a relative column's differences outside their range. A repair changes ``arrays``."""
+    if difference.relative_to is None:
+        return []
+    values = arrays[difference.name]
+    reference = arrays[difference.relative_to.field]
+    is_outside = is_outside_range(difference, values, reference)
+    if not is_outside.any():
+        return []
+    gaps = values[is_outside] - reference[is_outside]
+    if repair:
+        values[is_outside] = reference[is_outside] + gaps.clip(*difference.bounds)
+    examples = tuple(dict.fromkeys(f"{gap:g}" for gap in gaps.tolist()))[:MAX_EXAMPLES]
+    valid = _expected(difference, "out_of_range")
+    expected = f"{difference.relative_to.field!r} is outside the range {valid}"
+    return [Finding(difference.name, "difference_out_of_range", len(gaps), examples, expected)]
 
 
 def report_findings(findings: Iterable[Finding], origin: str, *, repaired: bool) -> list[Notice]:
@@ -142,6 +173,8 @@ def report_findings(findings: Iterable[Finding], origin: str, *, repaired: bool)
         text = finding.describe(origin)
         code = f"schema_{finding.kind}"
         outcome, remedy = _VIOLATIONS.get(finding.kind, ("", ""))
+        if finding.kind == "other_category":
+            outcome = _CATEGORY_LIMIT
         if finding.is_violation and not repaired:
             hint = f"Correct them, {remedy} in the schema, or set `data.on_bad_cells = 'repair'`."
             error = DataError(text, key="data.schema", value=finding.column, code=code, hint=hint)
@@ -266,6 +299,8 @@ def _expected(column: Column, kind: FindingKind) -> str:
     if kind == "unknown_category":
         levels = column.levels or ()
         return ", ".join(map(repr, levels[:10])) + (", …" if levels[10:] else "")
+    if kind == "other_category":
+        return f"{len(column.levels or ()):,} frequent categories"
     if kind == "out_of_range":
         declared = column.constraints.minimum, column.constraints.maximum
         pairs = zip(declared, column.bounds, strict=True)

@@ -15,9 +15,15 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.data.coverage import findings as coverage
-from fedkd.data.coverage.tables import check_tables, find_undeclared, summarize_table
+from fedkd.data.coverage.tables import (
+    check_tables,
+    find_undeclared,
+    find_undeclared_differences,
+    summarize_table,
+)
 from fedkd.data.schema import Column, DataSchema, Finding, apply_schema, sample_column
 from fedkd.data.schema.cells import number_name, parse_number
+from fedkd.data.schema.differences import from_differences, to_differences
 from fedkd.data.schema.draft import (
     MIN_PARSED_FRACTION,
     MISSING_WORDS,
@@ -118,7 +124,8 @@ class TableRows(Inputs):
             schema = None
         return cls(tuple(arrays), tuple(strings), numbers, categories, schema)
 
-    def _arrays(self) -> dict[str, AnyArray]:
+    def arrays(self) -> dict[str, AnyArray]:
+        """Return the parsed cells of each column by name, shape (num_samples,)."""
         numbers = iter(self.numbers.T)
         strings = iter(self.categories.T)
         return {n: next(strings if n in self.categorical else numbers) for n in self.columns}
@@ -169,7 +176,7 @@ class TableRows(Inputs):
 
     def apply(self, schema: DataSchema, *, repair: bool = False) -> tuple[Self, list[Finding]]:
         """Read these rows as a schema declares; see :func:`fedkd.data.schema.apply_schema`."""
-        cells: dict[str, Any] = self._arrays()
+        cells: dict[str, Any] = self.arrays()
         for column in schema.fields if self.raw_cells else ():
             is_parsed = column.name not in self.categorical and _is_plain_number(column)
             if column.name in cells and not is_parsed:
@@ -179,7 +186,7 @@ class TableRows(Inputs):
 
     def unparsed(self, name: str) -> Any:
         """Return a column's cells as its file had them if they are known, shape (num_samples,)."""
-        return self._arrays()[name] if self.raw_cells is None else self.raw_cells[name]
+        return self.arrays()[name] if self.raw_cells is None else self.raw_cells[name]
 
     def invalid_samples(self) -> Mapping[int, str]:
         """Report rows with text or infinity in a numeric column."""
@@ -195,7 +202,7 @@ class TableRows(Inputs):
         """Omit dates and free text, which are expected to differ between sites and over time."""
         fields = self.data_schema.fields if self.data_schema else ()
         omitted = {column.name for column in fields if column.kind in ("date", "text")}
-        return {name: cells for name, cells in self._arrays().items() if name not in omitted}
+        return {name: cells for name, cells in self.arrays().items() if name not in omitted}
 
     @classmethod
     def check_coverage(
@@ -207,12 +214,14 @@ class TableRows(Inputs):
         reported = {(finding.site, finding.column) for finding in findings}
         for site, rows in datasets.items():
             others = {n: cells for n, cells in tables[site].items() if (site, n) not in reported}
-            findings += find_undeclared(rows.data_schema, site, others) if rows.data_schema else ()
+            if rows.data_schema:
+                findings += find_undeclared(rows.data_schema, site, others)
+                findings += find_undeclared_differences(rows.data_schema, site, rows.arrays())
         return findings
 
     def sample(self, index: int) -> tuple[float | str, ...]:
         """Return one row's cells."""
-        return tuple(array.item(index) for array in self._arrays().values())
+        return tuple(array.item(index) for array in self.arrays().values())
 
     def select(self, indices: Int64Array) -> Self:
         """Return the rows at ``indices``, shape (num_selected,)."""
@@ -257,7 +266,7 @@ class TableRows(Inputs):
         """Return a DataFrame with NaN for missing values, and typed dates and integer codes."""
         import pandas as pd  # noqa: PLC0415  # slow import
 
-        frame = pd.DataFrame(self._arrays()).replace("", np.nan)
+        frame = pd.DataFrame(self.arrays()).replace("", np.nan)
         for column in self.data_schema.fields if self.data_schema else ():
             if column.kind == "date":
                 seconds = (frame[column.name] * 86_400).round()
@@ -274,22 +283,36 @@ class TableRows(Inputs):
         """
         first, second = rng.integers(len(self), size=(2, count))
         rows = np.where(rng.random((len(self.columns), count)) < SWAP_PROBABILITY, second, first)
-        arrays = {name: cells[rows[i]] for i, (name, cells) in enumerate(self._arrays().items())}
-        constant = self.constant_columns() if self.data_schema else []
-        for column in self.data_schema.select(constant).fields if self.data_schema else ():
-            if (drawn := sample_column(column, count, rng)) is not None:
+        features = self.feature_arrays()
+        arrays = {name: cells[rows[i]] for i, (name, cells) in enumerate(features.items())}
+        constant = set(self.constant_columns()) if self.data_schema else set()
+        for column in self.data_schema.model_columns if self.data_schema else ():
+            drawn = sample_column(column, count, rng) if column.name in constant else None
+            if drawn is not None:
                 is_drawn = rng.random(count) < DRAW_PROBABILITY
                 arrays[column.name] = np.where(is_drawn, drawn, arrays[column.name])
-        return self.from_arrays(arrays, self.data_schema)
+        return self.with_feature_arrays(arrays)
 
     def content_free(self, count: int, rng: np.random.Generator) -> Self:
         """Resample each column independently."""
-        arrays = {name: rng.choice(cells, count) for name, cells in self._arrays().items()}
-        return self.from_arrays(arrays, self.data_schema)
+        arrays = {name: rng.choice(cells, count) for name, cells in self.feature_arrays().items()}
+        return self.with_feature_arrays(arrays)
+
+    def feature_arrays(self) -> dict[str, AnyArray]:
+        """Return each column's cells, or a relative column's differences, shape (num_samples,).
+
+        Unlike nearly equal columns themselves, these can be mixed between rows.
+        """
+        return replace(self, numbers=to_differences(self.numbers, self.data_schema)).arrays()
+
+    def with_feature_arrays(self, arrays: Mapping[str, AnyArray]) -> Self:
+        """Return the rows with this schema whose :meth:`feature_arrays` are ``arrays``."""
+        rows = self.from_arrays(arrays, self.data_schema)
+        return replace(rows, numbers=from_differences(rows.numbers, self.data_schema))
 
     def constant_columns(self) -> list[str]:
         """Return the names of the columns with at most one value that is not missing."""
-        return [name for name, cells in self._arrays().items() if len(set(_present(cells))) < 2]
+        return [name for name, cells in self.arrays().items() if len(set(_present(cells))) < 2]
 
 
 def to_data_schema(schema: Schema) -> DataSchema:
@@ -304,13 +327,14 @@ def infer_schema(tables: Sequence[TableRows]) -> DataSchema:
 
     Unlike a drafted schema, the result has no ranges, categories or words.
     """
-    arrays = [table._arrays() for table in tables]
+    arrays = [table.arrays() for table in tables]
     fields = []
     for name in dict.fromkeys(name for table in tables for name in table.columns):
         having = [i for i, table in enumerate(arrays) if name in table]
         parts = [arrays[i][name] for i in having]
         column = Column(name=name, type="number")
-        if any(part.dtype == object for part in parts):
+        has_commas = any(_has_commas(tables[i].unparsed(name)) for i in having)
+        if has_commas or any(part.dtype == object for part in parts):
             inferred = infer_type(name, [cell for i in having for cell in tables[i].unparsed(name)])
             first = next((part for part in parts if len(_present(part))), parts[0])
             # Words where an earlier file has numbers are a mistake, not further categories.
@@ -349,6 +373,11 @@ def parse_column(cells: Any, *, infer: bool = True) -> AnyArray:
 def _is_notation(text: str) -> bool:
     """Whether text among numbers is for :func:`infer_schema` to read, as "unknown" or "1,200"."""
     return text.lower() in MISSING_WORDS or parse_number(text.replace(",", "")) is not None
+
+
+def _has_commas(cells: AnyArray) -> bool:
+    """Whether cells have a notation that the schema must record, such as a decimal comma."""
+    return cells.dtype.kind in "OU" and any(isinstance(c, str) and "," in c for c in cells)
 
 
 def _present(cells: AnyArray) -> AnyArray:

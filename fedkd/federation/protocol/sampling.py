@@ -32,7 +32,7 @@ from fedkd.federation.releases import (
     TEXT_STATISTICS,
 )
 from fedkd.federation.releases.statistic import Query
-from fedkd.federation.run_directory import RANGES_FILE, TEMPLATE_FILE
+from fedkd.federation.run_directory import TEMPLATE_FILE
 from fedkd.generators import (
     MAX_GENERATOR_BYTES,
     EmbeddingKind,
@@ -67,18 +67,15 @@ class Template:
     schema: DataSchema | None = None
 
     @classmethod
-    def of(cls, inputs: Inputs, schema: DataSchema | None = None) -> Template:
-        """Describe inputs like these. ``schema`` replaces their own if that lacks ranges."""
-        if schema is None and isinstance(inputs, TableRows):
-            schema = to_data_schema(inputs.schema)
+    def of(cls, inputs: Inputs) -> Template:
+        """Describe inputs like these."""
+        schema = to_data_schema(inputs.schema) if isinstance(inputs, TableRows) else None
         return cls(inputs[:0], schema)
 
     @classmethod
     def read(cls, public_dir: Path) -> Template:
         """Load the template from a run's public files."""
-        ranges = public_dir / RANGES_FILE
-        inputs = load_dataset(public_dir / TEMPLATE_FILE)["inputs"]
-        return cls.of(inputs, DataSchema.read(ranges) if ranges.is_file() else None)
+        return cls.of(load_dataset(public_dir / TEMPLATE_FILE)["inputs"])
 
     @property
     def id(self) -> str:
@@ -139,28 +136,10 @@ class Template:
         if isinstance(generator.kind, TableKind):
             samples = disperse(samples, generator.kind, seed + 1)
         if isinstance(self.inputs, TableRows):
-            samples = replace(samples, data_schema=self._schema_for_models())
+            samples = replace(samples, data_schema=self.schema)
         elif not isinstance(samples, Inputs):
             samples = Embedded(samples, self.inputs.name, self.inputs.schema)
         return samples, transfer_id
-
-    def _schema_for_models(self) -> DataSchema:
-        """Return the rows' own schema with any drafted ranges, so that models scale by those.
-
-        The quartiles of synthetic rows would mislead: a frequent value is spread over its bin.
-        """
-        own = to_data_schema(self.inputs.schema)
-        if self.schema is None or self.schema == own:
-            return own
-        keys = ("constraints", "skewed", "typical_range")
-        fields = tuple(
-            column.model_copy(update={key: getattr(drafted, key) for key in keys})
-            if column.is_numeric
-            else column
-            for column, drafted in zip(own.fields, self.schema.fields, strict=True)
-        )
-        origin = "inferred" if own.origin == "inferred" else "drafted"
-        return own.model_copy(update={"fields": fields, "origin": origin})
 
 
 def encode_generator(data: bytes) -> dict[str, Scalar]:

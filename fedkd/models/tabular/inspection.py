@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -53,13 +53,15 @@ def missing_indicator(column: str) -> str:
 
 def describe_features(encoder: TableEncoder) -> list[Feature]:
     """Describe each output of ``encoder.transform(..., squash=False)``."""
-    columns = [column for column in to_data_schema(encoder.spec.schema).fields if column.is_numeric]
+    columns = [c for c in to_data_schema(encoder.spec.schema).model_columns if c.is_numeric]
     features = [
-        Feature(column.name, center, scale, is_indicator=False, is_date=column.kind == "date")
+        Feature(
+            column.feature_name, center, scale, is_indicator=False, is_date=column.kind == "date"
+        )
         for column, center, scale in zip(columns, encoder.center, encoder.scale, strict=True)
     ]
-    names = [missing_indicator(columns[index].name) for index in encoder.incomplete]
-    names += [f"{columns[index].name} = {code:g}" for index, code in encoder.codes]
+    names = [missing_indicator(columns[index].feature_name) for index in encoder.incomplete]
+    names += [f"{columns[index].feature_name} = {code:g}" for index, code in encoder.codes]
     for name, known in encoder.categories.items():
         names += [f"{name} = {value}" if value else missing_indicator(name) for value in known]
     for name in encoder.categories:
@@ -143,17 +145,14 @@ def column_importance(
 
     Returns:
         The mean total variation distance, from 0 to 1, by which the predictions move when a column
-        is shuffled, in descending order.
+        is shuffled, in descending order. Of a relative column, the difference is shuffled.
     """
     order = np.random.default_rng(seed).permutation(len(rows))
     original = predict(rows)
     importance = {}
-    for name in rows.columns:
-        numbers, categories = rows.numbers.copy(), rows.categories.copy()
-        is_categorical = name in rows.categorical
-        cells = categories if is_categorical else numbers
-        index = (rows.categorical if is_categorical else rows.numeric).index(name)
-        cells[:, index] = cells[order, index]
-        shuffled = replace(rows, numbers=numbers, categories=categories, raw_cells=None)
-        importance[name] = float(np.abs(predict(shuffled) - original).sum(axis=1).mean() / 2)
+    arrays = rows.feature_arrays()
+    for column in to_data_schema(rows.schema).fields:
+        shuffled = rows.with_feature_arrays(arrays | {column.name: arrays[column.name][order]})
+        distances = np.abs(predict(shuffled) - original).sum(axis=1) / 2
+        importance[column.feature_name] = float(distances.mean())
     return dict(sorted(importance.items(), key=lambda item: -item[1]))

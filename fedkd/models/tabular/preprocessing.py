@@ -14,7 +14,13 @@ from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
 from fedkd._utils.imports import import_optional
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.cells import WORD_PATTERN
-from fedkd.data.schema.draft import MAX_CATEGORIES, frequent_words, integer_codes
+from fedkd.data.schema.differences import from_differences, reference_indices, to_differences
+from fedkd.data.schema.draft import (
+    MAX_INTEGER_CODES,
+    frequent_words,
+    integer_codes,
+    max_categories,
+)
 from fedkd.data.schema.validation import read_number
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, to_data_schema
@@ -30,12 +36,16 @@ _SKEWED_RANGE_WIDTH = 20.0  # Most values then fall where arcsinh is nearly line
 
 # These names must differ from those of PyTorch operators, such as "mean", in the merged graph.
 _NUMERIC_GRAPH = """
-    centered = Sub(numbers, center)  scaled = Mul(centered, scale)
+    references = Gather<axis = 1>(numbers, reference_columns)
+    subtracted = Where(is_relative, references, no_reference)  values = Sub(numbers, subtracted)
+    lacks_reference = Gather<axis = 1>(lacks_value, reference_columns)
+    is_missing = Or(lacks_value, lacks_reference)
+    centered = Sub(values, center)  scaled = Mul(centered, scale)
     clipped = Clip(scaled, low, high)
     z = Cast<to = 1>(clipped)  squashed = Asinh(z)
     imputed = Where(is_missing, zero, squashed)  flags = Cast<to = 1>(is_missing)
     indicators = Gather<axis = 1>(flags, incomplete)
-    coded = Gather<axis = 1>(numbers, code_columns)  is_code = Equal(coded, code_values)
+    coded = Gather<axis = 1>(values, code_columns)  is_code = Equal(coded, code_values)
     code_flags = Cast<to = 1>(is_code)
     numbers_features = Concat<axis = 1>(imputed, indicators, code_flags)"""
 _CATEGORICAL_GRAPH = """
@@ -53,8 +63,8 @@ class TableEncoder(BaseModel, frozen=True):
         center: The value of each numeric column that becomes 0, and stands in for missing ones.
         scale: Its inverse spread, or 0 if nothing is known about it.
         incomplete: Indices of the numeric columns that get a missing value indicator.
-        codes: Pairs of a numeric column's index and a value that gets an indicator. Without a
-            schema, a few distinct integers may be a quantity or categories, so they count as both.
+        codes: Pairs of a numeric column's index and a value that gets an indicator. A few
+            distinct integers may be a quantity or categories, so they count as both.
         categories: The known values of each column of strings. Others are encoded as zeros.
         words: The words whose presence is a feature, for each column of free text.
         data_schema: The descriptor of the schema that rows are read with, if there is one.
@@ -88,9 +98,10 @@ class TableEncoder(BaseModel, frozen=True):
         The rows must be public, since every model saves the result.
         """
         schema = rows.data_schema or to_data_schema(rows.schema)
-        columns = {column.name: column for column in schema.fields}
+        columns = {column.name: column for column in schema.model_columns}
+        numbers = to_differences(rows.numbers, schema)
         state: dict[str, Any] = {"center": [], "scale": [], "incomplete": [], "codes": []}
-        for index, (name, values) in enumerate(zip(rows.numeric, rows.numbers.T, strict=True)):
+        for index, (name, values) in enumerate(zip(rows.numeric, numbers.T, strict=True)):
             column = columns[name]
             center, spread = _declared_scaling(column) or _robust_scaling(values)
             state["center"].append(center)
@@ -100,6 +111,7 @@ class TableEncoder(BaseModel, frozen=True):
                 state["codes"] += [(index, code) for code in integer_codes(values)]
             else:
                 can_be_missing = not column.constraints.required
+                state["codes"] += [(index, code) for code in _declared_codes(column)]
             state["incomplete"] += [index] if can_be_missing else []
         categories = {}
         words = {}
@@ -143,11 +155,12 @@ class TableEncoder(BaseModel, frozen=True):
         rows: Any = self.spec.read(samples, "inputs")
         if not len(rows):
             return np.empty((0, self.dim), np.float32)
+        numbers = to_differences(rows.numbers, rows.data_schema)
         with np.errstate(over="ignore", invalid="ignore"):
-            z = ((rows.numbers - self.center) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
+            z = ((numbers - self.center) * self.scale).clip(-MAX_Z_SCORE, MAX_Z_SCORE)
         imputed = np.nan_to_num(z)
         parts = [np.arcsinh(imputed) if squash else imputed, np.isnan(z[:, self.incomplete])]
-        parts += [rows.numbers[:, [index]] == code for index, code in self.codes]
+        parts += [numbers[:, [index]] == code for index, code in self.codes]
         for known, cells in zip(self.categories.values(), rows.categories.T, strict=True):
             parts.append(_one_hot(cells, known))
         for name, texts in zip(rows.categorical, rows.categories.T, strict=True):
@@ -169,6 +182,7 @@ class TableEncoder(BaseModel, frozen=True):
             cells.append(rng.choice([*known, *texts, "", "unseen"], count))
         categories = np.array(cells, object).reshape(-1, count).T
         schema = DataSchema.from_dict(self.data_schema) if self.data_schema else None
+        numbers = from_differences(numbers, schema)
         return TableRows(tuple(self.columns), tuple(self.categories), numbers, categories, schema)
 
     def to_onnx(self) -> Any:
@@ -183,6 +197,9 @@ class TableEncoder(BaseModel, frozen=True):
             body, constants = self._missing_graph()
             body += _NUMERIC_GRAPH
             constants |= {"center": self.center, "scale": self.scale, "zero": np.float32(0)}
+            references = reference_indices(to_data_schema(self.spec.schema))
+            constants |= {"reference_columns": references, "no_reference": 0.0}
+            constants["is_relative"] = references != np.arange(len(references))
             constants |= {"low": -MAX_Z_SCORE, "high": MAX_Z_SCORE}
             constants["incomplete"] = np.array(self.incomplete, np.int64)
             constants["code_columns"] = np.array([index for index, _ in self.codes], np.int64)
@@ -228,7 +245,7 @@ class TableEncoder(BaseModel, frozen=True):
             constants[f"codes_{i}"] = [own[i] if i < len(own) else math.nan for own in codes]
             body += f" is_code_{i} = Equal(numbers, codes_{i})"
             body += f" missing_{i + 1} = Or(missing_{i}, is_code_{i})"
-        return f"{body} is_missing = Identity(missing_{len(constants)})", constants
+        return f"{body} lacks_value = Identity(missing_{len(constants)})", constants
 
 
 def _declared_scaling(column: Column) -> tuple[float, float] | None:
@@ -256,12 +273,21 @@ def _robust_scaling(values: Float64Array) -> tuple[float, float]:
     return median, float((values - median).std())
 
 
+def _declared_codes(column: Column) -> list[float]:
+    """Return all values of an integer column whose range has three to eight, and else nothing."""
+    low, high = column.bounds
+    if column.type != "integer" or not 2 <= high - low < MAX_INTEGER_CODES:
+        return []
+    return list(map(float, range(math.ceil(low), math.floor(high) + 1)))
+
+
 def _known_values(column: Column, cells: AnyArray) -> list[str]:
     """Return the declared categories and "" for missing, or else the most frequent cells."""
     if column.kind == "text" or column.levels is not None:
         return list(dict.fromkeys([*(column.levels or ()), ""]))
     counts = Counter(cells.tolist())
-    return sorted(counts, key=lambda value: (-counts[value], value))[:MAX_CATEGORIES] or [""]
+    ranked = sorted(counts, key=lambda value: (-counts[value], value))
+    return ranked[: max_categories(len(cells))] or [""]
 
 
 def _one_hot(cells: AnyArray, known: list[str]) -> AnyArray:

@@ -35,6 +35,7 @@ def check_schema(schema: DataSchema, data: ClientDataConfig, state: Path) -> Non
     """Raise :class:`PolicyError` if a job contradicts the pinned schema or an accepted type."""
     if data.schema_:
         pinned = DataSchema.read(data.schema_)
+        pinned = pinned.select(set(pinned.names) & set(schema.names))  # as the job's inputs are
         readings = {column.name: _reading(pinned, column) for column in pinned.fields}
         for column in schema.fields:
             if readings.get(column.name) != _reading(schema, column):

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.coverage.findings import REFERENCE
+from fedkd.data.coverage.tables import UNDECLARED
 from fedkd.data.federation import Federation
 from fedkd.data.types import concat_inputs
 from fedkd.errors import Notice
@@ -34,13 +35,16 @@ def check_federation(
         others[REFERENCE] = public
     if data.server is not None and scenario.server is not None and scenario.server.source:
         others["the server's data"] = data.server.train.inputs
-    return check_coverage(
+    notices = check_coverage(
         public.summarize(),
         {name: samples.inputs for name, samples in data.sites.items()},
         labels={name: samples.label for name, samples in data.sites.items()},
         others=others,
         texts=() if data.is_sampled else _text_uses(data, teachers, student, public.as_text()),
     )
+    if data.has_drafted_schema:  # Some test rows exceed the training sets' ranges by chance.
+        return [notice for notice in notices if notice.code != UNDECLARED.code]
+    return notices
 
 
 def _text_uses(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from fedkd._utils.cache.keys import digest, source_files
 from fedkd._utils.cache.stages import shared_cache_dir
-from fedkd._utils.files import hash_files, list_files, write_json
+from fedkd._utils.files import hash_files, list_files
 from fedkd._utils.registry import plugin_modules
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.scenario.config import Scenario
@@ -21,7 +21,12 @@ from fedkd.app.tasks.classification.pretrained import check_pretrained_clients
 from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings
 from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
-from fedkd.app.tasks.classification.schema import data_settings, schema_warnings
+from fedkd.app.tasks.classification.schema import (
+    check_columns,
+    data_settings,
+    draft_missing_domains,
+    schema_warnings,
+)
 from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.synthetic import (
     add_placeholders,
@@ -43,7 +48,7 @@ from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.privacy.config import get_mechanism, sends_only_statistics, uses_prototypes
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import LABELED_FILE
-from fedkd.federation.run_directory import RANGES_FILE, RunDirectory
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
@@ -74,8 +79,6 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     for index, client in enumerate(federation.clients):
         if client.name in resolved.policies:
             write_policy(folder.client(index), resolved.policies[client.name])
-    if federation.drafted_schema is not None:
-        write_json(folder.public / RANGES_FILE, federation.drafted_schema.to_dict())
     if scenario.sampling and scenario.sampling.statistic:
         forecast_generator(scenario, federation)  # Refuse an impossible one before any work.
     if federation.server is not None:
@@ -215,7 +218,10 @@ def _load_federation(scenario: Scenario, seed: int) -> Federation:
         )
     else:
         federation = build_unlabeled_federation(scenario, seed)
-    federation = replace(federation, warnings=(*federation.warnings, *schema_warnings(scenario)))
+    if scenario.sampling:
+        federation = draft_missing_domains(federation, scenario)
+    notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
+    federation = replace(federation, warnings=(*federation.warnings, *notes))
     return add_placeholders(federation, scenario) if scenario.sampling else federation
 
 

@@ -55,7 +55,7 @@ def statistic_bytes(scenario: Scenario, data: Federation) -> int:
     default = Query(num_classes, public)
     if privacy.generator_statistic:
         _, queries = forecast_generator(scenario, data)
-        default = Template.of(public, data.drafted_schema).query(num_classes)
+        default = Template.of(public).query(num_classes)
     total = 0
     for name, statistic in privacy.released_statistics.items():
         if name == CLASS_SUMS:  # Its shape depends on a projection that is not fitted yet.

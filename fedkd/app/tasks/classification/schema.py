@@ -1,10 +1,20 @@
-"""What differential privacy changes about a scenario's data schema."""
+"""A run's data schema: what a simulation drafts, what it warns about, and what DP changes."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from dataclasses import replace
+
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.config import DataConfig
-from fedkd.data.schema import DataSchema
+from fedkd.data.federation import Federation
+from fedkd.data.samples import format_truncated
+from fedkd.data.schema import DataSchema, report_findings
+from fedkd.data.schema.differences import find_nearly_equal
+from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, integer_codes
+from fedkd.data.schema.model import MAX_CATEGORIES
+from fedkd.data.types import concat_inputs
+from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyOverride, PrivacyPolicy
 from fedkd.federation.privacy.description import DRAFTED_SCHEMA
@@ -32,6 +42,88 @@ def schema_warnings(scenario: Scenario) -> list[Notice]:
             notes.append(Notice(text, code="drafted_bins"))
         return notes
     return []
+
+
+def draft_missing_domains(federation: Federation, scenario: Scenario) -> Federation:
+    """Draft what a generator needs and a table's schema lacks, as ``fedkd init`` would.
+
+    Only a simulation without DP may take that from the private data. Other runs are unchanged.
+    """
+    rows = _training_rows(federation)
+    if rows is None or uses_dp(scenario) or scenario.run.backend == "remote":
+        return federation
+    given = to_data_schema(rows.schema)
+    undeclared = [column.name for column in given.model_columns if not has_domain(column)]
+    if not undeclared:
+        return federation
+    schema = complete_schema(given, rows.arrays())
+    text = (
+        f"The ranges and categories of {format_truncated(undeclared)} were drafted from the "
+        "private data. A deployment or DP needs them in `data.schema`."
+    )
+    notices = [Notice(text, code="drafted_ranges", columns=undeclared)]
+    notices += _describe_decisions(given, schema)
+    findings = rows.apply(schema.select(undeclared))[1]
+    left_out = [finding for finding in findings if finding.kind == "other_category"]
+    notices += report_findings(left_out, "the clients' training data", repaired=False)
+    federation = federation.with_drafted_schema(schema)
+    return replace(federation, warnings=(*federation.warnings, *notices))
+
+
+def _describe_decisions(given: DataSchema, drafted: DataSchema) -> Iterator[Notice]:
+    """Say which columns the draft turned into categories or differences."""
+    for before, column in zip(given.fields, drafted.fields, strict=True):
+        if column.kind != before.kind:
+            reading = "category codes"
+        elif column.relative_to and not before.relative_to:
+            reading = f"its difference from the nearly equal {column.relative_to.field!r}"
+        else:
+            continue
+        text = f"The column {column.name!r} is read as {reading}. To change that, declare it in a "
+        yield Notice(f"{text}schema.", code="inferred_type", column=column.name)
+
+
+def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice]:
+    """Warn about the columns of a table that models would read better with another schema."""
+    transfer = federation.transfer.inputs
+    if not isinstance(transfer, TableRows):
+        return
+    schema = to_data_schema(transfer.schema)
+    for column in schema.fields if scenario.sampling else ():
+        if (count := len(column.levels or ())) > MAX_CATEGORIES:
+            text = (
+                f"The column {column.name!r} has {count:,} categories, but synthetic rows have "
+                f"only the first {MAX_CATEGORIES:,}. List the most frequent ones first, or merge "
+                "them into broader ones."
+            )
+            yield Notice(text, code="too_many_categories", column=column.name)
+    rows = _training_rows(federation)
+    if rows is None:
+        return
+    arrays = rows.arrays()
+    for name, reference in find_nearly_equal(schema, arrays).items():
+        text = (
+            f"The columns {name!r} and {reference!r} are nearly equal, so models cannot resolve "
+            f"their difference. If it matters, declare {name!r} with `relativeTo` in "
+            "`data.schema`, as `fedkd init` does."
+        )
+        yield Notice(text, code="nearly_equal_columns", column=name, reference=reference)
+    # With public rows nothing is drafted, and models only get indicators of a few integers.
+    for name in rows.numeric if schema.origin == "inferred" else ():
+        if are_codes(name, arrays[name]) and not integer_codes(arrays[name]):
+            text = (
+                f"The column {name!r} is read as a quantity. If its numbers are codes, list them "
+                "as its `enum` in `data.schema`, as `fedkd init` does."
+            )
+            yield Notice(text, code="codes_as_numbers", column=name)
+
+
+def _training_rows(federation: Federation) -> TableRows | None:
+    """Return all clients' training rows, or None if a simulation has no such tables."""
+    if not isinstance(federation.transfer.inputs, TableRows):
+        return None
+    rows = concat_inputs(client.train.inputs for client in federation.clients)
+    return rows if isinstance(rows, TableRows) else None
 
 
 def uses_dp(scenario: Scenario) -> bool:

@@ -15,7 +15,6 @@ from fedkd.app.report.terminal.plan import PlanItem
 from fedkd.app.scenario.compatibility import features, keys_ruling_out, uses_feature
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.privacy_units import public_sizes
-from fedkd.app.tasks.classification.schema import uses_dp
 from fedkd.app.tasks.classification.unlabeled import check_classes, load_server_data
 from fedkd.data.bins import bin_names
 from fedkd.data.federation import ClientDataset, Federation
@@ -23,10 +22,9 @@ from fedkd.data.partition import numbered_clients
 from fedkd.data.readers.conforming import select_input_columns
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema
-from fedkd.data.schema.draft import complete_column, has_domain
-from fedkd.data.types import concat_inputs, get_input_type
+from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.table import TableRows, to_data_schema
+from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.config import (
@@ -101,35 +99,12 @@ def _empty_inputs(scenario: Scenario, declared: DataSchema) -> Inputs:
 def add_placeholders(federation: Federation, scenario: Scenario) -> Federation:
     """Mark a federation's transfer set as sampled, and fill it with placeholders.
 
-    A simulation without DP takes the ranges and categories that a table's schema lacks from the
-    private data, as ``fedkd schema draft`` would.
-
     Raises:
-        DataError: If they are missing in a deployment or under DP.
+        DataError: If a table's schema lacks a column's range or categories.
     """
     template = Template.of(federation.transfer.inputs)
-    fields = template.schema.fields if template.schema else ()
-    undeclared = [column.name for column in fields if not has_domain(column)]
-    if undeclared and not uses_dp(scenario) and scenario.run.backend != "remote":
-        rows = concat_inputs(client.train.inputs for client in federation.clients)
-        assert isinstance(rows, TableRows)
-        template = Template.of(rows, _complete_schema(rows))
-        text = (
-            f"The generator's ranges and categories of {format_truncated(undeclared)} were drafted "
-            "from the private data. A deployment or DP needs them in `data.schema`."
-        )
-        warnings = (*federation.warnings, Notice(text, code="drafted_ranges", columns=undeclared))
-        federation = replace(federation, warnings=warnings, drafted_schema=template.schema)
     transfer = Samples.of(template.placeholders(scenario.data.transfer.num_sampled))
     return replace(federation, transfer=transfer, is_sampled=True)
-
-
-def _complete_schema(rows: TableRows) -> DataSchema:
-    cells = dict(zip(rows.numeric, rows.numbers.T, strict=True))
-    cells |= zip(rows.categorical, rows.categories.T, strict=True)
-    columns = to_data_schema(rows.schema).fields
-    fields = tuple(complete_column(column, cells[column.name]) for column in columns)
-    return DataSchema(origin="drafted", fields=fields)
 
 
 def total_noise(
@@ -213,7 +188,7 @@ def forecast_generator(
 ) -> tuple[GeneratorKind, dict[str, Query]]:
     """Return the kind that a run would plan, and its query of each statistic by name."""
     privacy = scenario.privacy or PrivacyConfig()
-    template = Template.of(data.transfer.inputs, data.drafted_schema)
+    template = Template.of(data.transfer.inputs)
     num_classes = len(data.class_names)
     has_data = scenario.data.has_source
     sizes = public_sizes(scenario, data) if has_data else [ASSUMED_CLIENT_SIZE] * len(data.clients)
