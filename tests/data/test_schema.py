@@ -7,7 +7,7 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from fedkd.data.schema import DataSchema, apply_schema, draft_column, draft_schema, report_findings
+from fedkd.data.schema import DataSchema, apply_schema, draft_schema, report_findings
 from fedkd.errors import DataError
 from tests.errors import raises
 
@@ -40,7 +40,7 @@ def read(column, cells):
     ],
 )
 def test_drafted_column_reads_its_cells(cells, expected):
-    column = draft_column("x", cells)
+    column = draft_schema([{"x": cells}])["x"]
     np.testing.assert_array_equal(read(column, cells), expected)
     assert column.bounds[0] <= np.nanmin(expected) <= np.nanmax(expected) <= column.bounds[1]
 
@@ -49,6 +49,8 @@ def test_drafted_column_reads_its_cells(cells, expected):
     ("name", "cells", "kind"),
     [
         ("thal", [3, 6, 7] * 5, "category"),
+        ("pain", [1, 2, 3, 4] * 5, "number"),
+        ("blood_type", [1, 2, 3, 4] * 5, "category"),
         ("zipCode", list(range(10_000, 10_020)) * 5, "category"),
         ("visits", list(range(20)) * 5, "number"),
         ("smoker", [True, False] * 5, "number"),
@@ -58,7 +60,7 @@ def test_drafted_column_reads_its_cells(cells, expected):
     ],
 )
 def test_kind_of_column_is_detected(name, cells, kind):
-    assert draft_column(name, cells).kind == kind
+    assert draft_schema([{name: cells}])[name].kind == kind
 
 
 def test_draft_hides_extremes_and_rare_values_and_accepts_its_tables(tmp_path):
