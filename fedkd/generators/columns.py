@@ -77,14 +77,14 @@ class Bins(Cells):
     @property
     def names(self) -> list[str]:
         """A readable name for each cell but the last."""
-        highs = self.edges[1:] - self.column.is_whole
+        highs = self.edges[1:] - _is_whole(self.column)
         pairs = zip(map(self._format, self.edges[:-1]), map(self._format, highs), strict=True)
         return [low if low == high else f"{low} to {high}" for low, high in pairs]
 
     def _format(self, value: float) -> str:
         if self.column.kind == "date":
             return to_datetime(float(np.clip(value, *_DATE_RANGE))).date().isoformat()
-        return f"{value:.0f}" if self.column.is_whole else f"{value:.4g}"
+        return f"{value:.0f}" if _is_whole(self.column) else f"{value:.4g}"
 
     def encode(self, values: AnyArray) -> Int64Array:
         """Return the cell of each parsed value, shape (num_samples,)."""
@@ -95,7 +95,7 @@ class Bins(Cells):
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         bins = cells.clip(max=self.size - 2)
         offsets = uniforms * np.diff(self.edges)[bins]
-        values = self.edges[bins] + (np.floor(offsets) if self.column.is_whole else offsets)
+        values = self.edges[bins] + (np.floor(offsets) if _is_whole(self.column) else offsets)
         return np.where(cells == bins, values, np.nan)
 
     def features(self, *, missing: bool) -> Int64Array:
@@ -193,7 +193,7 @@ def _edges(column: Column, num_bins: int) -> Float64Array:
     if not max(map(abs, (low, high, *(typical or ())))) <= MAX_BOUND:
         where = " in `relativeTo`" if column.relative_to else ""
         raise _undeclared(column, f"`minimum` and `maximum`{where}")
-    if is_whole := column.is_whole:
+    if is_whole := _is_whole(column):
         low = math.ceil(low)
         high = max(low, math.floor(high)) + 1
         if high - low <= num_bins:
@@ -210,6 +210,10 @@ def _edges(column: Column, num_bins: int) -> Float64Array:
     if is_whole:  # Rounding first gives the same number of bins on any CPU.
         return np.unique(np.ceil(edges.round(4)))
     return edges if low < high else edges[:2]
+
+
+def _is_whole(column: Column) -> bool:
+    return column.type in ("integer", "year", "boolean", "date")
 
 
 def _undeclared(column: Column, properties: str) -> DataError:

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedkd.data.schema.differences import from_differences, to_differences
 from fedkd.data.types.table import TableRows
 from fedkd.generators.tables import TableKind, schema_generator
 
@@ -44,9 +43,8 @@ def disperse(rows: TableRows, kind: TableKind, seed: int) -> TableRows:
     ranks = np.random.default_rng([seed, 1]).random((len(rows), num_columns)).argsort(axis=1)
     redraw = is_repeated[:, None] & (ranks < num_columns / 2)
     in_numbers, in_categories = np.split(redraw, [rows.numbers.shape[1]], axis=1)
-    old, new = (to_differences(table.numbers, kind.schema) for table in (rows, fresh))
     return replace(
         rows,
-        numbers=from_differences(np.where(in_numbers, new, old), kind.schema),
+        numbers=np.where(in_numbers, fresh.numbers, rows.numbers),
         categories=np.where(in_categories, fresh.categories, rows.categories),
     )

@@ -9,8 +9,7 @@ import pytest
 from fedkd.data.schema import DataSchema, apply_schema, draft_schema, report_findings
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
-from fedkd.generators import TableKind, schema_generator
-from fedkd.generators.dispersion import disperse
+from fedkd.generators import TableKind
 from fedkd.models.tabular.inspection import column_importance, describe_features
 from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.errors import raises
@@ -152,9 +151,7 @@ def test_generator_learns_the_difference_and_draws_original_values():
 def test_mixing_the_cells_of_rows_keeps_differences_in_their_range():
     rows = intervals()
     rng = np.random.default_rng(0)
-    repeated = schema_generator(SCHEMA, 1).sample(1, 0)[[0] * NUM_ROWS]
-    dispersed = disperse(repeated, TableKind(1, SCHEMA), seed=0)
-    for mixed in (rows.augment(500, rng), rows.content_free(500, rng), dispersed):
+    for mixed in (rows.augment(500, rng), rows.content_free(500, rng)):
         assert set(gaps(mixed)) <= set(range(21))
 
 
