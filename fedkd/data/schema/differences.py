@@ -61,7 +61,8 @@ def _add_references(numbers: Float64Array, schema: DataSchema | None, sign: int)
     references = reference_indices(schema)
     is_relative = references != np.arange(len(references))
     with np.errstate(over="ignore", invalid="ignore"):
-        return numbers + sign * np.where(is_relative, numbers[:, references], 0)
+        result: Float64Array = numbers + sign * np.where(is_relative, numbers[:, references], 0)
+    return result
 
 
 def is_outside_range(
