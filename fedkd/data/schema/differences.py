@@ -19,7 +19,7 @@ from fedkd.data.schema.model import Column, DataSchema
 MAX_RELATIVE_SPREAD = 0.1
 MIN_UNEQUAL_ROWS = 20
 MIN_REFERENCE_COVERAGE = 0.9  # A value is lost to the models wherever its reference is missing.
-NUM_SCREENING_ROWS = 500
+NUM_SCREENING_ROWS = 100
 _SPREAD_QUANTILES = (0.1, 0.9)
 
 
@@ -91,7 +91,7 @@ def find_nearly_equal(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> dic
     """Find the columns that should be relative to another one of the same kind and unit.
 
     Each column is tested against the closest reference only, so that the time for all pairs is
-    that of a matrix product on a few hundred rows.
+    that of a matrix product on about a hundred rows.
 
     Args:
         schema: The columns. Those that are relative already are skipped.
@@ -142,7 +142,7 @@ def _screening_sample(values: Float64Array) -> Float64Array:
     present = sample[np.isfinite(sample)]
     if not len(present):
         return sample
-    low, high = np.quantile(present, [0.01, 0.99]).clip(-1e100, 1e100)  # to keep squares finite
+    low, high = np.quantile(present, [0.05, 0.95]).clip(-1e100, 1e100)  # to keep squares finite
     return sample.clip(low, high)
 
 
