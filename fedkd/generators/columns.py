@@ -12,13 +12,12 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.data.schema.cells import WORD_PATTERN, to_datetime
-from fedkd.data.schema.model import Column
+from fedkd.data.schema.model import MAX_CATEGORIES, Column
 from fedkd.errors import DataError
 
 FEATURE_SCALE = 64  # Features are integers of at most this magnitude.
 OTHER = "(other)"  # stands for all values outside a column's frequent ones
 MAX_BOUND = 1e15
-MAX_LEVELS = 1000  # Further categories count as other values.
 MAX_NAME_LENGTH = 1000
 MAX_OCTAVES = 16  # by which the bins next to zero are subdivided
 _DATE_RANGE = (-719_162, 2_932_896)  # years 1 to 9999, in days since 1970
@@ -195,9 +194,9 @@ def divide_column(column: Column, num_bins: int) -> list[Cells]:
     if names is None or any(len(name) > MAX_NAME_LENGTH for name in names):
         raise _undeclared(column, "`vocabulary`" if column.kind == "text" else "`enum`")
     if column.kind == "text":
-        return [Word(column, word) for word in names[:MAX_LEVELS]]
-    is_open = not column.is_closed or len(names) > MAX_LEVELS
-    levels = dict.fromkeys([*filter(None, names[:MAX_LEVELS]), *([OTHER] if is_open else [])])
+        return [Word(column, word) for word in names[:MAX_CATEGORIES]]
+    is_open = not column.is_closed or len(names) > MAX_CATEGORIES
+    levels = dict.fromkeys([*filter(None, names[:MAX_CATEGORIES]), *([OTHER] if is_open else [])])
     return [Categories(column, tuple(levels) or (OTHER,))]
 
 
@@ -210,7 +209,8 @@ def _grid(column: Column, num_bins: int) -> Float64Array:
         low = low if math.isfinite(low) else min(typical[0], high) - width
         high = high if math.isfinite(high) else max(typical[1], low) + width
     if not max(map(abs, (low, high, *(typical or ())))) <= MAX_BOUND:
-        raise _undeclared(column, "`minimum` and `maximum`")
+        where = " in `relativeTo`" if column.relative_to else ""
+        raise _undeclared(column, f"`minimum` and `maximum`{where}")
     if is_whole := _is_whole(column):
         low = math.ceil(low)
         high = max(low, math.floor(high)) + 1
