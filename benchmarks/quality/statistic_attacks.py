@@ -38,7 +38,7 @@ from fedkd.generators import (
     EmbeddingKind,
     GeneratorKind,
     HashedTextKind,
-    Suppression,
+    Perturbation,
     TableKind,
     TextKind,
     WordSketch,
@@ -47,11 +47,13 @@ from fedkd.generators.columns import FEATURE_SCALE
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.embeddings import FEATURE_NORM
 from fedkd.generators.hashed_texts import SKETCH_SHARE
+from fedkd.generators.tables import SUM_SCALE
 from fedkd.models.spec import ModelSpec
 
 RESULTS = Path(__file__).parents[1] / "results" / "statistic_attacks.json"
 ENCODER = ModelSpec(model="encoder", name="sentence-transformers/all-MiniLM-L6-v2")
 NOISE_MULTIPLIER = 3.73  # epsilon 1 at delta 1e-5
+RIDGE = 0.1  # relative to the mean variance
 NUM_CANDIDATES = 300  # members per setting, over all trials
 
 
@@ -65,19 +67,19 @@ class Setting(NamedTuple):
     """What the attacker sees. A size of None stands for a third of the dataset."""
 
     size: int | None
-    suppression: Suppression | None
+    is_perturbed: bool
     num_clients: int = 1
     noise_multiplier: float = 0.0
 
 
 SETTINGS = {
-    "client of 12, control without suppression": Setting(12, None),
-    "client of 12": Setting(12, Suppression()),
-    "client of 150, control without suppression": Setting(150, None),
-    "client of 150": Setting(150, Suppression()),
-    "masked sum of 10 clients": Setting(None, Suppression(), 10),
-    "client of 12, epsilon 1": Setting(12, None, 1, NOISE_MULTIPLIER),
-    "masked sum of 10 clients, epsilon 1": Setting(None, None, 10, NOISE_MULTIPLIER),
+    "client of 12, exact control": Setting(12, False),
+    "client of 12": Setting(12, True),
+    "client of 150, exact control": Setting(150, False),
+    "client of 150": Setting(150, True),
+    "masked sum of 10 clients": Setting(None, True, 10),
+    "client of 12, epsilon 1": Setting(12, False, 1, NOISE_MULTIPLIER),
+    "masked sum of 10 clients, epsilon 1": Setting(None, False, 10, NOISE_MULTIPLIER),
 }
 
 
@@ -100,6 +102,11 @@ class View:
             pairs = zip(kind.spans, kind.features, strict=True)
             self.means = np.hstack([self.cells[:, s] @ table for s, table in pairs]) / FEATURE_SCALE
             gram = kind.gram.decode(total["moments"]) / FEATURE_SCALE**2
+            if "sums" in total:  # They are more precise, and all of these columns are numeric.
+                sums = total["sums"] / (SUM_SCALE * kind.unit)
+                counts = sums[:, 1].clip(0)
+                starts = np.cumsum([0, *(table.shape[1] for table in kind.features)])[:-1]
+                self.means[:, starts] = sums[:, 2:] / counts.clip(1)[:, None]
         else:
             self.cells = self.means = parameters["means"]
             gram = kind.gram.decode(total["moments"]) / FEATURE_NORM**2
@@ -151,18 +158,27 @@ def attack(data: Dataset, setting: Setting, num_candidates: int) -> dict[str, fl
     for _ in range(max(1, num_candidates // (setting.size or len(rows)))):
         members, others = pool[split(labels[pool], 2, rng)[:, : setting.size]]
         parts = np.array_split(members, setting.num_clients)
-        messages = [kind.compute(inputs[part], labels[part], setting.suppression) for part in parts]
+        messages = [_message(data, part, setting, rng) for part in parts]
         total = {name: rng.normal(sum(m[name] for m in messages), stddev) for name in kind.shapes}
         candidates = np.concatenate([members, others])
-        view = View(kind, total, stddev)
+        perturbation = setting.is_perturbed * kind.perturbation_stddev * len(parts) ** 0.5
+        view = View(kind, total, stddev + perturbation)
         trials.append(_score(kind, view, reference, inputs[candidates], labels[candidates]))
-    membership, subspace, *errors = np.mean(trials, axis=0).tolist()
+    membership, means, subspace, *errors = np.mean(trials, axis=0).tolist()
     return {
         "people": len(members),
         "membership": round(membership, 3),
+        "class_means": None if np.isnan(means) else round(means, 3),
         "subspace": None if np.isnan(subspace) else round(subspace, 3),
         "reconstruction": round(errors[0] / errors[1], 3),
     }
+
+
+def _message(
+    data: Dataset, rows: np.ndarray, setting: Setting, rng: np.random.Generator
+) -> dict[str, np.ndarray]:
+    perturbation = Perturbation(rng.bytes(32)) if setting.is_perturbed else None
+    return data.kind.compute(data.inputs[rows], data.labels[rows], perturbation)
 
 
 def _score(
@@ -178,13 +194,19 @@ def _score(
         whitened = deviations / (expected + 0.02)
     scores = (normalize(whitened) * (view.cells[labels] - expected)).sum(axis=1)
     features = features_of(kind, inputs)
-    subspace = np.nan
+    means = subspace = np.nan
     if view.covariance is not None:
+        centered = features - reference.means[labels]
+        covariance = reference.covariance
+        covariance = covariance + RIDGE * np.diag(covariance).mean() * np.eye(len(covariance))
+        directions = normalize(np.linalg.solve(covariance, centered.T).T)
+        shifts = (view.means - reference.means)[labels]
+        means = roc_auc_score(is_member, (directions * shifts).sum(axis=1))
         ratios = reference.leverage(features, labels) / view.leverage(features, labels)
         subspace = roc_auc_score(is_member, ratios)
     errors = view.completion_error(features, labels)
     membership = roc_auc_score(is_member, scores)
-    return [membership, subspace, errors[is_member].mean(), errors[~is_member].mean()]
+    return [membership, means, subspace, errors[is_member].mean(), errors[~is_member].mean()]
 
 
 def load_datasets() -> Iterator[tuple[str, Dataset]]:
@@ -209,7 +231,7 @@ def main() -> None:
     results = []
     for name, data in load_datasets():
         for title, setting in SETTINGS.items():
-            if setting.suppression and isinstance(data.kind, HashedTextKind):
+            if setting.is_perturbed and isinstance(data.kind, HashedTextKind):
                 continue  # Clients only release these with noise.
             results.append({"data": name, "view": title, **attack(data, setting, NUM_CANDIDATES)})
             print(*results[-1].values(), sep=" | ", flush=True)

@@ -87,12 +87,12 @@ class Bins(Cells):
     @property
     def is_exact(self) -> BoolArray:
         """Whether each bin holds a single value, shape (num_bins,)."""
-        return self.widths <= _is_whole(self.column)
+        return self.widths <= self.column.is_whole
 
     @property
     def names(self) -> list[str]:
         """A readable name for each cell but the last."""
-        highs = self.edges[:-1] + self.widths - _is_whole(self.column)
+        highs = self.edges[:-1] + self.widths - self.column.is_whole
         lows = self.edges[:-1]
         pairs = zip(map(self._format, lows), map(self._format, highs), strict=True)
         return [low if low == high else f"{low} to {high}" for low, high in pairs]
@@ -100,7 +100,7 @@ class Bins(Cells):
     def _format(self, value: float) -> str:
         if self.column.kind == "date":
             return to_datetime(float(np.clip(value, *_DATE_RANGE))).date().isoformat()
-        return f"{value:.0f}" if _is_whole(self.column) else f"{round(value, 300):.4g}"
+        return f"{value:.0f}" if self.column.is_whole else f"{round(value, 300):.4g}"
 
     def encode(self, values: AnyArray) -> Int64Array:
         """Return the cell of each parsed value, shape (num_samples,)."""
@@ -111,7 +111,7 @@ class Bins(Cells):
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
         bins = cells.clip(max=self.size - 2)
         offsets = uniforms * self.widths[bins]
-        values = self.edges[bins] + (np.floor(offsets) if _is_whole(self.column) else offsets)
+        values = self.edges[bins] + (np.floor(offsets) if self.column.is_whole else offsets)
         return np.where(cells == bins, values, np.nan)
 
     def features(self, *, missing: bool) -> Int64Array:
@@ -211,7 +211,7 @@ def _grid(column: Column, num_bins: int) -> Float64Array:
     if not max(map(abs, (low, high, *(typical or ())))) <= MAX_BOUND:
         where = " in `relativeTo`" if column.relative_to else ""
         raise _undeclared(column, f"`minimum` and `maximum`{where}")
-    if is_whole := _is_whole(column):
+    if column.is_whole:
         low = math.ceil(low)
         high = max(low, math.floor(high)) + 1
         if high - low <= num_bins:
@@ -225,7 +225,7 @@ def _grid(column: Column, num_bins: int) -> Float64Array:
     else:
         edges = low + (high - low) * steps ** (3 if column.skewed else 1)
     edges = np.concatenate([[low], edges[1:-1].clip(low, high), [high]])
-    if is_whole:  # Rounding first gives the same number of bins on any CPU.
+    if column.is_whole:  # Rounding first gives the same number of bins on any CPU.
         return np.unique(np.ceil(edges.round(4)))
     edges[1:-1] *= np.abs(edges[1:-1]) > 1e-9 * np.diff(edges)[1:]  # also zero on any CPU
     return edges if low < high else edges[:2]
@@ -237,9 +237,10 @@ def _subdivide(column: Column, grid: Float64Array) -> Float64Array:
     Zero and the declared bounds often hold many rows, so each gets its own bin. A range that was
     declared without seeing the data can be far too wide, so the bins double in width from ±1.
     """
+    if column.kind == "date":
+        return grid
     low, high = grid[[0, -1]]
-    is_whole = _is_whole(column)
-    last = high - is_whole
+    last = high - column.is_whole
     edges = [grid]
     if not column.typical_range:
         top = math.floor(math.log2(max(np.diff(grid).min(), 1) * 0.75))
@@ -248,14 +249,11 @@ def _subdivide(column: Column, grid: Float64Array) -> Float64Array:
         edges += [-powers[(low < -powers) & (-powers < last)]]
     points = [bound for bound in (low, last) if bound in column.bounds]
     points += [0.0] if low <= 0 <= last else []
-    for point in points if column.kind != "date" else ():
-        edges.append(np.array([point, point + 1 if is_whole else np.nextafter(point, np.inf)]))
+    for point in points:
+        stop = point + 1 if column.is_whole else np.nextafter(point, np.inf)
+        edges.append(np.array([point, stop]))
     distinct = np.unique(np.concatenate(edges))
     return distinct if len(distinct) > 1 else grid
-
-
-def _is_whole(column: Column) -> bool:
-    return column.type in ("integer", "year", "boolean", "date")
 
 
 def _undeclared(column: Column, properties: str) -> DataError:

@@ -104,10 +104,11 @@ class TableEncoder(BaseModel, frozen=True):
         state: dict[str, Any] = {"center": [], "scale": [], "incomplete": [], "codes": []}
         for index, (name, values) in enumerate(zip(rows.numeric, numbers.T, strict=True)):
             column = columns[name]
-            declared_scaling = (
-                None if _is_concentrated(column, values) else _declared_scaling(column)
-            )
-            center, spread = declared_scaling or _robust_scaling(values)
+            declared_scaling = _declared_scaling(column)
+            if declared_scaling is None or _is_concentrated(column, values):
+                center, spread = _robust_scaling(values)
+            else:
+                center, spread = declared_scaling
             state["center"].append(center)
             state["scale"].append(1 / spread if spread > 1e-300 else 0.0)
             if schema.origin == "inferred":
