@@ -67,9 +67,10 @@ def sum_scores(
     brier = squared_errors(probs, y_true) / _max_brier(num_classes)
     terms = UNIT * np.clip([np.ones(num_samples), is_correct, nll / MAX_NLL, brier, risk], 0, 1)
     counted = ((y_true, weights), (predicted, weights), (y_true, weights * is_correct))
+    classes = [np.bincount(labels, values, num_classes) for labels, values in counted]
     sums = {
         "totals": terms.round() @ weights,  # Rounding the sum would raise the sensitivity.
-        "classes": UNIT * np.array([np.bincount(*pair, num_classes) for pair in counted], float),
+        "classes": UNIT * np.array(classes, np.float64),
         "noise": np.zeros(1),
     }
     if num_classes == 2:

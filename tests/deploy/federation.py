@@ -9,6 +9,7 @@ from pathlib import Path
 import tomli_w
 
 from clients.client import load_client
+from fedkd._utils.files import write_secret
 from fedkd.app.deploy.demo import enroll_clients
 from fedkd.app.deploy.enrollment import init_server
 from fedkd.app.deploy.layout import check_deployable
@@ -45,11 +46,16 @@ def init_deployment(root: Path, names: Sequence[str], host: str, port: int, file
         text = f"min_reply_seconds = 0\n{text}"
         (folder / "client.toml").write_text(f"{text}\n{table}")
         set_policy(folder)
+        _set_key(folder, bytes([index]) * 32)  # A random one would make results vary.
 
 
 def share_noise(client: Path, simulated: Path) -> None:
     """Give a deployed client the key of a simulated one, so that their results can be equal."""
     perturbation = load_client(simulated).perturbation
     if perturbation is not None:
-        (client / "state").mkdir(exist_ok=True)
-        (client / "state" / PERTURBATION_KEY_FILE).write_bytes(perturbation.key)
+        _set_key(client, perturbation.key)
+
+
+def _set_key(client: Path, key: bytes) -> None:
+    (client / "state").mkdir(mode=0o700, exist_ok=True)
+    write_secret(client / "state" / PERTURBATION_KEY_FILE, key)

@@ -139,6 +139,8 @@ def keyword_teacher(texts):
 
 def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root):
     client = deploy_reviews(root, "allow_student_evaluation = true", list("abc"))
+    for name in "bc":  # enough for the accuracy to stand out from the noise
+        write_csv(root / "clients" / name / "test.csv", reviews(60, f"test {name}"))
     teacher = {"model": "callable", "function": f"{__name__}:keyword_teacher"}
     configure(client, data={}, teacher={"model": "frozen", "name": "./missing.onnx"})
     with raises(ModelError, key="teacher.name"):
