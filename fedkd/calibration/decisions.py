@@ -43,12 +43,13 @@ def balanced_decisions(probs: FloatArray, class_weights: ArrayLike) -> Int64Arra
     return np.asarray((probs * weights).argmax(axis=1), np.int64)
 
 
-def threshold_decisions(probs: FloatArray, threshold: float) -> Int64Array:
-    """Return 1 where the second class has a probability of at least ``threshold``, and else 0.
+def threshold_decisions(probs: FloatArray, threshold: float, positive: int = 1) -> Int64Array:
+    """Predict the positive class where its probability reaches ``threshold``, and else the other.
 
     Args:
         probs: Class probabilities, shape (num_samples, 2).
         threshold: A probability.
+        positive: Index of the positive class, 0 or 1.
 
     Returns:
         Class indices, shape (num_samples,).
@@ -64,7 +65,7 @@ def threshold_decisions(probs: FloatArray, threshold: float) -> Int64Array:
         message = f"$key needs two classes, but there are {probs.shape[1]}."
         hint = "Use the 'balanced' or 'min-cost' rule."
         raise ArgumentError(message, key="threshold", value=threshold, hint=hint)
-    return (probs[:, 1] >= threshold).astype(np.int64)
+    return np.where(probs[:, positive] >= threshold, positive, 1 - positive).astype(np.int64)
 
 
 def min_cost_decisions(probs: FloatArray, cost: ArrayLike) -> Int64Array:
@@ -128,8 +129,10 @@ class DecisionRule:
     Attributes:
         name: The selected rule.
         class_weights: The weights of ``balanced``, one per class, if known.
-        threshold: The probability of the second class from which ``threshold`` predicts it.
+        threshold: The probability of the positive class from which ``threshold`` predicts it.
         cost: The matrix of ``min-cost``, indexed by the true and then the predicted class, if any.
+        positive: Index of the positive class among two. Thresholds, coefficients and the metrics of
+            predicted risks all refer to it.
 
     Raises:
         ValueError: If the rule is unknown, or its parameter is missing or out of range.
@@ -145,12 +148,16 @@ class DecisionRule:
     class_weights: tuple[float, ...] | None = None
     threshold: float = 0.5
     cost: tuple[tuple[float, ...], ...] | None = field(default=None, repr=False)
+    positive: int = 1
 
     def __post_init__(self) -> None:
         check_literal("rule", self.name, RuleName)
         if not 0 <= self.threshold <= 1:
             message = "$key must be a probability from 0 to 1, got $value."
             raise ArgumentError(message, key="threshold", value=self.threshold)
+        if self.positive not in (0, 1):
+            message = "$key must be the index of one of two classes, got $value."
+            raise ArgumentError(message, key="positive", value=self.positive)
         if self.name == "balanced" and self.class_weights is None:
             message = "$key is $value, but the model has no class weights."
             hint = "Train it again, or run `fedkd calibrate`."
@@ -190,7 +197,7 @@ class DecisionRule:
 
         Args:
             name: The rule. ``threshold`` and ``cost`` imply it.
-            threshold: A new threshold on the probability of the second class.
+            threshold: A new threshold on the probability of the positive class.
             cost: A new cost matrix, shape (num_classes, num_classes); see the attribute.
 
         Raises:
@@ -214,7 +221,7 @@ class DecisionRule:
         if self.name == "balanced":
             return balanced_decisions(probs, np.array(self.class_weights))
         if self.name == "threshold":
-            return threshold_decisions(probs, self.threshold)
+            return threshold_decisions(probs, self.threshold, self.positive)
         if self.name == "min-cost":
             return min_cost_decisions(probs, np.array(self.cost))
         return np.asarray(probs.argmax(axis=1), np.int64)
@@ -241,6 +248,7 @@ class DecisionRule:
                 None if weights is None else tuple(map(float, weights)),
                 float(content["threshold"]),
                 None if content["cost"] is None else _as_rows(content["cost"]),
+                int(content.get("positive", 1)),
             )
         except (ValueError, KeyError, TypeError) as error:
             message = f"Cannot read the decision rule in $value: {error}"

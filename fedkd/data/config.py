@@ -236,6 +236,11 @@ class LabelsConfig(BaseConfig):
         {},
         description="Mapping from old to new class names. Classes given the same name are merged.",
     )
+    pos_label: LabelName | bool | None = Field(
+        None,
+        description="The positive class among two, to which thresholds, coefficients and risk "
+        "metrics refer. The default is the second class, unless the first is rare (under 30%).",
+    )
     override: tuple[LabelSetConfig, ...] = ()
 
     @model_validator(mode="before")

@@ -128,6 +128,7 @@ def load_corpus(
         for split in dict.fromkeys(split for datasets in parts for split in datasets)
     }
     all_splits = sorted({split for source in sources for split in source.splits})
+    _check_inputs_differ(splits["train"].inputs, data)
     _check_no_split_is_empty(splits, data, all_splits)
     warnings += quality_checks.find_duplicates(splits["train"])
     if data.test_size:
@@ -323,13 +324,32 @@ def _check_test_labels(sources: Sequence[Source]) -> None:
             )
 
 
+def _check_inputs_differ(inputs: Inputs, data: DataConfig) -> None:
+    """Refuse training samples that all have the same input, such as blank images."""
+    # The first two samples nearly always differ, which saves comparing the rest.
+    if len(inputs) < 2 or any(len(set(part.duplicate_keys())) > 1 for part in (inputs[:2], inputs)):
+        return
+    hints = {
+        "text": "Check `data.text_column`.",
+        "image": "Open a few of them: they may be blank, or copies of one image.",
+    }
+    raise DataError(
+        f"All {len(inputs)} training samples of $key have the same input, so no model can tell "
+        "their classes apart.",
+        key="data.source",
+        value=data.source,
+        code="identical_inputs",
+        hint=hints.get(inputs.name, "Check `data.input_columns`."),
+    )
+
+
 def _check_no_split_is_empty(
     splits: dict[str, Samples], data: DataConfig, all_splits: Sequence[str]
 ) -> None:
     if not len(splits["train"]) or (data.test_size and not len(splits["test"])):
         empty = "train" if not len(splits["train"]) else "test"
         samples = concat_datasets(splits[name] for name in ("train", "test"))
-        num_distinct = len(set(samples.group or samples.inputs.content_keys()))
+        num_distinct = len(set(samples.group or samples.record_keys))
         unit = "groups" if samples.group else "inputs"
         num_classes = len(np.unique(samples.label))
         if empty == "test" and round(data.test_size * num_distinct) == 0 < round(
@@ -342,7 +362,7 @@ def _check_no_split_is_empty(
             f"{num_distinct} distinct {unit} and {num_classes} classes.",
             key="data.source",
             value=data.source,
-            hint="Use a larger dataset, or check `data.text_column` and `data.label_column`.",
+            hint="Use a larger dataset, or check the input columns and `data.label_column`.",
         )
     split = data.transfer.from_
     if data.transfer.source is None and not data.transfer.is_sampled and split not in splits:

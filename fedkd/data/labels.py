@@ -12,6 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_json_or_none, write_json
+from fedkd.errors import ArgumentError, closest
 
 LABELS_FILE = "label_spec.json"
 LabelType = Literal["auto", "bool", "int", "float", "str"]
@@ -62,6 +63,31 @@ def label_type(labels: Iterable[Any]) -> LabelType:
     kinds = {np.dtype(kind).kind for kind in set(map(type, labels)) - {type(None)}}
     types: dict[str, LabelType] = {"b": "bool", "iu": "int", "iuf": "float", "U": "str"}
     return next((name for codes, name in types.items() if kinds and kinds <= set(codes)), "auto")
+
+
+def pos_label_index(pos_label: Any, class_names: Sequence[str]) -> int:
+    """Return the index of the positive class, given its name or its label in the original type.
+
+    Raises:
+        ValueError: If there are not exactly two classes, or ``pos_label`` is neither of them.
+
+    Example:
+        >>> pos_label_index("ill", ["ill", "well"]), pos_label_index(True, ["FALSE", "TRUE"])
+        (0, 1)
+    """
+    if len(class_names) != 2:
+        message = f"$key is $value, but it needs two classes and there are {len(class_names)}."
+        raise ArgumentError(message, key="pos_label", value=pos_label, hint="Omit it.")
+    labels = LabelSpec().decode(class_names).tolist()
+    for index, name in enumerate(class_names):
+        if np.ndim(pos_label) == 0 and pos_label in (name, labels[index]):
+            return index
+    raise ArgumentError(
+        f"$key must be {class_names[0]!r} or {class_names[1]!r}, but it is $value.",
+        key="pos_label",
+        value=pos_label,
+        suggestion=closest(str(pos_label), class_names),
+    )
 
 
 def _parse(name: str, kind: str) -> bool | int | float | None:

@@ -24,8 +24,8 @@ class MethodSpec(ExtensibleConfig):
 
 
 _BASELINE_NAMES = re.compile(
-    "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher)?|ensemble|server-model"
-    "|generator-classifier|local-only|fedavg|fedprox"
+    "teachers?[/-].*|student-(transfer|server)-labels|centralized(-teacher|-linear)?|ensemble"
+    "|server-model|generator-classifier|local-only|fedavg|fedprox"
 )
 
 

@@ -28,6 +28,7 @@ from fedkd.methods.calibration import Population, fit_calibration
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.transfer import StudentSamples
 from fedkd.metrics.calibration import negative_log_likelihood
+from fedkd.metrics.risk import positive_class
 from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.inputs import ModelInputs, Subset
@@ -199,6 +200,18 @@ def check_student_loss(method: Method, model: TrainableModel) -> list[Notice]:
         "Use the 'cross-entropy' method alone, or an 'mlp' student."
     )
     return [Notice(text, code="loss_not_used", method=method.key)]
+
+
+def default_positive(predictions: Ensemble, samples: StudentSamples) -> int:
+    """Return the index of the positive class, for two classes and no ``pos_label``.
+
+    It follows from the class frequencies that students are calibrated to. These come from what the
+    clients released, so no split of the labeled data plays a part.
+    """
+    if predictions.num_classes != 2:
+        return 1
+    population = Population(predictions, samples.representative(predictions))
+    return positive_class(population.prior.frequencies)
 
 
 def train_student(

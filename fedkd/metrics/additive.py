@@ -15,7 +15,7 @@ import scipy
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.metrics.calibration import NUM_BINS
 from fedkd.metrics.intervals import NORMAL_QUANTILE
-from fedkd.metrics.risk import binary_scores, positive_class, squared_errors
+from fedkd.metrics.risk import binary_scores, squared_errors
 from fedkd.metrics.sites import MIN_EVENTS
 
 UNIT = 1024  # the most that one sample adds to a value
@@ -99,10 +99,14 @@ def sum_scores(
     return {name: values.round().astype(np.int64) for name, values in sums.items()}
 
 
-def scores_from_sums(sums: Sums) -> dict[str, float]:
+def scores_from_sums(sums: Sums, positive: int = 1) -> dict[str, float]:
     """Compute metrics from the sum of :func:`sum_scores` over sites, which may be noisy.
 
     The AUROC, average precision and slope treat the samples of a risk bin as ties.
+
+    Args:
+        sums: Arrays with the shapes of :func:`sum_shapes`.
+        positive: Index of the event among two classes.
 
     Returns:
         ``num_samples``, and those of accuracy, macro-F1, NLL, ECE and the fields of
@@ -122,11 +126,14 @@ def scores_from_sums(sums: Sums) -> dict[str, float]:
         scores["ece"] = _share(float(np.abs(sums["confidence"]).sum()) / UNIT, count)
     scores |= _class_scores(classes, count)
     if "risks" in sums:
-        scores |= _risk_scores(np.asarray(sums["risks"], np.float64) / UNIT, classes[0], risk)
+        histograms = np.asarray(sums["risks"], np.float64) / UNIT
+        scores |= _risk_scores(histograms, classes[0], risk, positive)
     return scores
 
 
-def scores_with_noise(sums: Sums, stddev: float) -> tuple[dict[str, float], dict[str, float]]:
+def scores_with_noise(
+    sums: Sums, stddev: float, positive: int = 1
+) -> tuple[dict[str, float], dict[str, float]]:
     """Return the metrics that stand out from the noise, and the noise's 95% half-widths.
 
     The half-widths come from a parametric bootstrap, and do not include sampling error. The ECE is
@@ -135,13 +142,16 @@ def scores_with_noise(sums: Sums, stddev: float) -> tuple[dict[str, float], dict
     Args:
         sums: The noisy sum of :func:`sum_scores` over sites.
         stddev: Standard deviation of the noise in each value.
+        positive: Index of the event among two classes.
     """
-    scores = scores_from_sums(sums)
+    scores = scores_from_sums(sums, positive)
     if not stddev:
         return scores, {}
     rng = np.random.default_rng(0)
     draws = [
-        scores_from_sums({name: rng.normal(values, stddev) for name, values in sums.items()})
+        scores_from_sums(
+            {name: rng.normal(values, stddev) for name, values in sums.items()}, positive
+        )
         for _ in range(NUM_NOISE_DRAWS)
     ]
     errors = {}
@@ -213,14 +223,15 @@ def _class_scores(classes: Float64Array, count: float) -> dict[str, float]:
     }
 
 
-def _risk_scores(histograms: Float64Array, support: Float64Array, risk: float) -> dict[str, float]:
+def _risk_scores(
+    histograms: Float64Array, support: Float64Array, risk: float, positive: int
+) -> dict[str, float]:
     """Return the metrics for two classes, given the class sizes and the second one's total risk."""
     # Clipping each noisy count would add mass to the empty bins, so fit the cumulative counts.
     totals = [scipy.optimize.isotonic_regression(row.cumsum()).x.clip(min=0) for row in histograms]
     counts = np.diff(totals, prepend=0)
     if min(counts.sum(axis=1).min(), support.min()) < MIN_EVENTS:
         return {}
-    positive = positive_class(support)
     labels, bins = np.nonzero(counts > 0)
     centers = (LOGIT_EDGES[bins] + LOGIT_EDGES[bins + 1]) / 2
     risks = scipy.special.expit(centers if positive else -centers)

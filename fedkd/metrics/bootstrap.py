@@ -36,6 +36,7 @@ class BayesianBootstrap:
         coordinates: Optional class coordinates, shape (num_classes, dim).
         num_groups: Number of groups that each share a weight, or None if no samples do.
         target: An unbinned target, shape (num_samples,), whose bins' values are ``coordinates``.
+        positive: Index of the event among two classes.
     """
 
     weights: FloatArray
@@ -44,6 +45,7 @@ class BayesianBootstrap:
     coordinates: Float64Array | None
     num_groups: int | None = None
     target: Float64Array | None = None
+    positive: int = 1
 
     def replicate(self, probs: FloatArray) -> Replicates:
         """Compute each metric once per resample.
@@ -83,7 +85,7 @@ class BayesianBootstrap:
         if self.coordinates is not None and self.target is not None:
             residuals = expected_values(probs, self.coordinates[:, 0]) - self.target
             replicates |= self.replicate_regression(residuals)
-        return replicates | replicate_risk_scores(probs, y_true, self.weights)
+        return replicates | replicate_risk_scores(probs, y_true, self.weights, self.positive)
 
     def replicate_regression(self, residuals: Float64Array) -> dict[str, Float64Array]:
         """Compute the MAE and RMSE once per resample, each of shape (num_resamples,).
@@ -117,6 +119,7 @@ def make_bootstrap(
     *,
     groups: Int64Array | None = None,
     target: Float64Array | None = None,
+    positive: int = 1,
 ) -> BayesianBootstrap:
     """Draw bootstrap weights, which depend only on the test set size, its groups and the seed.
 
@@ -128,6 +131,7 @@ def make_bootstrap(
         groups: The group of each sample, shape (num_samples,). A group shares one weight (cluster
             bootstrap; Field and Welsh, JRSS B 69(3), 2007).
         target: An unbinned target, shape (num_samples,), which adds ``mae`` and ``rmse``.
+        positive: Index of the event among two classes.
     """
     num_resamples = int(np.clip(MAX_FLOATS // len(y_true), 20, NUM_RESAMPLES))
     unit = None if groups is None else np.unique(groups, return_inverse=True)[1]
@@ -137,7 +141,7 @@ def make_bootstrap(
     if unit is not None:
         weights = weights[unit]
     return BayesianBootstrap(
-        weights, y_true, cost, coordinates, None if unit is None else num_units, target
+        weights, y_true, cost, coordinates, None if unit is None else num_units, target, positive
     )
 
 
@@ -166,6 +170,38 @@ def compute_bootstrap_errors(
             PAIRED_BOOTSTRAP_ERROR: paired_bootstrap_errors(replicates, baseline),
         }
     return errors
+
+
+def gain_over_constant(probs: FloatArray, bootstrap: BayesianBootstrap) -> tuple[float, float]:
+    """Compare a model with the best constant prediction for the test set, by a proper score.
+
+    The score is the NLL, or the RMSE of a continuous target. Unlike accuracy, it rewards a model
+    that finds a rare class without ever making it the most probable one.
+
+    Args:
+        probs: Predictions on the test set, shape (num_samples, num_classes).
+        bootstrap: The reweighted test set.
+
+    Returns:
+        The constant's loss minus the model's, and the half-width of its 95% confidence interval.
+
+    Example:
+        >>> y_true = np.repeat([0, 1], [190, 10])
+        >>> probs = np.array([[0.99, 0.01], [0.6, 0.4]])[y_true]
+        >>> gain, error = gain_over_constant(probs, make_bootstrap(y_true, 1 - np.eye(2), None))
+        >>> gain > error
+        True
+    """
+    target = bootstrap.target
+    if target is not None and bootstrap.coordinates is not None:
+        metric = "rmse"
+        constant = bootstrap.replicate_regression(target.mean() - target)
+    else:
+        metric = "nll"
+        frequencies = np.bincount(bootstrap.y_true, minlength=probs.shape[1]) / len(probs)
+        constant = bootstrap.replicate(np.broadcast_to(frequencies, probs.shape))
+    gains = constant[metric] - bootstrap.replicate(probs)[metric]
+    return float(gains.mean()), _half_width(gains)
 
 
 def paired_bootstrap_errors(values: Replicates, baseline: Replicates) -> dict[str, float]:

@@ -43,7 +43,9 @@ class RiskScores:
 
 
 def positive_class(class_counts: Int64Array | Float64Array) -> int:
-    """Return which of two classes is the event: the second, unless the first is rare (under 30%).
+    """Return the default positive class: the second of two, unless the first is rare (under 30%).
+
+    A student makes this choice once, and keeps it as ``rule.positive``.
 
     Args:
         class_counts: Size or frequency of each class, shape (2,).
@@ -55,9 +57,7 @@ def positive_class(class_counts: Int64Array | Float64Array) -> int:
     return 0 if class_counts[0] < RARE_CLASS_SHARE * class_counts.sum() else 1
 
 
-def compute_risk_scores(
-    probs: FloatArray, y_true: Int64Array, positive: int | None = None
-) -> RiskScores:
+def compute_risk_scores(probs: FloatArray, y_true: Int64Array, positive: int = 1) -> RiskScores:
     """Compute the balanced accuracy and Brier score, and all other metrics for two classes.
 
     The calibration measures are those of clinical risk models (Van Calster et al., 2019).
@@ -65,7 +65,7 @@ def compute_risk_scores(
     Args:
         probs: Predicted probabilities, shape (num_samples, num_classes).
         y_true: True labels, shape (num_samples,).
-        positive: Index of the event among two classes. The default is :func:`positive_class`.
+        positive: Index of the event among two classes.
 
     Raises:
         DataError: If there are no samples, a label is out of range, or the shapes do not match.
@@ -83,7 +83,6 @@ def compute_risk_scores(
     brier = float(squared_errors(probs, y_true).mean())
     if probs.shape[1] != 2:
         return RiskScores(balanced_accuracy, brier)
-    positive = positive_class(support) if positive is None else positive
     scores = binary_scores(probs[:, positive].astype(np.float64), y_true == positive)
     return RiskScores(balanced_accuracy, brier, **scores)
 
@@ -163,7 +162,7 @@ def calibration_line(
 
 
 def replicate_risk_scores(
-    probs: FloatArray, y_true: Int64Array, weights: FloatArray, positive: int | None = None
+    probs: FloatArray, y_true: Int64Array, weights: FloatArray, positive: int = 1
 ) -> dict[str, Float64Array]:
     """Compute the metrics of :func:`compute_risk_scores` under many sample weights at once.
 
@@ -173,7 +172,7 @@ def replicate_risk_scores(
         probs: Predicted probabilities, shape (num_samples, num_classes).
         y_true: True labels, shape (num_samples,).
         weights: Positive sample weights, shape (num_samples, num_resamples).
-        positive: Index of the event among two classes. The default is :func:`positive_class`.
+        positive: Index of the event among two classes.
 
     Returns:
         Values of shape (num_resamples,) for each metric that the samples determine.
@@ -186,7 +185,6 @@ def replicate_risk_scores(
     }
     if probs.shape[1] != 2 or len(support) != 2:
         return replicates
-    positive = positive_class(np.bincount(y_true)) if positive is None else positive
     risk = probs[:, positive].astype(np.float64)
     is_event = y_true == positive
     events = _sum_by(-risk, is_event.astype(np.float64), weights)  # by descending risk

@@ -12,7 +12,7 @@ from fedkd._utils.arrays import BoolArray, Float64Array, FloatArray, Int64Array
 from fedkd.calibration.decisions import DecisionRule, is_uniform_cost, min_cost_decisions
 from fedkd.metrics.calibration import expected_calibration_error, negative_log_likelihood
 from fedkd.metrics.checks import check_predictions
-from fedkd.metrics.risk import compute_risk_scores, positive_class
+from fedkd.metrics.risk import compute_risk_scores
 from fedkd.metrics.semantics import semantic_distance, wasserstein_error
 
 
@@ -120,6 +120,7 @@ def score_by_client(
     cost: Float64Array,
     coordinates: Float64Array | None,
     target: Float64Array | None = None,
+    positive: int = 1,
 ) -> dict[str, Any]:
     """Score all samples and, under the key "clients", each client's.
 
@@ -134,11 +135,11 @@ def score_by_client(
         coordinates: Optional class coordinates for ``semantic_distance``, shape (num_classes, dim).
         target: An unbinned target, shape (num_samples,), for :func:`regression_scores`. The values
             of its bins are ``coordinates``.
+        positive: Index of the event among two classes.
 
     Raises:
         DataError: If there are no samples, a label is out of range, or the shapes do not match.
     """
-    positive = positive_class(np.bincount(y_true.clip(min=0), minlength=2))
 
     def score(rows: BoolArray | slice) -> dict[str, Any]:
         scores = asdict(compute_scores(probs[rows], y_true[rows], cost, coordinates))

@@ -47,7 +47,7 @@ def compare_on_site(
     predictions: Mapping[str, FloatArray],
     y_true: Int64Array,
     *,
-    positive: int | None = None,
+    positive: int = 1,
     groups: Sequence[str] = (),
     bin_values: Sequence[float] = (),
     target: Float64Array | None = None,
@@ -117,14 +117,14 @@ def _find_limitation(y_true: Int64Array, num_units: int) -> str:
     return "too few samples" if num_units < MIN_TEST_SAMPLES else ""
 
 
-def _score(probs: FloatArray, y_true: Int64Array, positive: int | None) -> dict[str, float]:
+def _score(probs: FloatArray, y_true: Int64Array, positive: int) -> dict[str, float]:
     scores = asdict(compute_risk_scores(probs, y_true, positive))
     known = {name: value for name, value in scores.items() if value is not None}
     return {"accuracy": accuracy(y_true, probs.argmax(axis=1)), **known}
 
 
 def _replicate(
-    probs: FloatArray, y_true: Int64Array, weights: FloatArray, positive: int | None
+    probs: FloatArray, y_true: Int64Array, weights: FloatArray, positive: int
 ) -> dict[str, Float64Array]:
     correct = (probs.argmax(axis=1) == y_true).astype(np.float64)
     replicates = replicate_risk_scores(probs, y_true, weights, positive)

@@ -140,12 +140,17 @@ def update_readme(
 
 
 def save_calibration(
-    folder: Path, calibration: Calibration, rule: DecisionRule, note: str = ""
+    folder: Path,
+    class_names: Sequence[str],
+    calibration: Calibration,
+    rule: DecisionRule,
+    note: str = "",
 ) -> None:
     """Write both records beside a model, and describe them in its model card if it has one.
 
     Args:
         folder: The model's directory.
+        class_names: Its classes, in output order.
         calibration: The calibration that its weights include.
         rule: Its decision rules.
         note: Further sentences about the calibration.
@@ -154,6 +159,8 @@ def save_calibration(
     rule.save(folder)
     if (folder / README_FILE).is_file():
         text = CARD["calibration"].format(f"{calibration.describe()} {note}".strip(), rule.name)
+        if len(class_names) == 2:
+            text += "\n\n" + CARD["positive_class"].format(class_names[rule.positive])
         update_readme(folder, {"Calibration": text}, {})
 
 

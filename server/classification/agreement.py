@@ -12,6 +12,7 @@ from fedkd._utils.arrays import FloatArray, Int64Array
 from fedkd.aggregation.means import mixture
 from fedkd.app.report.results import SeedResult
 from fedkd.app.report.summary import MAJORITY_BASELINE
+from fedkd.calibration.decisions import DecisionRule
 from fedkd.data.transfer import held_out_start
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError
@@ -86,6 +87,7 @@ def evaluate_agreement(
         client_evaluation=evaluation.describe(outcome.methods[0].key) if evaluation else {},
         hashes=result_hashes(outcome) | {"held_out": reference},
         warnings=space.warnings,
+        positive=DecisionRule.load(outcome.folder.student(outcome.methods[0].key)).positive,
         rounds=_describe_rounds(context, history),
         num_held_out=len(held_out),
         calibration=describe_calibration(outcome),

@@ -14,6 +14,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import hash_file
+from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.protocol.fields import Fields, Scalar
@@ -94,7 +95,8 @@ def evaluate_on_clients(
     total = _collect_sums(context, student, _covered_clients(context, received))
     if total is None:
         return ClientEvaluation(tuple(received), absent)
-    scores, errors = scores_with_noise(total.arrays, total.stddev)
+    positive = DecisionRule.load(student).positive
+    scores, errors = scores_with_noise(total.arrays, total.stddev, positive)
     if get_mechanism(context.scenario.privacy or PrivacyConfig()).unit == "client":
         scores.pop("num_samples")  # Each client scaled its sums.
     parts = {} if total.stddev else total.parts
@@ -103,7 +105,7 @@ def evaluate_on_clients(
         absent=absent,
         scores=scores,
         noise_errors=errors if total.stddev else None,
-        reported={client: scores_from_sums(sums) for client, sums in parts.items()},
+        reported={client: scores_from_sums(sums, positive) for client, sums in parts.items()},
     )
 
 

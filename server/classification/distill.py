@@ -71,6 +71,7 @@ class StudentTrainer:
         fit_inputs: Samples to fit the featurizer on, if ``transfer`` is only this round's subset.
         input_columns: The columns that saved students read.
         labels: The label column, to save with the students.
+        positive: Index of the positive class, to save with the students.
         bins: The bins to save with the students, if the target is continuous.
         samples: Which transfer samples to train and validate on.
         code_version: The user's version of custom code, for cache keys.
@@ -91,6 +92,7 @@ class StudentTrainer:
     code_version: str | None = None
     input_columns: Sequence[str] = ()
     labels: LabelSpec = field(default_factory=LabelSpec)
+    positive: int = 1
     bins: Bins | None = None
     _inputs: dict[str, ModelInputs] = field(default_factory=dict, init=False, repr=False)
 
@@ -175,7 +177,8 @@ class StudentTrainer:
         with single_thread():
             probs = predict_proba(student, setup.featurize(student, "test", self.test))
         student.save(folder, self.class_names)
-        save_calibration(folder, trained.calibration, trained.rule)
+        rule = replace(trained.rule, positive=self.positive)
+        save_calibration(folder, self.class_names, trained.calibration, rule)
         InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
         self.labels.save(folder)
         if self.bins is not None:

@@ -19,12 +19,12 @@ from fedkd.app.report.results import SeedResult
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration
 from fedkd.errors import Notice
+from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.bootstrap import compute_bootstrap_errors, make_bootstrap
 from fedkd.metrics.scores import (
-    REGRESSION_METRICS,
     compute_scores,
     decision_scores,
     distillation_gap,
@@ -37,10 +37,10 @@ from fedkd.transport.ground_cost import LabelSpace
 from ..requests import parse_round_index
 from ..result import student_hash
 from ..task import RunContext
+from .advice import advise
 from .client_evaluation import ClientEvaluation
 from .round import RoundOutcome
 
-LOCAL_TOLERANCE = 0.01  # relative for the MAE and RMSE
 MAX_PAIRWISE_CLIENTS = 32  # with more, teachers are not scored on each other client's test set
 
 
@@ -77,6 +77,8 @@ def evaluate_classifiers(
     owner = truth["client"].astype(np.int64)
     annotations = folder.test_annotations()
     names = list(context.clients)
+    rules = {key: DecisionRule.load(folder.student(key)) for key in outcome.students}
+    positive = rules[outcome.methods[0].key].positive
     predictions = LazyPredictions(students, teachers, baselines)
     metrics = {
         key: score_by_client(
@@ -87,17 +89,21 @@ def evaluate_classifiers(
             cost=space.cost,
             coordinates=space.coordinates,
             target=annotations.get("target"),
+            positive=positive,
         )
         for key, probs in predictions.items()
     }
     for key, probs in outcome.ensembles.items():
         metrics[key] |= distillation_gap(probs, students[key], y_true)
-    rules = {key: DecisionRule.load(folder.student(key)) for key in outcome.students}
     for key, probs in {**students, **baselines}.items():
         metrics[key] |= decision_scores(probs, y_true, space.cost, rules.get(key))
-    bootstrap = make_bootstrap(y_true, space.cost, space.coordinates, **annotations)
+    bootstrap = make_bootstrap(
+        y_true, space.cost, space.coordinates, positive=positive, **annotations
+    )
     for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
         metrics[key] |= errors
+    has_teachers = not sends_only_statistics(context.scenario.privacy)
+    advice = advise(outcome.students, baselines, metrics, bootstrap, has_teachers=has_teachers)
     write_labels(folder, space)
     plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}
     saved = {f"probs/{key}": probs.astype(np.float16) for key, probs in plotted.items()}
@@ -116,37 +122,13 @@ def evaluate_classifiers(
         clients=client_metrics(history, client_evaluation),
         hashes=result_hashes(outcome),
         calibration=describe_calibration(outcome),
-        warnings=(*space.warnings, *check_against_local(metrics, outcome.methods[0].key)),
+        warnings=(*space.warnings, *advice),
+        positive=positive,
         rounds=describe_rounds(history, folder),
         client_evaluation=(
             client_evaluation.describe(outcome.methods[0].key) if client_evaluation else {}
         ),
     )
-
-
-def check_against_local(metrics: Mapping[str, Mapping[str, Any]], key: str) -> Iterator[Notice]:
-    """Warn if student ``key`` trails the median teacher in both test accuracy and macro-F1.
-
-    For a continuous target, it must trail in both MAE and RMSE.
-    """
-    is_continuous = "mae" in metrics[key]
-    names = REGRESSION_METRICS if is_continuous else ("accuracy", "macro_f1")
-    teachers = [[m[n] for n in names] for k, m in metrics.items() if k.startswith("teacher/")]
-    if len(teachers) < 2:  # a student is expected to trail its only teacher
-        return
-    local = np.median(teachers, axis=0)
-    student = np.array([metrics[key][name] for name in names])
-    if is_continuous:
-        is_worse = student > local * (1 + LOCAL_TOLERANCE)
-    else:
-        is_worse = local - student > LOCAL_TOLERANCE
-    if is_worse.all():
-        yield Notice(
-            f"The {key} student ({'MAE' if is_continuous else 'accuracy'} {student[0]:.3f}) is "
-            f"worse than the median local teacher ({local[0]:.3f}). Use a larger or more "
-            "representative transfer set or, for texts, one 'encoder' for teachers and student.",
-            code="worse_than_local",
-        )
 
 
 def write_labels(folder: RunDirectory, space: LabelSpace) -> None:

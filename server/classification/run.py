@@ -12,7 +12,7 @@ from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, check_variation, compute_agreement_scores
 from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
-from fedkd.app.tasks.classification.label_spaces import build_label_spaces
+from fedkd.app.tasks.classification.label_spaces import build_label_spaces, declared_positive
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.classification.transfer import student_samples
 from fedkd.data.bins import Bins
@@ -28,6 +28,7 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import needs_bias, parse_methods
 from fedkd.methods.base import Method, follow_up_queries
+from fedkd.methods.training import default_positive
 from fedkd.models import parse_model
 from fedkd.models.standalone import make_standalone
 
@@ -58,7 +59,7 @@ from .round import (
 )
 from .secure_aggregation import run_secure_protocol, weigh_server_teacher
 from .server_teacher import ServerTeacher
-from .synthetic import check_teacher_gain, sample_transfer_set
+from .synthetic import sample_transfer_set
 
 
 class ClassificationServer:
@@ -134,6 +135,10 @@ class ClassificationServer:
                 trainer = replace(trainer, test=to_inputs(trainer.transfer)[self.held_out])
         if self.uses_prototypes and trainer.init_from is None:
             trainer = start_from_prototypes(trainer, replies.transfer)
+        positive = declared_positive(self.context.scenario.labels, self.settings.class_names)
+        if positive is None:  # All students share it, so that their metrics are comparable.
+            positive = default_positive(views[self.methods[0].key], trainer.samples)
+        trainer = replace(trainer, positive=positive)
         students = trainer.distill_all(self.methods, views, self.method_spaces)
         test = replies.test
         if not self.held_out:
@@ -169,10 +174,7 @@ class ClassificationServer:
             baselines |= {GENERATOR_BASELINE: self.generator.predict_proba(inputs)}
         if not has_test_set:
             return evaluate_agreement(context, history, self.space, baselines, evaluation)
-        result = evaluate_classifiers(context, history, self.space, baselines, evaluation)
-        if self.generator is None or not self.has_teachers:
-            return result
-        return replace(result, warnings=(*result.warnings, *check_teacher_gain(result)))
+        return evaluate_classifiers(context, history, self.space, baselines, evaluation)
 
     def _with_generator(
         self, predictions: TeacherPredictions, public: PublicSet

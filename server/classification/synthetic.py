@@ -12,10 +12,9 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray
 from fedkd._utils.files import atomic_open, read_arrays, write_arrays
-from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.classification.synthetic import embed, plan_generator, total_noise
 from fedkd.data.samples import format_truncated
-from fedkd.data.server_config import GENERATOR_BASELINE, GENERATOR_TEACHER
+from fedkd.data.server_config import GENERATOR_TEACHER
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import write_dataset
@@ -35,9 +34,6 @@ from ..task import RunContext
 from .secure_aggregation import eligible_members
 from .store import insert_teacher
 
-MIN_ACCURACY_GAIN = 0.002
-MIN_NLL_GAIN = 0.02  # relative
-MIN_MAE_GAIN = 0.01  # relative
 MIN_COVERED_FRACTION = 0.5  # of the samples, after suppression
 
 
@@ -247,29 +243,3 @@ def check_constant_columns(inputs: Inputs) -> Iterator[Notice]:
             "or provide public data."
         )
         yield Notice(text, code="constant_synthetic_columns", columns=names)
-
-
-def check_teacher_gain(result: SeedResult) -> Iterator[Notice]:
-    """Say so if no student beats the generator's own classifier on the test set.
-
-    A continuous target is judged by the MAE, and classes by the accuracy and the NLL.
-    """
-    own = result.baselines[GENERATOR_BASELINE]
-    students = result.methods.values()
-    if "mae" in own:
-        metric, noun = "mae", "MAE"
-        best = min(scores["mae"] for scores in students)
-        has_gain = best < own["mae"] * (1 - MIN_MAE_GAIN)
-    else:
-        metric, noun = "accuracy", "accuracy"
-        best = max(scores["accuracy"] for scores in students)
-        nll = min(scores["nll"] for scores in students)
-        is_more_accurate = best > own["accuracy"] + MIN_ACCURACY_GAIN
-        has_gain = is_more_accurate or nll < own["nll"] * (1 - MIN_NLL_GAIN)
-    if not has_gain:
-        text = (
-            f"The teachers add nothing here: the classifier from the statistics alone has {noun} "
-            f"{own[metric]:.3f}, and the best student {best:.3f}. With "
-            "`privacy.statistics_only = true`, clients send no predictions and reveal less."
-        )
-        yield Notice(text, code="teachers_add_nothing", metric=metric)

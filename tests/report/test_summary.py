@@ -118,21 +118,6 @@ def test_headline_gives_gain_of_first_student_over_local_training(tmp_path, loca
     assert "0.600" in headline(summarize(load_results(tmp_path)))[0]
 
 
-@pytest.mark.parametrize(("mae", "is_better"), [(0.8, True), (0.95, False), (1.2, False)])
-def test_headline_says_if_predicting_the_mean_is_as_good(tmp_path, mae, is_better) -> None:
-    constant = {"mae": 1.0, "rmse": 1.0, "paired_bootstrap_error": {"mae": 0.1}}
-    student = scores(None) | {"mae": mae, "rmse": mae}
-    write_seed(tmp_path, 0, {"knot": student}, baselines={"predict-mean": constant})
-    assert headline_details(tmp_path)["student_error"] == {"beats_constant": is_better}
-
-
-@pytest.mark.parametrize(("auroc", "is_better"), [(0.7, True), (0.55, False)])
-def test_headline_says_if_the_auroc_is_within_chance(tmp_path, auroc, is_better) -> None:
-    student = scores(None) | {"auroc": auroc, "bootstrap_error": {"auroc": 0.1}}
-    write_seed(tmp_path, 0, {"knot": student})
-    assert headline_details(tmp_path)["pooled_scores"] == {"beats_constant": is_better}
-
-
 def test_table_of_a_client_shows_its_own_teacher(tmp_path: Path) -> None:
     row = scores(None) | {"clients": {"a": scores(None), "b": scores(None)}}
     write_seed(tmp_path, 0, {"knot": row}, baselines={"teacher/a": row, "teacher/b": row})

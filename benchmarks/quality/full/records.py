@@ -16,6 +16,7 @@ import numpy as np
 
 from benchmarks.evidence import Record, read_results
 from fedkd._utils.arrays import FloatArray, Int64Array
+from fedkd.metrics.risk import positive_class
 from fedkd.metrics.scores import score_by_client
 
 RESULTS = Path(__file__).parents[2] / "results" / "full.json"
@@ -44,8 +45,15 @@ def score(probs: FloatArray, y_true: Int64Array, owner: Int64Array, sites: list[
         sites: Names of the clients, or none if they are not real sites.
     """
     cost = 1 - np.eye(probs.shape[1])
+    positive = positive_class(np.bincount(y_true, minlength=2))
     scores = score_by_client(
-        probs.astype(np.float64), y_true, owner, sites, cost=cost, coordinates=None
+        probs.astype(np.float64),
+        y_true,
+        owner,
+        sites,
+        cost=cost,
+        coordinates=None,
+        positive=positive,
     )
     return select_metrics(scores, by_site=bool(sites))
 

@@ -30,7 +30,7 @@ from fedkd.methods import parse_methods
 
 _SERVER_SIDE = re.compile(
     r"(name|seeds|plugins|student|method|aggregation|topics\.student"
-    r"|data\.transfer\.use_as_teacher"
+    r"|data\.transfer\.use_as_teacher|labels\.pos_label"
     r"|run(?!\.chunk_size)|labels\.(geometry|values|coordinates|matrix|encoder|power|normalize))\b"
 )
 # What the server had before it trained students, and the simulated clients' ledgers.

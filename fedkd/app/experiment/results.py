@@ -14,6 +14,7 @@ from fedkd._utils.cache.keys import code_hash
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json, read_json_or_none
 from fedkd.app.experiment.integrity import report_corruption
+from fedkd.app.report.results import check_positive_class
 from fedkd.app.tasks.task_type import TaskType, task_from_results, task_from_student
 from fedkd.errors import ModelError, Notice, closest
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
@@ -120,6 +121,7 @@ def run_warnings(seeds: Sequence[RunDirectory]) -> tuple[str, ...]:
     inputs += [text for seed in seeds for text in seed.warnings()]
     results = [read_json_or_none(seed.result) or {} for seed in seeds]
     inputs += [text for result in results for text in result.get("warnings", ())]
+    inputs += check_positive_class(result["positive"] for result in results if "positive" in result)
     if any(stamp["code"] != code_hash() for s in seeds for stamp in read_stamps(s.root, ".")):
         text = "Another version of fedkd computed these results. Update them with --fresh."
         inputs.insert(0, Notice(text, code="code_changed"))

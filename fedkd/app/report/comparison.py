@@ -137,6 +137,7 @@ def _bootstrap_errors(
             labels.coordinates,
             groups=new.get("groups"),
             target=new.get("target"),
+            positive=result.positive,
         )
         for name, reference in pairs.items():
             if f"probs/{name}" in new and f"probs/{reference}" in old:

@@ -17,7 +17,7 @@ from urllib.parse import quote
 from fedkd._utils.files import read_json_or_none, read_text_or_none, write_text
 from fedkd.app.report.formatting import join_words
 from fedkd.app.report.parts import render_template
-from fedkd.app.report.results import SeedResult
+from fedkd.app.report.results import SeedResult, check_positive_class
 
 _MAX_LISTED_SEEDS = 6
 _SEPARATOR = "<!-- content -->"
@@ -74,7 +74,7 @@ def render_page(
     opening, body = html.split(_SEPARATOR, 1)
     return render_template(
         "base.html",
-        warnings=_warnings(results),
+        warnings=[*_warnings(results), *check_positive_class(r.positive for r in results)],
         script=script,
         script_hash=b64encode(sha256(script.encode()).digest()).decode(),
         sections=sections,

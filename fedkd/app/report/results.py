@@ -17,7 +17,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import read_json_or_none, read_jsonl, write_json
 from fedkd._utils.format_version import FORMAT_VERSION
-from fedkd.errors import DataError
+from fedkd.errors import DataError, Notice
 from fedkd.federation.privacy.guarantee import Guarantee, guarantees_by_client, weakest_guarantee
 from fedkd.federation.run_directory import TEMPLATE_FILE, RunDirectory, completed_seeds
 from fedkd.metrics.checks import check_predictions
@@ -48,6 +48,7 @@ class SeedResult:
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
         calibration: The temperature of each student, and the sources of it and of the class prior.
         has_teachers: False if students learned from a classifier fitted to the clients' statistics.
+        positive: Index of the students' positive class, if there are two classes.
     """
 
     folder: RunDirectory
@@ -75,6 +76,7 @@ class SeedResult:
     num_augmented: int = 0
     calibration: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     has_teachers: bool = True
+    positive: int = 1
 
     def write(self) -> None:
         """Write ``result.json``."""
@@ -143,6 +145,17 @@ def load_results(run: Path) -> tuple[SeedResult, ...]:
         DataError: If no seed has completed or a result is unreadable.
     """
     return tuple(read_result(folder) for folder in completed_seeds(run))
+
+
+def check_positive_class(positives: Iterable[int]) -> list[Notice]:
+    """Warn if the seeds of a run chose different positive classes, given the index in each."""
+    if len(set(positives)) < 2:
+        return []
+    text = (
+        "The results differ in their positive class, so their thresholds, coefficients and risk "
+        "metrics are not comparable. Set `labels.pos_label`."
+    )
+    return [Notice(text, code="positive_class_differs")]
 
 
 def load_labels(results: Iterable[SeedResult]) -> LabelSpace | None:

@@ -20,7 +20,6 @@ from fedkd.app.report.metrics import aggregate_seeds, compare_to_baseline, max_b
 from fedkd.app.report.results import SeedResult, load_results
 from fedkd.app.report.sections.client_evaluation import federated_headline
 from fedkd.app.report.sections.leakage import describe_leakage
-from fedkd.app.report.sites import CHANCE_AUROC
 from fedkd.app.report.sites_text import describe_calibration, print_sites, site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
@@ -39,7 +38,15 @@ from fedkd.errors import Notice
 _MAX_NAMES = 10
 ECE_WARNING_THRESHOLD = 0.1
 _BINARY_METRICS = ("auroc", "brier", "predicted_observed", "calibration_slope")
-_REFERENCES = (GENERATOR_BASELINE, SERVER_MODEL, "fedavg", "fedprox", "centralized", MEAN_BASELINE)
+_REFERENCES = (
+    GENERATOR_BASELINE,
+    SERVER_MODEL,
+    "fedavg",
+    "fedprox",
+    "centralized",
+    "centralized-linear",
+    MEAN_BASELINE,
+)
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
@@ -81,26 +88,7 @@ def _pooled_sentence(summary: Summary, student: SummaryRow) -> str:
         if (mean := student.mean(name)) is not None
     ]
     text = f"Over all test samples, the {student.name} student has {join_words(values)}."
-    doubt = _compare_with_constant(summary, student)
-    return Notice(f"{text} {doubt}".rstrip(), code="pooled_scores", beats_constant=not doubt)
-
-
-def _compare_with_constant(summary: Summary, student: SummaryRow) -> str:
-    """Return a sentence if the AUROC or MAE is within chance of a constant's, and else ""."""
-    auroc = student.metrics["auroc"].interval if "auroc" in summary.titles else None
-    if auroc and auroc.bootstrap_error and auroc.mean - auroc.bootstrap_error <= CHANCE_AUROC:
-        error = format_number(auroc.bootstrap_error)
-        return f"That AUROC is not clearly better than chance (95% test-set interval ± {error})."
-    constant = summary.row(MEAN_BASELINE)
-    if constant is None:
-        return ""
-    gain = compare_to_baseline(constant.metrics["mae"], student.metrics["mae"])
-    # The stored interval is paired with the baseline method, whose errors are like any student's.
-    margin = max_bootstrap_error(filter(None, [constant.paired.get("mae")])) or 0.0
-    if gain is None or gain.interval.mean > margin:
-        return ""
-    mae = format_interval(constant.metrics["mae"].interval)
-    return f"That is not clearly better than always predicting the mean (MAE {mae})."
+    return Notice(text, code="pooled_scores")
 
 
 def _risks(summary: Summary) -> tuple[str, ...]:
@@ -136,9 +124,7 @@ def _regression_sentences(summary: Summary, student: SummaryRow) -> tuple[str, .
     rows = filter(None, (local_baseline(summary), *map(summary.row, _REFERENCES)))
     others = [f"{row.name} has {format_interval(row.metrics['mae'].interval)}" for row in rows]
     context = [f"For comparison, {join_words(others)} (MAE)."] if others else []
-    doubt = _compare_with_constant(summary, student)
-    lead = Notice(f"{text} {doubt}".rstrip(), code="student_error", beats_constant=not doubt)
-    return (lead, *context)
+    return (Notice(text, code="student_error"), *context)
 
 
 def _agreement_sentences(summary: Summary, student: SummaryRow) -> tuple[str, ...]:

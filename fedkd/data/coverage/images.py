@@ -9,11 +9,10 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.coverage.findings import REFERENCE, Finding, Problem, Summary
-from fedkd.data.types.pixels import FULL_RANGES, PixelRange, infer_pixel_range
+from fedkd.data.types.pixels import FULL_RANGES, MIN_LEVELS, PixelRange, infer_pixel_range
 
 MAX_IMAGES = 64  # decoded per dataset
 MAX_SIDE = 256  # pixels examined per side
-MIN_LEVELS = 24  # of 255; 12-bit values on a 16-bit scale span 16
 MIN_FRACTION = 0.25  # of the images, or of an image's pixels
 MIN_IMAGES = 8  # for comparing medians
 MAX_CONTRAST_RATIO = 3
@@ -66,6 +65,7 @@ class ImageSample:
         contrast: Each image's range of levels.
         brightness: Each image's median level.
         is_color: Whether each image has visible color.
+        is_rgb: Whether each image has three channels, even if they are equal.
         stored: The 1st and 99th percentile of each deep image's stored values.
         num_clipped: Number of deep images with many values above the range.
     """
@@ -77,6 +77,7 @@ class ImageSample:
     contrast: list[float] = field(default_factory=list)
     brightness: list[float] = field(default_factory=list)
     is_color: list[bool] = field(default_factory=list)
+    is_rgb: list[bool] = field(default_factory=list)
     stored: list[PixelRange] = field(default_factory=list)
     num_clipped: int = 0
 
@@ -101,6 +102,7 @@ class ImageSample:
                 self.num_clipped += bool(np.mean(deep > self.pixel_range[1]) > MIN_FRACTION)
         self.contrast.append(contrast)
         self.brightness.append(float(np.median(pixels)))
+        self.is_rgb.append(pixels.shape[2] == 3)
         saturation = pixels.max(axis=2) - pixels.min(axis=2)
         self.is_color.append(bool(np.mean(saturation > MIN_SATURATION) > 0.01))
 
@@ -124,6 +126,7 @@ def summarize_images(sample: ImageSample) -> Summary:
         "contrast": float(np.median(sample.contrast)),
         "brightness": float(np.median(sample.brightness)),
         "color": any(sample.is_color) and sample.channels != 1,
+        "rgb": any(sample.is_rgb),
         "pixel_range": sample.pixel_range and list(sample.pixel_range),
     }
 

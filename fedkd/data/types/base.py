@@ -13,6 +13,7 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.cache.keys import Digestible
 from fedkd.data.coverage.findings import Finding, Labels, Summary
+from fedkd.errors import ArgumentError
 
 Schema = Mapping[str, Any]
 
@@ -147,3 +148,10 @@ class Inputs(Sequence[Any], Digestible):
     def digest_parts(self) -> object:
         """Identify the samples in a cache key, together with the code that decodes them."""
         return self.name, self.schema, list(self.content_keys()), inspect.getmodule(type(self))
+
+
+def single_sample_error(key: str, shape: tuple[int, ...]) -> ArgumentError:
+    """Return the error for an array argument whose shape is that of one sample, not of a batch."""
+    message = "$key must hold a batch of samples, but its shape $value is that of one sample."
+    hint = "Pass a list of samples, as in `[sample]`."
+    return ArgumentError(message, key=key, value=shape, code="single_sample", hint=hint)

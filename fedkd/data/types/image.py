@@ -21,7 +21,7 @@ from fedkd._utils.progress import track
 from fedkd.data.coverage.findings import Finding, Labels, Summary
 from fedkd.data.coverage.images import MAX_IMAGES, ImageSample, check_images, summarize_images
 from fedkd.data.schema.model import ImageSchema
-from fedkd.data.types.base import Inputs, Schema
+from fedkd.data.types.base import Inputs, Schema, single_sample_error
 from fedkd.data.types.pixels import (
     PixelRange,
     infer_pixel_range,
@@ -112,7 +112,17 @@ class Images(Inputs):
 
     @classmethod
     def from_python(cls, data: Any, origin: str) -> Self:
-        """Wrap a list or array, or raise a ``DataError`` that names an unreadable image."""
+        """Wrap a list or array of images.
+
+        Raises:
+            ValueError: If the array is one image.
+            DataError: If an image is unreadable.
+        """
+        shape = tuple(getattr(data, "shape", ()))
+        # As a batch, this would be grayscale images that are at most four pixels wide.
+        has_channels_last = len(shape) == 3 and shape[2] <= 4 < shape[1]
+        if len(shape) == 2 or has_channels_last:
+            raise single_sample_error(origin, shape)
         images = super().from_python(data, origin)
         for index, reason in images.invalid_samples().items():
             raise DataError(f"Sample $value of $key has {reason}.", key=origin, value=index)

@@ -22,6 +22,7 @@ FORMATS = ("PNG", "JPEG", "BMP", "GIF", "WEBP", "TIFF", "PPM", "AVIF")
 # The ranges of floats, and of 8, 10, 12, 14 and 16 bits.
 _USUAL_RANGES = tuple((0.0, 2.0**bits - 1) for bits in (1, 8, 10, 12, 14, 16))
 FULL_RANGES = ((0, 1), (0, 255), (0, 65535))  # need no confirmation when they are inferred
+MIN_LEVELS = 24  # of 255, for an image to have contrast; 12-bit values on a 16-bit scale span 16
 _MIN_USED_FRACTION = 0.25  # of a usual range; any less would fit two bits fewer
 
 
@@ -82,7 +83,7 @@ def open_image(data: AnyArray, target_size: int | None = None) -> Image.Image | 
 
 
 def standardize(image: Image.Image) -> Image.Image | AnyArray:
-    """Convert to upright 8-bit grayscale or RGB, with white for transparent pixels.
+    """Convert to upright 8-bit grayscale or RGB, filling transparent pixels.
 
     A deep image gives its stored values instead, as int32 or float32 of shape (height, width, 1).
     """
@@ -93,8 +94,23 @@ def standardize(image: Image.Image) -> Image.Image | AnyArray:
             raise DataError("An image contains NaN or infinity.", code="bad_array")
         return values[..., None]
     if image.has_transparency_data:
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+        image = _fill_transparency(image.convert("RGBA"))
     return image.convert("L" if image.mode in ("1", "L") else "RGB")
+
+
+def _fill_transparency(image: Image.Image) -> Image.Image:
+    """Put an RGBA image on white, or on black if its ink is too light to show on white."""
+
+    def put_on(color: str) -> Image.Image:
+        return Image.alpha_composite(Image.new("RGBA", image.size, color), image)
+
+    def contrast(filled: Image.Image) -> int:
+        return int(np.ptp(np.asarray(filled), axis=(0, 1)).max())
+
+    on_white = put_on("white")
+    if contrast(on_white) >= MIN_LEVELS:
+        return on_white
+    return max(on_white, put_on("black"), key=contrast)
 
 
 def to_8_bit(image: Image.Image | AnyArray, pixel_range: PixelRange | None) -> Image.Image:

@@ -117,7 +117,8 @@ def select_samples(data: Any, columns: Sequence[str], key: str) -> Any:
     is_loader = hasattr(data, "batch_sampler")
     if isinstance(data, str | bytes | Set) or is_loader or not isinstance(data, Iterable):
         message = "$key must be a list of samples, an array, a DataFrame or a Dataset, not $value."
-        raise ArgumentTypeError(message, key=key, value=type(data).__name__)
+        hint = "For one sample, pass a list of one."
+        raise ArgumentTypeError(message, key=key, value=type(data).__name__, hint=hint)
     return data if getattr(data, "ndim", 1) > 1 else list(data)
 
 

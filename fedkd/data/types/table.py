@@ -24,7 +24,7 @@ from fedkd.data.schema.draft import (
     find_missing_codes,
     infer_type,
 )
-from fedkd.data.types.base import Inputs, Schema
+from fedkd.data.types.base import Inputs, Schema, single_sample_error
 from fedkd.errors import ArgumentError, DataError
 
 SWAP_PROBABILITY = 0.25
@@ -96,6 +96,8 @@ class TableRows(Inputs):
             ValueError: If the array is not two-dimensional, or has no columns.
         """
         array = np.asarray(data, None if hasattr(data, "shape") else object)
+        if array.ndim == 1 and len(array):
+            raise single_sample_error(origin, array.shape)
         if array.ndim != 2 or not array.shape[1]:
             message = "$key must have shape (num_samples, num_columns), got $value."
             raise ArgumentError(message, key=origin, value=array.shape)

@@ -23,7 +23,7 @@ from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
 from fedkd.calibration.scaling import Calibration
 from fedkd.data.coverage.findings import Summary
-from fedkd.data.labels import LabelSpec
+from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
@@ -69,6 +69,7 @@ from fedkd.methods.training import (
     StudentSetup,
     TrainedStudent,
     check_student_loss,
+    default_positive,
     student_seed,
     train_student,
 )
@@ -119,7 +120,7 @@ class DistillResult(TrainedClassifier):
             self.labels.save(folder)
             save_reference(folder, self.reference or {})
             make_standalone(folder)
-        save_calibration(folder, self.calibration, self.rule)
+        save_calibration(folder, self.class_names, self.calibration, self.rule)
 
 
 def distill(
@@ -130,6 +131,7 @@ def distill(
     method: str | Method | type[Method] = "knot",
     plugins: Iterable[str | Path] = (),
     class_names: Sequence[Any] | None = None,
+    pos_label: Any = None,
     input_column: str | Sequence[str] = "text",
     schema: DataSchema | str | Path | None = None,
     sizes: Any = None,
@@ -172,6 +174,8 @@ def distill(
         class_names: Classes in the order of the student's outputs, ``cost`` and unnamed teacher
             columns. By default, they are inferred from the teachers if that is unambiguous.
             Predicted labels have the same type.
+        pos_label: The positive class among two, to which thresholds and coefficients refer. The
+            default is the second class, unless the first is rare (under 30%).
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         schema: For a table and a built-in student, the data schema or its JSON file. It sets the
             column types, the preprocessing and the default input columns.
@@ -257,6 +261,8 @@ def distill(
     class_prior = _check_prior(class_prior, class_names)
     if class_names is None and isinstance(cost, pd.DataFrame):
         class_names = cost.columns
+    if pos_label is not None and class_names is not None:  # before any teacher is queried
+        pos_label_index(pos_label, as_names(class_names, "class_names"))
 
     with fork_rng(seed), nullcontext() if progress else disable_progress():
         classes, probs, groups = _query(
@@ -291,6 +297,10 @@ def distill(
             responses = {q.name: follow_up(q) for q in follow_up_queries(method, ensemble, space)}
             ensemble = replace(ensemble, follow_ups=responses)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
+        if pos_label is None:
+            positive = default_positive(ensemble, roles)
+        else:
+            positive = pos_label_index(pos_label, classes)
         setup = StudentSetup(
             config, len(classes), samples, student_seed(seed), roles, device=device
         )
@@ -301,7 +311,7 @@ def distill(
         classes,
         spec,
         reference=reference,
-        rule=trained.rule,
+        rule=replace(trained.rule, positive=positive),
         labels=LabelSpec(type=find_label_type(class_names, teachers.values())),
         soft_labels=trained.targets.probs.numpy()[: len(inputs) - added.num_augmented],
         history=trained.history,

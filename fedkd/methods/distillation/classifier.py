@@ -20,8 +20,8 @@ from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.calibration.decisions import DecisionRule, RuleName
 from fedkd.data.bins import Bins
 from fedkd.data.coverage.findings import Summary
-from fedkd.data.labels import LabelSpec
-from fedkd.data.types.base import Inputs
+from fedkd.data.labels import LabelSpec, pos_label_index
+from fedkd.data.types.base import Inputs, single_sample_error
 from fedkd.data.types.spec import InputSpec, select_samples
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.methods.distillation.inputs import read_inputs
@@ -94,6 +94,12 @@ class TrainedClassifier:
         return self.labels.decode(self.class_names)[self._class_order]
 
     @property
+    def pos_label(self) -> Any:
+        """The label to which thresholds and coefficients refer, or None unless there are two."""
+        labels = self.labels.decode(self.class_names).tolist()
+        return labels[self.rule.positive] if len(labels) == 2 else None
+
+    @property
     def feature_names_in_(self) -> AnyArray:
         """The input columns, shape (num_features,). Those of an array are named x0, x1, ..."""
         if self._takes_raw_inputs and "columns" in self.spec.schema:
@@ -114,6 +120,12 @@ class TrainedClassifier:
     def predict_proba(self, inputs: Any) -> Float64Array:
         """Return probabilities in the order of ``classes_``, shape (num_samples, num_classes)."""
         return self.output_probabilities(inputs)[:, self._class_order]
+
+    def predict_log_proba(self, inputs: Any) -> Float64Array:
+        """Return the logarithm of :meth:`predict_proba`, shape (num_samples, num_classes)."""
+        probs = self.predict_proba(inputs)
+        with np.errstate(divide="ignore"):  # As in scikit-learn, a probability of 0 gives -inf.
+            return np.log(probs)
 
     def __call__(self, inputs: Any) -> Float64Array:
         """Return :meth:`predict_proba`, so that ``shap.Explainer`` accepts the student."""
@@ -155,15 +167,28 @@ class TrainedClassifier:
             hint="In a meta-estimator, wrap it in `sklearn.frozen.FrozenEstimator`.",
         )
 
+    def get_params(self, deep: bool = True) -> dict[str, Any]:
+        """Return no hyperparameters, since a student cannot be fit again."""
+        return {}
+
+    def set_params(self, **params: Any) -> Self:
+        """Return the student, or raise ``ValueError`` for any hyperparameter, since it has none."""
+        for name, value in params.items():
+            hint = "Use `with_rule` to change its decisions, or distill another student."
+            message = "Cannot set $key of a distilled student."
+            raise ArgumentError(message, key=name, value=value, hint=hint)
+        return self
+
     def output_probabilities(self, inputs: Any) -> Float64Array:
         """Return probabilities in the order of ``class_names``, shape (num_samples, num_classes).
 
         This is the order of soft labels, ground costs and exported models.
 
         Raises:
-            ValueError: If an input column is missing.
+            ValueError: If an input column is missing, or ``inputs`` is one sample.
             TypeError: If a sample has the wrong type.
         """
+        self._check_batch(inputs)
         if self._takes_raw_inputs:
             inputs = read_inputs(inputs, self.spec.columns, "inputs")
         else:
@@ -179,16 +204,25 @@ class TrainedClassifier:
         *,
         threshold: float | None = None,
         cost: ArrayLike | None = None,
+        pos_label: Any = None,
     ) -> Self:
         """Return a student with the same probabilities, whose ``predict`` uses another rule.
 
         Args:
             rule: ``argmax``, ``balanced``, ``threshold`` or ``min-cost``.
-            threshold: Predict the second of two ``class_names`` from this probability on.
+            threshold: Predict ``pos_label`` if its probability is at least this.
             cost: Minimize this cost instead of the saved one, shape (num_classes, num_classes).
                 Rows are the true class and columns the predicted one, ordered as ``class_names``.
+            pos_label: A positive class instead of the saved one, also for :meth:`coefficients`.
+
+        Raises:
+            ValueError: If an argument does not apply to the rule, or ``pos_label`` is not one of
+                exactly two classes.
         """
-        return replace(self, rule=self.rule.select(rule, threshold=threshold, cost=cost))
+        selected = self.rule.select(rule, threshold=threshold, cost=cost)
+        if pos_label is not None:
+            selected = replace(selected, positive=pos_label_index(pos_label, self.class_names))
+        return replace(self, rule=selected)
 
     @property
     def estimator_(self) -> Any:
@@ -198,12 +232,18 @@ class TrainedClassifier:
             raise AttributeError("Only a scikit-learn student has `estimator_`.")
         return model.estimator
 
+    @property
+    def reference_class(self) -> int:
+        """The index in ``class_names`` against which :meth:`coefficients` measures the odds."""
+        return 1 - self.rule.positive if len(self.class_names) == 2 else 0
+
     def coefficients(self) -> pd.DataFrame:
         """Return a logistic regression student's log-odds per original unit of each feature.
 
-        The first row is the intercept. There is one column for each of ``class_names`` but the
-        first, against which the odds are measured. Calibration is included. A column that was never
-        missing in the transfer set has no "is missing" row, since nothing was learned about that.
+        The first row is the intercept. With two classes, the only column is ``pos_label``. With
+        more, there is one for each of ``class_names`` but the first, against which the odds are
+        measured. Calibration is included. A column that was never missing in the transfer set has
+        no "is missing" row, since nothing was learned about that.
 
         Raises:
             TypeError: If the student is not a ``LogisticRegression``.
@@ -212,7 +252,7 @@ class TrainedClassifier:
 
         student = self._require_estimator("coef_", "LogisticRegression")
         labels = self.labels.decode(self.class_names).tolist()
-        table = inspection.linear_coefficients(self.model, student, labels)
+        table = inspection.linear_coefficients(self.model, student, labels, self.reference_class)
         columns = (self.reference or {}).get("columns", {})
         complete = [name for name, cells in columns.items() if cells["present"] == cells["total"]]
         return table.drop(list(map(inspection.missing_indicator, complete)), errors="ignore")
@@ -253,6 +293,10 @@ class TrainedClassifier:
         notices = check_coverage(self.reference, {}, others=datasets, texts=uses)
         return [notice for notice in notices if notice.code]
 
+    def __sklearn_clone__(self) -> Self:
+        # As for `FrozenEstimator`, a clone stays fitted. The student is immutable, so it is shared.
+        return self
+
     def __sklearn_is_fitted__(self) -> bool:
         return True
 
@@ -280,6 +324,15 @@ class TrainedClassifier:
     @property
     def _unwrapped(self) -> Classifier:
         return self.model.inner if isinstance(self.model, ClassifierWrapper) else self.model
+
+    def _check_batch(self, inputs: Any) -> None:
+        """Refuse one sample that only the training data tells apart from a batch of smaller ones."""
+        shape = tuple(getattr(inputs, "shape", ()))
+        is_rgb = (self.reference or {}).get("rgb", False)
+        is_one_image = is_rgb and len(shape) == 3 and shape[0] == 3  # not three grayscale ones
+        is_one_row = "columns" in self.spec.schema and shape == (self.n_features_in_,)
+        if is_one_image or (is_one_row and self._takes_raw_inputs and shape != (1,)):
+            raise single_sample_error("inputs", shape)
 
     def _require_estimator(self, attribute: str, name: str) -> Any:
         if not hasattr(getattr(self, "estimator_", None), attribute):

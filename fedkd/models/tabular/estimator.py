@@ -19,13 +19,14 @@ from sklearn import dummy, ensemble, linear_model, naive_bayes, neighbors, tree
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils.validation import has_fit_parameter
 
-from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.errors import ArgumentError, ModelError, closest
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.serialization import read_metadata, read_weights, save_classifier
 from fedkd.models.tabular.preprocessing import TableEncoder
+from fedkd.models.tabular.soft_labels import WeightedRows, fit_weighted_rows
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +105,11 @@ class SklearnModel(EstimatorModel):
         return SklearnStudent(estimator=self)
 
     def fit_estimator(
-        self, features: AnyArray, label: Int64Array, seed: int, **fit_params: Any
+        self,
+        features: AnyArray,
+        label: Int64Array,
+        seed: int,
+        soft: tuple[Float64Array, Int64Array] | None = None,
     ) -> Any:
         """Return a new fitted estimator, or raise :class:`ModelError` for invalid settings.
 
@@ -112,7 +117,8 @@ class SklearnModel(EstimatorModel):
             features: Encoded rows, shape (num_samples, num_features).
             label: Their class indices, shape (num_samples,).
             seed: The ``random_state``, unless ``params`` has one.
-            **fit_params: Arguments of the estimator's ``fit``, such as ``sample_weight``.
+            soft: For a student, each row's weight and the index of the sample that it repeats,
+                both of shape (num_samples,).
         """
         if self.estimator not in ESTIMATORS:
             message = f"$key must be one of {', '.join(ESTIMATORS)}, but it is $value."
@@ -121,12 +127,13 @@ class SklearnModel(EstimatorModel):
         if len(np.unique(label)) == 1:  # most estimators refuse a single class
             return dummy.DummyClassifier().fit(features, label)
         estimator = ESTIMATORS[self.estimator]()
-        if not all(has_fit_parameter(estimator, name) for name in fit_params):
+        is_student = soft is not None
+        if is_student and not has_fit_parameter(estimator, "sample_weight"):
             message = "$key is $value, which cannot fit soft labels as it takes no sample weights."
             hint = "Use LogisticRegression, a decision tree or boosting."
             raise ModelError(message, key="model.estimator", value=self.estimator, hint=hint)
         params = estimator.get_params()
-        if fit_params and isinstance(estimator, linear_model.LogisticRegression):
+        if is_student and isinstance(estimator, linear_model.LogisticRegression):
             params["max_iter"] = STUDENT_MAX_ITER
         for key in params.keys() & {"min_samples_leaf", "n_neighbors"}:
             params[key] = min(params[key], 1 + len(label) // 10)  # or small clients learn nothing
@@ -136,7 +143,10 @@ class SklearnModel(EstimatorModel):
             quiet = warnings.catch_warnings(action="ignore", category=ConvergenceWarning)
             with single_thread(), quiet:
                 estimator.set_params(**params | self.params)
-                estimator.fit(features, label, **fit_params)
+                if soft is None:
+                    estimator.fit(features, label)
+                else:
+                    fit_weighted_rows(estimator, WeightedRows(features, label, *soft))
         except (TypeError, ValueError) as error:
             message = f"Cannot fit {self.estimator} with $key = $value. {error}"
             raise ModelError(message, key="model.params", value=self.params) from error
@@ -179,7 +189,8 @@ class SklearnStudent(TrainableModel):
 
     def check_files(self) -> None:
         """Fit a toy dataset, since scikit-learn only validates its arguments in ``fit``."""
-        self.estimator.fit_estimator(np.eye(20), np.arange(20) % 2, 0, sample_weight=np.ones(20))
+        soft = np.ones(20), np.arange(20)
+        self.estimator.fit_estimator(np.eye(20), np.arange(20) % 2, 0, soft)
 
     def build(self, num_classes: int, *, public_inputs: Any, **_: Any) -> EstimatorStudent:
         """Build an unfitted student, with preprocessing from the transfer set or its schema."""
@@ -276,7 +287,7 @@ class EstimatorStudent:
         rows, ranks = np.nonzero(weights >= MIN_SOFT_LABEL)
         features = inputs.batch(indices)["vectors"].numpy()[rows].astype(np.float64)
         self.estimator = self.settings.fit_estimator(
-            features, top[rows, ranks], seed, sample_weight=weights[rows, ranks]
+            features, top[rows, ranks], seed, (weights[rows, ranks], rows)
         )
         self._reset_calibration()
 

@@ -68,7 +68,7 @@ def describe_features(encoder: TableEncoder) -> list[Feature]:
 
 
 def linear_coefficients(
-    model: Classifier, student: EstimatorStudent, class_names: Sequence[Any]
+    model: Classifier, student: EstimatorStudent, class_names: Sequence[Any], reference: int
 ) -> pd.DataFrame:
     """Return a logistic regression's log-odds per original unit, including any calibration.
 
@@ -76,17 +76,18 @@ def linear_coefficients(
         model: The classifier that predicts, which is ``student`` or a wrapper of it.
         student: A student whose estimator is linear.
         class_names: One label per output.
+        reference: Index of the class against which the odds are measured.
 
     Returns:
-        The intercept and one row per feature, with one column per class but the first. The values
-        are log-odds against that first class. A missing number counts as 0, so the coefficient of
-        "is missing" includes the imputed value.
+        The intercept and one row per feature, with one column per class but ``reference``. A
+        missing number counts as 0, so the coefficient of "is missing" includes the imputed value.
     """
     encoder = student.encoder
     features = describe_features(encoder)
     probes = np.vstack([np.zeros(encoder.dim), np.eye(encoder.dim)]).astype(np.float32)
     log_probs = np.log(predict_proba(model, VectorInputs(probes)))
-    log_odds = log_probs[:, 1:] - log_probs[:, :1]
+    others = [index for index in range(len(class_names)) if index != reference]
+    log_odds = log_probs[:, others] - log_probs[:, [reference]]
     slopes = (log_odds[1:] - log_odds[0]) * np.array([[feature.scale] for feature in features])
     at_center = slopes * np.array([[feature.center] for feature in features])
     first_indicator = len(encoder.center)
@@ -94,7 +95,9 @@ def linear_coefficients(
         slopes[first_indicator + position] += at_center[index]
     intercept = log_odds[0] - at_center.sum(axis=0)
     index_names = [INTERCEPT, *(feature.name for feature in features)]
-    return pd.DataFrame(np.vstack([intercept, slopes]), index_names, list(class_names[1:]))
+    return pd.DataFrame(
+        np.vstack([intercept, slopes]), index_names, [class_names[i] for i in others]
+    )
 
 
 def format_tree(student: EstimatorStudent, class_names: Sequence[Any], max_depth: int) -> str:

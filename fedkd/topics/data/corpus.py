@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 from unicodedata import east_asian_width
@@ -29,6 +29,10 @@ from fedkd.topics.data.octis import CORPUS_FILE, VOCABULARY_FILE, is_octis, read
 CorpusSource = str | Sequence[str] | dict[str, str]
 
 DEFAULT_LABEL_COLUMN = "label"
+MIN_ENGLISH_WORD_LENGTH = 3
+MIN_ENGLISH_SHARE = 0.05  # of such words; in English prose, about a third are stop words
+MIN_CHECKED_WORDS = 500
+MAX_CHECKED_TEXTS = 1000  # per source
 _RAW_SPLITS = {"train": "train", "validation": "val", "test": "test"}
 
 
@@ -64,13 +68,10 @@ class TopicCorpus:
 
 def build_vectorizer(settings: PreprocessingConfig) -> Any:
     """Return an unfitted scikit-learn ``CountVectorizer`` with the given settings."""
-    listed = ENGLISH_STOP_WORDS if settings.stop_words is True else settings.stop_words or ()
-    stop_words = set(alphabetic_words(" ".join(listed)))
-    size = settings.min_word_length
+    stop_words = _stop_words(settings)
 
     def keep(word: str) -> bool:
-        width = 2 if east_asian_width(word[0]) == "W" else 1  # a syllable rather than a letter
-        return width * len(word) >= size and word not in stop_words
+        return _length(word) >= settings.min_word_length and word not in stop_words
 
     return CountVectorizer(
         analyzer=lambda text: list(filter(keep, alphabetic_words(text))),
@@ -78,6 +79,47 @@ def build_vectorizer(settings: PreprocessingConfig) -> Any:
         max_df=settings.max_df,
         max_features=settings.max_features,
     )
+
+
+def check_stop_words(
+    settings: PreprocessingConfig, sources: Mapping[str, Sequence[str]]
+) -> Iterator[Notice]:
+    """Warn about the sources whose raw texts have almost none of the stop words.
+
+    Args:
+        settings: The stop words and the minimum word length.
+        sources: Raw texts by the name of their source.
+    """
+    stop_words = _stop_words(settings)
+    is_english = settings.stop_words is True
+    # Short English stop words such as "in" and "de" are common in other languages too. A user's own
+    # list may rightly be narrow, so it only has to match at all.
+    min_length = MIN_ENGLISH_WORD_LENGTH if is_english else 1
+    min_share = MIN_ENGLISH_SHARE if is_english else 0.0
+    unmatched = []
+    for name, texts in sources.items():
+        sampled = texts[:: len(texts) // MAX_CHECKED_TEXTS + 1]
+        words = [w for text in sampled for w in alphabetic_words(text) if _length(w) >= min_length]
+        num_matches = sum(word in stop_words for word in words)
+        if len(words) >= MIN_CHECKED_WORDS and num_matches <= min_share * len(words):
+            unmatched.append(name)
+    if stop_words and unmatched:
+        text = (
+            f"The {'English' if is_english else 'listed'} stop words match almost no word of "
+            f"{format_truncated(unmatched)}, so function words may fill the topics. List those of "
+            "the texts' language in `topics.preprocessing.stop_words`, or set it to false."
+        )
+        yield Notice(text, code="stop_words_mismatch", sources=unmatched)
+
+
+def _stop_words(settings: PreprocessingConfig) -> set[str]:
+    listed = ENGLISH_STOP_WORDS if settings.stop_words is True else settings.stop_words or ()
+    return set(alphabetic_words(" ".join(listed)))
+
+
+def _length(word: str) -> int:
+    width = 2 if east_asian_width(word[0]) == "W" else 1  # a syllable rather than a letter
+    return width * len(word)
 
 
 def load_corpus(
@@ -198,11 +240,15 @@ def _read_raw(
     source: CorpusSource, columns: ColumnNames, settings: PreprocessingConfig
 ) -> tuple[TokenizedDocuments, tuple[str, ...]]:
     """Read and tokenize raw texts, and build one vocabulary from all training splits."""
-    sources, parts, train = _resolve_raw(source), [], []
+    sources = _resolve_raw(source)
+    parts = []
+    train = []
+    by_source = {}
     for resolved in sources:
         documents, texts = _read_documents(resolved, columns)
         parts.append(documents)
         train += texts
+        by_source[resolved.name] = texts
     vectorizer = build_vectorizer(settings)
     try:
         vectorizer.fit(train)
@@ -219,7 +265,11 @@ def _read_raw(
             value=getattr(settings, key),
             hint=hint,
         ) from error
-    return concat_documents(parts), tuple(map(str, vectorizer.get_feature_names_out()))
+    documents = concat_documents(parts)
+    warnings = (*documents.warnings, *check_stop_words(settings, by_source))
+    return replace(documents, warnings=warnings), tuple(
+        map(str, vectorizer.get_feature_names_out())
+    )
 
 
 def _read_documents(

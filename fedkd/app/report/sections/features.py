@@ -66,9 +66,11 @@ def _describe_estimator(student: TrainedClassifier) -> dict[str, Any]:
     if not hasattr(estimator, "coef_") or len(student.class_names) > MAX_COEFFICIENT_COLUMNS:
         return {}
     table = student.coefficients()
+    reference = student.class_names[student.reference_class]
+    others = [name for name in student.class_names if name != reference]
     return {
-        "reference_class": student.class_names[0],
-        "header": ["", *(f"Log-odds of {name}" for name in student.class_names[1:])],
+        "reference_class": reference,
+        "header": ["", *(f"Log-odds of {name}" for name in others)],
         "coefficients": [
             (name, *(f"{value:.4g}".replace("-", MINUS) for value in values))
             for name, values in zip(table.index, table.to_numpy(), strict=True)

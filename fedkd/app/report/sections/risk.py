@@ -17,7 +17,6 @@ from fedkd.app.report.layout import SvgFigure
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import Predictions, SeedResult, load_predictions
 from fedkd.app.report.summary import Summary
-from fedkd.metrics.risk import positive_class
 
 THRESHOLDS = (0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 0.9)
 MAX_STUDENTS = 2
@@ -44,7 +43,7 @@ def risk_section(results: Sequence[SeedResult], summary: Summary) -> str:
     counts = np.bincount(main.y_true, minlength=2)
     if not counts.all():
         return ""
-    positive = positive_class(counts)
+    positive = results[0].positive
     is_event = main.y_true == positive
     rate = float(is_event.mean())
     # Seeds may share test samples, so only one seed's size says how many groups are supported.

@@ -471,6 +471,7 @@ CLASSIFIER_OPTIONS = Feature(
         *keys(_FROM, where=lambda origin: origin not in ("train", "synthetic"))(settings),
         *keys("data.transfer.use_as_teacher")(settings),
         *keys("data.group_column", "labels.keep", "labels.rename", "labels.bins")(settings),
+        *keys("labels.pos_label")(settings),
         *tables("server")(settings),
         *finders.classifier_round_options(settings),
     ),

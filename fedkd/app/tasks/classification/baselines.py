@@ -50,6 +50,8 @@ from fedkd.models.training.checkpoints import checkpointing
 TRANSFER_BASELINE = "student-transfer-labels"
 LOCAL_BASELINE = "local-only"
 CENTRALIZED_BASELINE = "centralized"
+LINEAR_BASELINE = "centralized-linear"
+LINEAR_MODEL = {"model": "sklearn", "estimator": "LogisticRegression"}
 
 
 def check_baselines(scenario: Scenario) -> None:
@@ -64,7 +66,8 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     """Train the supervised baselines and add their metrics and predictions to the result.
 
     One is trained on the pooled private data, and one on the transfer set if it is fully labeled.
-    A continuous target also gets a baseline that always predicts its training mean.
+    A table also gets a pooled logistic regression, in case the student's architecture is what
+    fails. A continuous target also gets a baseline that always predicts its training mean.
     """
     if not scenario.data.has_test_set:
         return
@@ -83,14 +86,19 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         ids = () if groups is None else groups[: len(labels)].astype(str).tolist()
         labeled = Samples.of(transfer[: len(labels)], labels, ids)
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
+    models = dict.fromkeys(datasets | local, scenario.student)
+    is_linear = scenario.student.settings.get("estimator") == LINEAR_MODEL["estimator"]
+    if isinstance(pooled.inputs, TableRows) and not is_linear:
+        datasets[LINEAR_BASELINE] = pooled
+        models[LINEAR_BASELINE] = ModelSpec(**LINEAR_MODEL)
     tasks = (
         Task(
             train_baseline,
-            (scenario.student, seed, folder, key, data, averaging.get(key)),
+            (models[key], seed, folder, key, data, averaging.get(key)),
             name=f"seed {seed}, {key}",
-            model=scenario.student.settings,
+            model=models[key].settings,
             reads=[folder.manifest, folder.public, folder.test_labels],
-            key=(seed, key, repr(scenario.student)),
+            key=(seed, key, repr(models[key])),
         )
         for key, data in (datasets | local).items()
     )
@@ -111,7 +119,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     methods = list(result.methods)
     baseline = get_baseline_method(methods)
     reference = predictions[f"probs/{baseline}"].astype(np.float64)
-    bootstrap = make_bootstrap(y_true, cost, coordinates, **annotations)
+    bootstrap = make_bootstrap(y_true, cost, coordinates, positive=result.positive, **annotations)
     errors = compute_bootstrap_errors({baseline: reference, **baselines}, methods, bootstrap)
     scores = dict(result.baselines)
     scores |= _score_mean_baseline(folder, list(result.clients), bootstrap, reference)
@@ -126,6 +134,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
                 cost=cost,
                 coordinates=coordinates,
                 target=target,
+                positive=result.positive,
             )
             for key in local
         ]
@@ -140,6 +149,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
             cost=cost,
             coordinates=coordinates,
             target=target,
+            positive=result.positive,
         )
         scores[key] = metrics | decision_scores(probs, y_true, cost) | errors[key]
         if key in averaging:
@@ -206,7 +216,7 @@ def train_baseline(  # noqa: PLR0917 (called as a task)
     """Train a supervised student and save its test predictions to ``baselines/<key>.npz``.
 
     Args:
-        model_spec: The scenario's student model.
+        model_spec: The model, which is usually the scenario's student.
         seed: Seed of the run. The model is initialized with the students' seed.
         folder: Run directory of this seed.
         key: Name of the baseline, in file names and progress messages.

@@ -125,7 +125,7 @@ def calibrate_student(
         note = _NOTE.format(source=f"`{Path(source).name}`", **vars(result))
         weights = tuple(fit_class_weights(fitted.apply(probs)).tolist())
         rule = replace(DecisionRule.load(student), class_weights=weights)
-        save_calibration(staging, Calibration.load(student).then(fitted), rule, note)
+        save_calibration(staging, names, Calibration.load(student).then(fitted), rule, note)
         if isinstance(calibrated, MarginalizedClassifier):
             update_readme(staging, {"Subclasses": describe_layout(calibrated.layout)}, {})
         make_standalone(staging)

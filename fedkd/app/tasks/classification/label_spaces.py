@@ -11,8 +11,9 @@ from fedkd.app.report.terminal.plan import MAX_CLASSES
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.label_space import build_label_space
+from fedkd.data.labels import pos_label_index
 from fedkd.data.samples import format_truncated
-from fedkd.errors import rescope_error_key
+from fedkd.errors import ArgumentError, ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import Manifest
 from fedkd.methods.base import Method
 from fedkd.models.hf.sentence_encoder import embed_texts
@@ -39,8 +40,10 @@ def build_label_spaces(
         The label spaces, by the name of their geometry.
 
     Raises:
-        ScenarioError: If a geometry cannot be built for the classes of ``data``.
+        ScenarioError: If a geometry cannot be built for the classes of ``data``, or
+            ``labels.pos_label`` does not fit them.
     """
+    declared_positive(settings, data.class_names)  # to fail before any teacher is trained
     keys = {settings.geometry: "labels.geometry"}
     for index, method in enumerate(methods):
         if method.requirements.geometry is not None:
@@ -69,6 +72,21 @@ def build_label_spaces(
         geometry: space if geometry in used else replace(space, warnings=())
         for geometry, space in spaces.items()
     }
+
+
+def declared_positive(settings: LabelsConfig, class_names: Sequence[str]) -> int | None:
+    """Return the index of ``labels.pos_label``, or None if it is not set.
+
+    Raises:
+        ScenarioError: If it is not one of exactly two classes.
+    """
+    if settings.pos_label is None:
+        return None
+    try:
+        with rescope_error_key("pos_label", "labels.pos_label"):
+            return pos_label_index(settings.pos_label, class_names)
+    except ArgumentError as error:
+        raise ScenarioError.from_errors([error]) from None
 
 
 def describe_labels(space: LabelSpace) -> str:

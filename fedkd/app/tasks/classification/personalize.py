@@ -9,8 +9,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import numpy as np
-
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import check_writable, read_json_or_none
 from fedkd._utils.registry import load_plugins
@@ -21,7 +19,6 @@ from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, read_cli
 from fedkd.federation.run_directory import completed_seeds
 from fedkd.methods.distillation.classifier import TrainedClassifier
 from fedkd.methods.distillation.personalize import PersonalizedStudent, fit_personalized
-from fedkd.metrics.risk import positive_class
 from fedkd.models.personalization.classifier import KIND
 from fedkd.models.serialization import METADATA_FILE
 
@@ -111,7 +108,7 @@ def personalize_client(
             own = site.predict_pretrained()
         elif len(site.test):
             own = site.predict(result.model.own or recipe.fit(site.train), site.test)
-        positive = positive_class(np.bincount(site.train.label, minlength=2))
+        positive = student.rule.positive
         probs = site.predict(student.model, site.test)
         entry = site.compare(probs, own, result.blend, positive, student.bins)
         result.save(staging)

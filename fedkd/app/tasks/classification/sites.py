@@ -25,7 +25,6 @@ from fedkd.data.types.storage import load_dataset
 from fedkd.errors import rescope_error_key
 from fedkd.federation.protocol.client_config import ClientConfig, read_client_config
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.metrics.risk import positive_class
 from fedkd.metrics.sites import OWN, PERSONALIZED, STUDENT, compare_on_site
 from fedkd.models import Classifier, parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
@@ -151,7 +150,7 @@ def compare_sites(scenario: Scenario, folder: RunDirectory, result: SeedResult) 
     folders = map(folder.client, range(scenario.clients.count))
     sites = {index: Site.read(client, spec) for index, client in enumerate(folders)}
     sites = {index: site for index, site in sites.items() if site.config.label_set is None}
-    positive = positive_class(np.bincount(read_arrays(folder.test_labels)["test"], minlength=2))
+    positive = result.positive
     own_tasks = (
         Task(
             predict_own_model,

@@ -42,7 +42,12 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.topics.client_config import topic_client_config
 from fedkd.models.determinism import single_thread
 from fedkd.topics.config import TopicModelConfig, TopicsConfig
-from fedkd.topics.data.corpus import build_corpus, build_vectorizer, is_pretokenized
+from fedkd.topics.data.corpus import (
+    build_corpus,
+    build_vectorizer,
+    check_stop_words,
+    is_pretokenized,
+)
 from fedkd.topics.data.octis import is_octis, read_octis
 from fedkd.topics.method import distinct_queries, parse_topic_methods
 from fedkd.topics.model.factory import load_embeddings
@@ -129,6 +134,9 @@ class TopicClientSetup(ClientSetup):
             DataError: If :func:`read_documents` fails, or no document is left.
         """
         texts, row_numbers, notices = read_documents(file, self.settings.data)
+        if row_numbers is not None and not self.public.pretokenized:
+            settings = (self.scenario.topics or TopicsConfig()).preprocessing
+            notices += check_stop_words(settings, {file.raw_path: texts})
         if row_numbers is not None:
             documents = [" ".join(self.tokenize(text)) for text in texts]
             texts = [text for text in documents if text]
