@@ -11,9 +11,14 @@ import pandas as pd
 import pytest
 from matplotlib.figure import Figure
 from scipy.special import expit, softmax
-from sklearn.base import is_classifier
+from sklearn.base import clone, is_classifier
 from sklearn.calibration import CalibrationDisplay
-from sklearn.ensemble import HistGradientBoostingClassifier
+from sklearn.ensemble import (
+    ExtraTreesClassifier,
+    GradientBoostingClassifier,
+    HistGradientBoostingClassifier,
+    RandomForestClassifier,
+)
 from sklearn.inspection import partial_dependence, permutation_importance
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import get_scorer
@@ -112,6 +117,13 @@ def test_student_describes_itself_and_refuses_misuse(network):
     assert is_classifier(module) and module.n_features_in_ == len(module.feature_names_in_) == 2
 
 
+def test_clone_stays_fitted_and_has_log_probabilities(network):
+    copy = clone(network).set_params(**network.get_params())
+    np.testing.assert_allclose(np.exp(copy.predict_log_proba(ROWS)), network.predict_proba(ROWS))
+    with raises(ValueError, key="max_depth", value=3):
+        copy.set_params(max_depth=3)
+
+
 @pytest.mark.parametrize("rows", [ROWS, ROWS.to_numpy()], ids=["frame", "array"])
 def test_inspection_tools_need_no_wrapper_and_cause_no_warnings(network, rows):
     with warnings.catch_warnings(action="error", category=RuntimeWarning):
@@ -178,6 +190,39 @@ def test_tree_is_shown_in_original_units_with_soft_label_means():
     assert float(old.removeprefix("age > ")) == pytest.approx(60, abs=0.5)
     assert young.endswith("0.100") and all("smoker" in leaf for leaf in leaves)
     assert len(student.format_tree(max_depth=1).splitlines()) == 2
+
+
+@pytest.mark.parametrize(
+    "estimator",
+    [
+        RandomForestClassifier(10),
+        RandomForestClassifier(10, max_samples=50, oob_score=True),
+        ExtraTreesClassifier(10, bootstrap=True, max_samples=0.5),
+        GradientBoostingClassifier(n_estimators=10, subsample=0.5),
+        GradientBoostingClassifier(n_iter_no_change=2),
+        HistGradientBoostingClassifier(early_stopping=True),
+    ],
+    ids=repr,
+)
+def test_resampling_adds_no_noise_to_constant_soft_labels(estimator):
+    # Every set of whole samples has this mean, but a set of their rows does not.
+    with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+        student = distill(estimator, probs=np.tile([0.7, 0.3], (len(ROWS), 1)))
+    np.testing.assert_allclose(student.predict_proba(ROWS)[:, 1], 0.3, atol=1e-4)
+    assert student.estimator_.get_params() | {"random_state": None} == estimator.get_params()
+
+
+def test_forest_draws_another_sample_for_each_tree():
+    forest = distill(RandomForestClassifier(5)).estimator_
+    assert len({tree.tree_.value[0, 0, 0] for tree in forest.estimators_}) == 5
+
+
+def test_boosting_stops_early_on_soft_labels_that_are_noise():
+    noise = np.random.default_rng(1).dirichlet([1, 1], len(ROWS))
+    with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+        exact = distill(GradientBoostingClassifier(n_iter_no_change=3), probs=noise)
+        binned = distill(HistGradientBoostingClassifier(early_stopping=True), probs=noise)
+    assert exact.estimator_.n_estimators_ < 50 and binned.estimator_.n_iter_ < 50
 
 
 def test_boosting_learns_soft_labels_and_is_saved_without_pickle(tmp_path):

@@ -17,7 +17,7 @@ from fedkd.data.domain_shift import domain_auc
 from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
 from fedkd.topics.config import PreprocessingConfig
-from fedkd.topics.data.corpus import build_vectorizer, load_corpus
+from fedkd.topics.data.corpus import build_vectorizer, check_stop_words, load_corpus
 
 TOKENS = {
     "वह चाय, खिलाड़ी।": "वह चाय , खिलाड़ी ।",
@@ -113,3 +113,17 @@ def test_domain_shift_is_detected_in_chinese():
 
 def test_duplicates_ignore_invisible_characters_but_not_accents():
     assert normalize_text("\u200eCa\xadfe\u0301\u200b  x\u200cy") == "café xy"
+
+
+GERMAN = "der trainer ist in dem stadion und die mannschaft war so am ball"
+ENGLISH = "the coach was in the stadium and his team had the ball"
+
+
+@pytest.mark.parametrize(
+    ("stop_words", "expected"),
+    [(True, [["german"]]), (["der", "die"], [["english"]]), (["der", "the"], []), (False, [])],
+)
+def test_sources_that_the_stop_words_do_not_fit_are_named(stop_words, expected):
+    sources = {"german": [GERMAN] * 100, "english": [ENGLISH] * 100}
+    notices = check_stop_words(PreprocessingConfig(stop_words=stop_words), sources)
+    assert [notice.details["sources"] for notice in notices] == expected

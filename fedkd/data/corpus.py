@@ -128,8 +128,7 @@ def load_corpus(
         for split in dict.fromkeys(split for datasets in parts for split in datasets)
     }
     all_splits = sorted({split for source in sources for split in source.splits})
-    _check_inputs_differ(splits["train"].inputs, data)
-    _check_no_split_is_empty(splits, data, all_splits)
+    _check_splits(splits, data, all_splits)
     warnings += quality_checks.find_duplicates(splits["train"])
     if data.test_size:
         warnings += quality_checks.find_test_imbalance(splits["train"], splits["test"], names)
@@ -343,9 +342,9 @@ def _check_inputs_differ(inputs: Inputs, data: DataConfig) -> None:
     )
 
 
-def _check_no_split_is_empty(
-    splits: dict[str, Samples], data: DataConfig, all_splits: Sequence[str]
-) -> None:
+def _check_splits(splits: dict[str, Samples], data: DataConfig, all_splits: Sequence[str]) -> None:
+    """Refuse splits that are empty or missing, or that nothing can be learned from."""
+    _check_inputs_differ(splits["train"].inputs, data)
     if not len(splits["train"]) or (data.test_size and not len(splits["test"])):
         empty = "train" if not len(splits["train"]) else "test"
         samples = concat_datasets(splits[name] for name in ("train", "test"))

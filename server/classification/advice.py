@@ -79,7 +79,7 @@ def _constant_notice(key: str, better: Sequence[str], *, is_miscalibrated: bool)
     else:
         text += (
             "Do not rely on it. There may be too little signal, too few samples or too much "
-            "privacy noise. Check the input columns, compare any centralized baselines, or add data."
+            "privacy noise. Check the columns, compare any centralized baselines, or add data."
         )
     details = {"method": key, "better": list(better), "is_miscalibrated": is_miscalibrated}
     return Notice(text, code="no_better_than_constant", **details)

@@ -132,6 +132,7 @@ EXEMPT = {
     "tested with tables": "data.schema data.on_bad_cells",
     "tested with their input files": "plugins *.model *.model_path labels.matrix labels.encoder",
     "no teacher depends on them": "privacy.statistics.* privacy.spare_clients",
+    "tested with two classes": "labels.pos_label",
     "tested with a continuous target": "labels.bins",
     "tested with a synthetic transfer set": "data.transfer.use_as_teacher privacy.statistics_only",
     "tested with an endpoint": "data.labeled",

@@ -15,7 +15,7 @@ from fedkd._utils.files import read_arrays
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.results import run_warnings
 from fedkd.app.experiment.runner import run_scenario
-from fedkd.app.report.results import SeedResult, read_result
+from fedkd.app.report.results import read_result
 from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
@@ -27,7 +27,7 @@ from fedkd.federation.protocol.sampling import encode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
-from server.classification.synthetic import check_constant_columns, check_teacher_gain
+from server.classification.synthetic import check_constant_columns
 from tests.deploy.reviews import reviews, write_csv
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
@@ -105,7 +105,7 @@ def test_all_rows_stay_private_and_the_student_learns(finished):
     assert len(result.folder.public_inputs("transfer")) == SIZE
     assert releases(result) == {"table_statistics", "probabilities"}
     assert min(accuracy(result), result.baselines[GENERATOR]["accuracy"]) > 0.83
-    assert "centralized" in result.baselines
+    assert {"centralized", "centralized-linear"} <= set(result.baselines)
     assert "student-transfer-labels" not in result.baselines
     assert len(fedkd.load_student(result.folder.root / "student").predict(patients(5, 1))) == 5
 
@@ -263,14 +263,6 @@ def test_run_says_when_teachers_add_nothing(tmp_path):
     result = run(hospitals(tmp_path, **flipped))
     assert any("statistics_only" in warning for warning in result.warnings)
     assert set(run_warnings([result.folder])) >= set(result.warnings)  # `fedkd run` prints them
-
-
-@pytest.mark.parametrize(("mae", "accuracy", "expected"), [(0.9, 0.3, 0), (1.1, 0.7, 1)])
-def test_teachers_of_a_continuous_target_are_judged_by_the_mae(mae, accuracy, expected):
-    student = {"mae": mae, "accuracy": accuracy, "nll": 1.0}
-    baselines = {"generator-classifier": {"mae": 1.0, "accuracy": 0.5, "nll": 1.0}}
-    result = SeedResult(None, 0, {"knot": student}, baselines)
-    assert len(list(check_teacher_gain(result))) == expected
 
 
 def test_constant_synthetic_columns_are_named():

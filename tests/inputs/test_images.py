@@ -18,6 +18,8 @@ import fedkd
 from fedkd.app.audit.run import audit_run
 from fedkd.app.experiment.predictions import predict_arguments
 from fedkd.app.experiment.results import find_student_dir
+from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.corpus import load_corpus
 from fedkd.data.readers.sources import read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.types.image import Images
@@ -91,6 +93,24 @@ def test_deep_and_transparent_images_keep_their_content():
     ink = np.dstack([np.zeros((8, 10, 3), np.uint8), 255 - gray])
     images = Images.from_python([png(gray.astype(np.uint16) * 257), png(ink)], "x")
     assert (images.to_array((8, 10, 1))[..., 0] == gray).all()
+
+
+@pytest.mark.parametrize("level", [255, 245])
+def test_light_ink_on_a_transparent_background_stays_visible(level):
+    gray = pictures(2)[0][0, ..., 0]
+    ink = np.dstack([np.full((8, 10, 3), level, np.uint8), gray])
+    images = Images.from_python([png(ink), ink], "x")
+    for pixels in images.to_array((8, 10, 1)):
+        np.testing.assert_allclose(pixels[..., 0], gray * (level / 255), atol=1)
+
+
+def test_blank_images_are_refused_as_identical_inputs(tmp_path):
+    for index in range(20):
+        file = tmp_path / "ab"[index % 2] / f"{index}.png"
+        file.parent.mkdir(exist_ok=True)
+        file.write_bytes(png(np.full((8, 8, 4), [index, 0, 0, 0], np.uint8)))  # all transparent
+    with raises(DataError, key="data.source", code="identical_inputs"):
+        load_corpus(DataConfig(source=str(tmp_path), input_type="image"), LabelsConfig(), 0)
 
 
 @pytest.mark.parametrize("value", [2.0, -0.5, np.nan, 256, np.zeros((5, 5, 5, 5))])

@@ -43,8 +43,12 @@ def test_summed_sites_give_the_pooled_metrics(suppress, num_classes, reverse):
     if reverse:
         probs, y_true = probs[:, ::-1], num_classes - 1 - y_true
     expected = asdict(compute_scores(probs, y_true, 1 - np.eye(num_classes), None))
-    expected |= asdict(compute_risk_scores(probs, y_true)) | {"w1": None, "num_samples": 4000}
-    scores = scores_from_sums(total(probs, y_true, 4, suppress=suppress))
+    positive = 0 if reverse else 1
+    expected |= asdict(compute_risk_scores(probs, y_true, positive)) | {
+        "w1": None,
+        "num_samples": 4000,
+    }
+    scores = scores_from_sums(total(probs, y_true, 4, suppress=suppress), positive)
     assert set(scores) == {name for name, value in expected.items() if value is not None}
     tolerances = {"auroc": 0.005, "average_precision": 0.03, "calibration_slope": 0.03}
     tolerances |= {"predicted_observed": 0.005, "ece": 0.005}

@@ -31,11 +31,11 @@ def reference(weights: np.ndarray) -> dict[str, float]:
     }
 
 
-def test_scores_match_scikit_learn_whichever_class_is_the_rare_one() -> None:
+def test_scores_match_scikit_learn_whichever_class_is_positive() -> None:
     expected = pytest.approx(reference(np.ones(2000)), rel=1e-5)
     assert asdict(compute_risk_scores(PROBS, Y)) == expected
     nudged = PROBS[:, ::-1] + [-1e-12, 1e-12]  # Ties go to the same class as before.
-    assert asdict(compute_risk_scores(nudged, 1 - Y)) == expected
+    assert asdict(compute_risk_scores(nudged, 1 - Y, positive=0)) == expected
 
 
 def test_replicates_match_scikit_learn_with_sample_weights() -> None:

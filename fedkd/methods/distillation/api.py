@@ -19,6 +19,7 @@ from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.progress import disable_progress, track
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
 from fedkd.calibration.scaling import Calibration
@@ -255,14 +256,10 @@ def distill(
         )
     sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
     arrays = {"sizes": sizes, "bias": bias, "odds": odds, "class_counts": class_counts}
-    # A trial call rejects invalid arrays before any slow or paid teacher is queried.
-    (width,) = np.shape(bias if class_counts is None else class_counts)[-1:] or (2,)
-    as_ensemble(np.broadcast_to(1 / width, (len(inputs), len(teachers), width)), **arrays)
     class_prior = _check_prior(class_prior, class_names)
     if class_names is None and isinstance(cost, pd.DataFrame):
         class_names = cost.columns
-    if pos_label is not None and class_names is not None:  # before any teacher is queried
-        pos_label_index(pos_label, as_names(class_names, "class_names"))
+    _check_before_queries(arrays, (len(inputs), len(teachers)), class_names, pos_label)
 
     with fork_rng(seed), nullcontext() if progress else disable_progress():
         classes, probs, groups = _query(
@@ -297,10 +294,7 @@ def distill(
             responses = {q.name: follow_up(q) for q in follow_up_queries(method, ensemble, space)}
             ensemble = replace(ensemble, follow_ups=responses)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
-        if pos_label is None:
-            positive = default_positive(ensemble, roles)
-        else:
-            positive = pos_label_index(pos_label, classes)
+        positive = _positive(pos_label, classes, ensemble, roles)
         setup = StudentSetup(
             config, len(classes), samples, student_seed(seed), roles, device=device
         )
@@ -393,6 +387,30 @@ def _check_arguments(
         raise ArgumentError(
             "$key is required for the 'bias' weights or prior correction.", key="bias"
         )
+
+
+def _check_before_queries(
+    arrays: Mapping[str, Any], shape: tuple[int, int], class_names: Any, pos_label: Any
+) -> None:
+    """Reject invalid arguments before any slow or paid teacher is queried.
+
+    Args:
+        arrays: The per-teacher arguments of ``as_ensemble``.
+        shape: The number of samples and of teachers.
+        class_names: The classes, if they are known already.
+        pos_label: The positive class, if any.
+    """
+    counts = arrays["class_counts"]
+    (width,) = np.shape(arrays["bias"] if counts is None else counts)[-1:] or (2,)
+    as_ensemble(np.broadcast_to(1 / width, (*shape, width)), **arrays)
+    if pos_label is not None and class_names is not None:
+        pos_label_index(pos_label, as_names(class_names, "class_names"))
+
+
+def _positive(pos_label: Any, classes: Names, ensemble: Ensemble, roles: StudentSamples) -> int:
+    if pos_label is None:
+        return default_positive(ensemble, roles)
+    return pos_label_index(pos_label, classes)
 
 
 def _check_prior(class_prior: Any, classes: Sequence[Any] | None) -> Float64Array | None:

@@ -326,7 +326,7 @@ class TrainedClassifier:
         return self.model.inner if isinstance(self.model, ClassifierWrapper) else self.model
 
     def _check_batch(self, inputs: Any) -> None:
-        """Refuse one sample that only the training data tells apart from a batch of smaller ones."""
+        """Refuse one sample whose shape would be that of a batch for another student."""
         shape = tuple(getattr(inputs, "shape", ()))
         is_rgb = (self.reference or {}).get("rgb", False)
         is_one_image = is_rgb and len(shape) == 3 and shape[0] == 3  # not three grayscale ones

@@ -86,11 +86,9 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         ids = () if groups is None else groups[: len(labels)].astype(str).tolist()
         labeled = Samples.of(transfer[: len(labels)], labels, ids)
         datasets = {TRANSFER_BASELINE: labeled, **datasets}
-    models = dict.fromkeys(datasets | local, scenario.student)
-    is_linear = scenario.student.settings.get("estimator") == LINEAR_MODEL["estimator"]
-    if isinstance(pooled.inputs, TableRows) and not is_linear:
-        datasets[LINEAR_BASELINE] = pooled
-        models[LINEAR_BASELINE] = ModelSpec(**LINEAR_MODEL)
+    linear = _linear_baseline(scenario.student, pooled)
+    datasets |= dict.fromkeys(linear, pooled)
+    models = dict.fromkeys(datasets | local, scenario.student) | linear
     tasks = (
         Task(
             train_baseline,
@@ -110,10 +108,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         predictions[f"probs/{key}"] = probs.astype(np.float16)
     write_arrays(folder.predictions_file, predictions)
     result = read_result(folder)
-    space = read_json(folder.root / "labels.json")
-    cost = np.asarray(space["cost"])
-    points = space["coordinates"]
-    coordinates = None if points is None else np.asarray(points)
+    cost, coordinates = _read_ground_cost(folder)
     annotations = folder.test_annotations()
     target = annotations.get("target")
     methods = list(result.methods)
@@ -157,6 +152,21 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), result.class_names)
     sites = compare_sites(scenario, folder, result)
     replace(result, baselines=scores, per_class=per_class, sites=sites).write()
+
+
+def _linear_baseline(student: ModelSpec, pooled: Samples) -> dict[str, ModelSpec]:
+    """Return a logistic regression by its name, for a table whose student is not one already."""
+    is_linear = student.settings.get("estimator") == LINEAR_MODEL["estimator"]
+    if is_linear or not isinstance(pooled.inputs, TableRows):
+        return {}
+    return {LINEAR_BASELINE: ModelSpec(**LINEAR_MODEL)}
+
+
+def _read_ground_cost(folder: RunDirectory) -> tuple[Float64Array, Float64Array | None]:
+    """Return the cost, shape (num_classes, num_classes), and any coordinates of the classes."""
+    space = read_json(folder.root / "labels.json")
+    points = space["coordinates"]
+    return np.asarray(space["cost"]), None if points is None else np.asarray(points)
 
 
 def _score_mean_baseline(

@@ -1,0 +1,106 @@
+"""Advice after a run: a student is compared with a constant, and nothing worse is recommended."""
+
+from __future__ import annotations
+
+import numpy as np
+import pandas as pd
+import pytest
+from scipy.special import expit, logit
+
+import fedkd
+from fedkd.metrics.bootstrap import compute_bootstrap_errors, gain_over_constant, make_bootstrap
+from fedkd.metrics.scores import score_by_client
+from server.classification.advice import advise, check_teacher_gain
+
+RNG = np.random.default_rng(0)
+COST = 1 - np.eye(2)
+RISK = expit(RNG.normal(-4.5, 1.2, 6000))  # about 2%, and hardly ever the more probable class
+Y = (RNG.random(6000) < RISK).astype(np.int64)
+CONSTANT = np.full(6000, RISK.mean())
+BLURRED = expit((logit(RISK) + logit(CONSTANT)) / 2)
+
+
+def as_probs(risk):
+    return np.column_stack([1 - risk, risk])
+
+
+def advice(student, generator=None, *, has_teachers=True):
+    students = {"knot": as_probs(student)}
+    baselines = {} if generator is None else {"generator-classifier": as_probs(generator)}
+    models = students | baselines
+    bootstrap = make_bootstrap(Y, COST, None)
+    metrics = compute_bootstrap_errors(models, ["knot"], bootstrap)
+    for name, probs in models.items():
+        metrics[name] |= score_by_client(probs, Y, Y, (), cost=COST, coordinates=None)
+    notices = advise(students, baselines, metrics, bootstrap, has_teachers=has_teachers)
+    return {notice.code: notice.details for notice in notices}
+
+
+def test_gain_over_a_constant_has_the_standard_error_of_the_paired_log_losses():
+    gains = np.where(Y, np.log(RISK / Y.mean()), np.log((1 - RISK) / (1 - Y.mean())))
+    gain, error = gain_over_constant(as_probs(RISK), make_bootstrap(Y, COST, None))
+    standard_error = gains.std() / np.sqrt(len(Y))
+    assert gain == pytest.approx(gains.mean(), abs=0.3 * standard_error)
+    assert error == pytest.approx(1.96 * standard_error, rel=0.2)
+
+
+@pytest.mark.parametrize("is_informed", [True, False])
+def test_continuous_target_is_compared_with_its_mean(is_informed):
+    share = np.linspace(0, 1, 300)
+    target = 100 + 10 * share + np.random.default_rng(0).normal(size=300)
+    values = np.array([[100.0], [110.0]])
+    bootstrap = make_bootstrap((target > 105) * 1, COST, values, target=target)
+    gain, error = gain_over_constant(as_probs(share if is_informed else 0 * share + 0.5), bootstrap)
+    assert (gain > error) == is_informed
+
+
+def test_good_model_of_a_rare_outcome_gets_no_warning():
+    assert advice(RISK, BLURRED) == {}
+
+
+@pytest.mark.parametrize("student", [CONSTANT, RISK[::-1]], ids=["constant", "unrelated"])
+def test_models_at_chance_get_one_warning_and_no_recommendation(student):
+    details = {"method": "knot", "better": [], "is_miscalibrated": False}
+    assert advice(student, CONSTANT) == {"no_better_than_constant": details}
+
+
+def test_failed_student_is_told_apart_from_data_without_signal():
+    assert advice(CONSTANT, RISK)["no_better_than_constant"]["better"] == ["generator-classifier"]
+    assert advice(expit(logit(RISK) + 4))["no_better_than_constant"]["is_miscalibrated"]
+
+
+def test_statistics_alone_are_recommended_if_they_are_better_and_not_yet_used():
+    assert "teachers_add_nothing" in advice(BLURRED / 2 + RISK[::-1] / 10, RISK)
+    assert "teachers_add_nothing" not in advice(CONSTANT, RISK, has_teachers=False)
+
+
+@pytest.mark.parametrize("change", [{"accuracy": 0.901}, {"nll": 0.299}, {"auroc": 0.801}])
+def test_statistics_alone_are_not_recommended_if_any_student_is_better(change):
+    generator = {"accuracy": 0.9, "nll": 0.3, "auroc": 0.8}
+    assert list(check_teacher_gain(generator, [generator]))
+    assert not list(check_teacher_gain(generator, [generator, generator | change]))
+
+
+@pytest.mark.parametrize(("mae", "accuracy", "expected"), [(0.9, 0.3, 0), (1.1, 0.7, 1)])
+def test_teachers_of_a_continuous_target_are_judged_by_its_errors(mae, accuracy, expected):
+    student = {"mae": mae, "rmse": mae, "accuracy": accuracy}
+    generator = {"mae": 1.0, "rmse": 1.0, "accuracy": 0.5}
+    assert len(list(check_teacher_gain(generator, [student]))) == expected
+
+
+@pytest.mark.usefixtures("blank_charts")
+def test_run_on_random_labels_says_so_without_baselines(tmp_path):
+    rng = np.random.default_rng(0)
+    rows = pd.DataFrame(rng.normal(size=(400, 2)), columns=["a", "b"])
+    rows["label"] = rng.integers(2, size=400)
+    transfer = {"from": "synthetic", "max_samples": 200}
+    result = fedkd.run(
+        {
+            "data": {"source": rows, "input_type": "table", "transfer": transfer},
+            "clients": {"count": 2},
+            "method": "cross-entropy",
+            "run": {"baselines": False, "output_dir": str(tmp_path)},
+        }
+    )
+    assert sum("constant prediction" in warning for warning in result.warnings) == 1
+    assert not any("statistics_only" in warning for warning in result.warnings)
