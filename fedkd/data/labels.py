@@ -65,8 +65,10 @@ def label_type(labels: Iterable[Any]) -> LabelType:
     return next((name for codes, name in types.items() if kinds and kinds <= set(codes)), "auto")
 
 
-def pos_label_index(pos_label: Any, class_names: Sequence[str]) -> int:
+def pos_label_index(pos_label: Any, class_names: Sequence[str], key: str = "pos_label") -> int:
     """Return the index of the positive class, given its name or its label in the original type.
+
+    ``key`` names the argument in errors.
 
     Raises:
         ValueError: If there are not exactly two classes, or ``pos_label`` is neither of them.
@@ -77,14 +79,14 @@ def pos_label_index(pos_label: Any, class_names: Sequence[str]) -> int:
     """
     if len(class_names) != 2:
         message = f"$key is $value, but it needs two classes and there are {len(class_names)}."
-        raise ArgumentError(message, key="pos_label", value=pos_label, hint="Omit it.")
+        raise ArgumentError(message, key=key, value=pos_label, hint="Omit it.")
     labels = LabelSpec().decode(class_names).tolist()
     for index, name in enumerate(class_names):
         if np.ndim(pos_label) == 0 and pos_label in (name, labels[index]):
             return index
     raise ArgumentError(
         f"$key must be {class_names[0]!r} or {class_names[1]!r}, but it is $value.",
-        key="pos_label",
+        key=key,
         value=pos_label,
         suggestion=closest(str(pos_label), class_names),
     )

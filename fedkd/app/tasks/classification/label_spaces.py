@@ -83,8 +83,7 @@ def declared_positive(settings: LabelsConfig, class_names: Sequence[str]) -> int
     if settings.pos_label is None:
         return None
     try:
-        with rescope_error_key("pos_label", "labels.pos_label"):
-            return pos_label_index(settings.pos_label, class_names)
+        return pos_label_index(settings.pos_label, class_names, "labels.pos_label")
     except ArgumentError as error:
         raise ScenarioError.from_errors([error]) from None
 
