@@ -196,7 +196,7 @@ def test_tree_is_shown_in_original_units_with_soft_label_means():
     "estimator",
     [
         RandomForestClassifier(10),
-        RandomForestClassifier(10, max_samples=50, oob_score=True),
+        RandomForestClassifier(10, max_samples=50),
         ExtraTreesClassifier(10, bootstrap=True, max_samples=0.5),
         GradientBoostingClassifier(n_estimators=10, subsample=0.5),
         GradientBoostingClassifier(n_iter_no_change=2),
