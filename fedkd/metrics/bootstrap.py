@@ -193,6 +193,7 @@ def gain_over_constant(probs: FloatArray, bootstrap: BayesianBootstrap) -> tuple
         True
     """
     target = bootstrap.target
+    constant: Replicates
     if target is not None and bootstrap.coordinates is not None:
         metric = "rmse"
         constant = bootstrap.replicate_regression(target.mean() - target)
