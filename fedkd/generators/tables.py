@@ -37,7 +37,7 @@ from fedkd.generators.table_classifier import fit_classifier
 from fedkd.generators.table_moments import ClassSums, TableMoments
 
 MAX_BINS = 48
-DEFAULT_BINS = 16
+DEFAULT_BINS = 12
 MIN_NOISY_BINS = 4
 MAX_COLUMNS = 10_000
 MAX_MOMENT_FEATURES = 512  # Columns beyond these count as independent within a class.
@@ -386,7 +386,9 @@ class TableGenerator(Generator):
                 thin.append(cells.column.feature_name)
             elif isinstance(cells, Bins):
                 largest = present[~cells.is_exact].max(initial=0)
-                coarse += [cells.column.feature_name] * bool(largest > MAX_BIN_SHARE * present.sum())
+                coarse += [cells.column.feature_name] * bool(
+                    largest > MAX_BIN_SHARE * present.sum()
+                )
         notices = super().warnings()
         if coarse:
             text = (

@@ -13,7 +13,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.metrics.risk import binary_scores, positive_class, squared_errors
+from fedkd.metrics.risk import binary_scores, squared_errors
 from fedkd.metrics.sites import MIN_EVENTS
 
 UNIT = 1024  # the most that one sample adds to a value
@@ -81,10 +81,14 @@ def sum_scores(
     return {name: values.round().astype(np.int64) for name, values in sums.items()}
 
 
-def scores_from_sums(sums: Sums) -> dict[str, float]:
+def scores_from_sums(sums: Sums, positive: int = 1) -> dict[str, float]:
     """Compute metrics from the sum of :func:`sum_scores` over sites, which may be noisy.
 
     The AUROC, average precision and slope treat the samples of a risk bin as ties.
+
+    Args:
+        sums: Arrays with the shapes of :func:`sum_shapes`.
+        positive: Index of the event among two classes.
 
     Returns:
         ``num_samples``, and those of accuracy, macro-F1, NLL and the fields of
@@ -102,7 +106,8 @@ def scores_from_sums(sums: Sums) -> dict[str, float]:
     }
     scores |= _class_scores(classes)
     if "risks" in sums:
-        scores |= _risk_scores(np.asarray(sums["risks"], np.float64) / UNIT, classes[0], risk)
+        histograms = np.asarray(sums["risks"], np.float64) / UNIT
+        scores |= _risk_scores(histograms, classes[0], risk, positive)
     return scores
 
 
@@ -119,14 +124,15 @@ def _class_scores(classes: Float64Array) -> dict[str, float]:
     }
 
 
-def _risk_scores(histograms: Float64Array, support: Float64Array, risk: float) -> dict[str, float]:
+def _risk_scores(
+    histograms: Float64Array, support: Float64Array, risk: float, positive: int
+) -> dict[str, float]:
     """Return the metrics for two classes, given the class sizes and the second one's total risk."""
     # Clipping each noisy count would add mass to the empty bins, so fit the cumulative counts.
     totals = [scipy.optimize.isotonic_regression(row.cumsum()).x.clip(min=0) for row in histograms]
     counts = np.diff(totals, prepend=0)
     if min(counts.sum(axis=1).min(), support.min()) < MIN_EVENTS:
         return {}
-    positive = positive_class(support)
     labels, bins = np.nonzero(counts > 0)
     centers = _LOGIT_CENTERS[bins]
     risks = scipy.special.expit(centers if positive else -centers)

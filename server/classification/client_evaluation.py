@@ -13,6 +13,7 @@ import numpy as np
 from flwr.app import RecordDict
 
 from fedkd._utils.files import hash_file
+from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
@@ -93,7 +94,8 @@ def evaluate_on_clients(
     total = _collect_sums(context, student, _covered_clients(context, received))
     if total is None:
         return ClientEvaluation(tuple(received), absent)
-    scores, errors = scores_with_noise(total.arrays, total.stddev)
+    positive = DecisionRule.load(student).positive
+    scores, errors = scores_with_noise(total.arrays, total.stddev, positive)
     if get_mechanism(context.scenario.privacy or PrivacyConfig()).unit == "client":
         scores.pop("num_samples")  # Each client scaled its sums.
     parts = {} if total.stddev else total.parts
@@ -102,7 +104,9 @@ def evaluate_on_clients(
         absent=absent,
         scores=scores,
         noise_errors=errors,
-        reported={client: scores_with_noise(sums, 0)[0] for client, sums in parts.items()},
+        reported={
+            client: scores_with_noise(sums, 0, positive)[0] for client, sums in parts.items()
+        },
     )
 
 

@@ -66,7 +66,9 @@ def noisy_sums(
     return {name: values.round().astype(np.int64) for name, values in sums.items()}
 
 
-def scores_with_noise(sums: Sums, stddev: float) -> tuple[dict[str, float], dict[str, float]]:
+def scores_with_noise(
+    sums: Sums, stddev: float, positive: int = 1
+) -> tuple[dict[str, float], dict[str, float]]:
     """Return the metrics that stand out from the noise, and the noise's 95% half-widths.
 
     The half-widths come from a parametric bootstrap, and do not include sampling error.
@@ -74,12 +76,13 @@ def scores_with_noise(sums: Sums, stddev: float) -> tuple[dict[str, float], dict
     Args:
         sums: The sum of :func:`sum_scores` over sites.
         stddev: Standard deviation of the DP noise in each value, or 0 without DP.
+        positive: Index of the event among two classes.
     """
-    scores = scores_from_sums(sums)
+    scores = scores_from_sums(sums, positive)
     if not (stddev or sums["noise"].any()):
         return scores, {}
     rng = np.random.default_rng(0)
-    draws = [scores_from_sums(_redraw(sums, stddev, rng)) for _ in range(NUM_NOISE_DRAWS)]
+    draws = [scores_from_sums(_redraw(sums, stddev, rng), positive) for _ in range(NUM_NOISE_DRAWS)]
     errors = {}
     for name, value in scores.items():
         if name != "num_samples" and all(name in draw for draw in draws):

@@ -19,11 +19,12 @@ from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.progress import disable_progress, track
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
 from fedkd.calibration.scaling import Calibration
 from fedkd.data.coverage.findings import Summary
-from fedkd.data.labels import LabelSpec
+from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
@@ -69,6 +70,7 @@ from fedkd.methods.training import (
     StudentSetup,
     TrainedStudent,
     check_student_loss,
+    default_positive,
     student_seed,
     train_student,
 )
@@ -119,7 +121,7 @@ class DistillResult(TrainedClassifier):
             self.labels.save(folder)
             save_reference(folder, self.reference or {})
             make_standalone(folder)
-        save_calibration(folder, self.calibration, self.rule)
+        save_calibration(folder, self.class_names, self.calibration, self.rule)
 
 
 def distill(
@@ -130,6 +132,7 @@ def distill(
     method: str | Method | type[Method] = "knot",
     plugins: Iterable[str | Path] = (),
     class_names: Sequence[Any] | None = None,
+    pos_label: Any = None,
     input_column: str | Sequence[str] = "text",
     schema: DataSchema | str | Path | None = None,
     sizes: Any = None,
@@ -172,6 +175,8 @@ def distill(
         class_names: Classes in the order of the student's outputs, ``cost`` and unnamed teacher
             columns. By default, they are inferred from the teachers if that is unambiguous.
             Predicted labels have the same type.
+        pos_label: The positive class among two, to which thresholds and coefficients refer. The
+            default is the second class, unless the first is rare (under 30%).
         input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
         schema: For a table and a built-in student, the data schema or its JSON file. It sets the
             column types, the preprocessing and the default input columns.
@@ -251,12 +256,10 @@ def distill(
         )
     sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
     arrays = {"sizes": sizes, "bias": bias, "odds": odds, "class_counts": class_counts}
-    # A trial call rejects invalid arrays before any slow or paid teacher is queried.
-    (width,) = np.shape(bias if class_counts is None else class_counts)[-1:] or (2,)
-    as_ensemble(np.broadcast_to(1 / width, (len(inputs), len(teachers), width)), **arrays)
     class_prior = _check_prior(class_prior, class_names)
     if class_names is None and isinstance(cost, pd.DataFrame):
         class_names = cost.columns
+    _check_before_queries(arrays, (len(inputs), len(teachers)), class_names, pos_label)
 
     with fork_rng(seed), nullcontext() if progress else disable_progress():
         classes, probs, groups = _query(
@@ -291,6 +294,7 @@ def distill(
             responses = {q.name: follow_up(q) for q in follow_up_queries(method, ensemble, space)}
             ensemble = replace(ensemble, follow_ups=responses)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
+        positive = _positive(pos_label, classes, ensemble, roles)
         setup = StudentSetup(
             config, len(classes), samples, student_seed(seed), roles, device=device
         )
@@ -301,7 +305,7 @@ def distill(
         classes,
         spec,
         reference=reference,
-        rule=trained.rule,
+        rule=replace(trained.rule, positive=positive),
         labels=LabelSpec(type=find_label_type(class_names, teachers.values())),
         soft_labels=trained.targets.probs.numpy()[: len(inputs) - added.num_augmented],
         history=trained.history,
@@ -383,6 +387,30 @@ def _check_arguments(
         raise ArgumentError(
             "$key is required for the 'bias' weights or prior correction.", key="bias"
         )
+
+
+def _check_before_queries(
+    arrays: Mapping[str, Any], shape: tuple[int, int], class_names: Any, pos_label: Any
+) -> None:
+    """Reject invalid arguments before any slow or paid teacher is queried.
+
+    Args:
+        arrays: The per-teacher arguments of ``as_ensemble``.
+        shape: The number of samples and of teachers.
+        class_names: The classes, if they are known already.
+        pos_label: The positive class, if any.
+    """
+    counts = arrays["class_counts"]
+    (width,) = np.shape(arrays["bias"] if counts is None else counts)[-1:] or (2,)
+    as_ensemble(np.broadcast_to(1 / width, (*shape, width)), **arrays)
+    if pos_label is not None and class_names is not None:
+        pos_label_index(pos_label, as_names(class_names, "class_names"))
+
+
+def _positive(pos_label: Any, classes: Names, ensemble: Ensemble, roles: StudentSamples) -> int:
+    if pos_label is None:
+        return default_positive(ensemble, roles)
+    return pos_label_index(pos_label, classes)
 
 
 def _check_prior(class_prior: Any, classes: Sequence[Any] | None) -> Float64Array | None:
