@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -322,46 +323,13 @@ def signal_fraction(sums: Float64Array, counts: Float64Array, stddev: float) -> 
         return 1.0
     if not sums.size:
         return 0.0
-    noise, error = _noise_fraction(sums, counts, stddev)
-    # Two standard errors keep pure noise from passing as signal.
-    return max(0.0, 1 - (1 + 2 * error) * noise)
-
-
-def shrinkage_factors(sums: Float64Array, counts: Float64Array, stddev: float) -> Float64Array:
-    """Return the factors by which to shrink noisy classes toward the pooled distribution.
-
-    Without this, a rare class is described mostly by its noise, no real sample resembles it, and
-    its probability is several times too low. It gets the factor of James and Stein (1961), but at
-    least that factor's standard error, so that a signal too weak to detect still ranks samples. The
-    factor rises to 1 for the largest class, since equal noise puts no class at a disadvantage.
-
-    Args:
-        sums: Noisy sums by class, shape (num_classes, num_values).
-        counts: Class sizes, shape (num_classes,).
-        stddev: Standard deviation of the noise in each value of ``sums``.
-
-    Returns:
-        Factors in (0, 1], shape (num_classes,).
-
-    Example:
-        >>> sums = np.array([[0.0] * 100, [2.0, -2.0] * 50])
-        >>> shrinkage_factors(sums, np.array([1000.0, 1.0]), stddev=1.0).round(2)
-        array([1.  , 0.75])
-    """
-    if not stddev or len(sums) < 2 or not counts.any() or not sums.size:
-        return np.ones(len(sums))
-    noise, error = _noise_fraction(sums, counts, stddev)
-    factor = min(max(1 - noise, error), 1.0)
-    return np.asarray(factor ** (1 - counts / counts.max()))
-
-
-def _noise_fraction(sums: Float64Array, counts: Float64Array, stddev: float) -> tuple[float, float]:
-    """Return the noise's share of the differences between classes, and its relative error."""
     direction = counts / (np.linalg.norm(counts) or 1)
     residual = sums - np.outer(direction, direction @ sums)
     degrees_of_freedom = (len(sums) - 1) * sums.shape[1]
-    observed = max(float(np.square(residual).sum()), 1e-100)
-    return stddev**2 * degrees_of_freedom / observed, (2 / degrees_of_freedom) ** 0.5
+    noise = stddev**2 * degrees_of_freedom / max(float(np.square(residual).sum()), 1e-100)
+    error = math.sqrt(2 / degrees_of_freedom)
+    # Two standard errors keep pure noise from passing as signal.
+    return max(0.0, 1 - (1 + 2 * error) * noise)
 
 
 def _checked(

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array
-from fedkd.generators.base import shrinkage_factors
 from fedkd.generators.columns import Bins, Cells, Word
 
 FALSE_DISCOVERY_RATE = 0.05
-MIN_STDDEVS = 2.0  # of the rows in all unresolved cells of a column together
+NUM_TILT_STEPS = 5
+MIN_PENALTY = 0.01  # keeps a tilt finite if no occupied cell lies beyond the mean
+MIN_STDDEVS = 2.0  # of a difference that is not taken for noise
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,37 @@ class Marginal:
         sums = self.histograms[:, self.resolved] @ excess + np.outer(counts, remainder)
         return sums, self.noise**2 * np.square(excess).sum(axis=0)
 
+    def match_sums(
+        self, values: Float64Array, sums: Float64Array, variance: float, counts: Float64Array
+    ) -> Marginal:
+        """Tilt each class's distribution toward a more precise estimate of its mean.
+
+        Of all distributions with that mean, an exponential tilt is the nearest (Csiszár, 1975).
+
+        Args:
+            values: The value of each cell, in [-1, 1], shape (num_cells,).
+            sums: Their noisy sum over each class, shape (num_classes,).
+            variance: The variance of that noise.
+            counts: Class sizes, shape (num_classes,).
+        """
+        sizes = counts.clip(1)
+        pooled = np.average(self.probs, axis=0, weights=sizes)
+        spread = pooled @ np.square(values - pooled @ values) + 1e-12
+        own_variance = self.sum_features(values[:, None], counts)[1].item()
+        own_variance = np.minimum(own_variance, spread * sizes**2) + 1e-12
+        # This penalty gives each of the two estimates the weight of its precision.
+        penalty = spread * (variance / own_variance + MIN_PENALTY)
+        tilts = np.zeros(len(counts))
+        probs = self.probs
+        for _ in range(NUM_TILT_STEPS):
+            means = probs @ values
+            gradient = (sums / sizes).clip(-1, 1) - means - penalty * tilts
+            step = gradient / (probs @ values**2 - means**2 + penalty)
+            tilts += step.clip(-(spread**-0.5), spread**-0.5)
+            with np.errstate(divide="ignore"):
+                probs = scipy.special.softmax(np.log(self.probs) + np.outer(tilts, values), axis=1)
+        return replace(self, probs=probs)
+
 
 def estimate_marginals(
     columns: Sequence[Cells], histograms: Float64Array, counts: Float64Array, noise: float
@@ -83,17 +115,38 @@ def estimate_marginals(
         if isinstance(cells, Bins):  # The next bin has the tail, and noise there does no harm.
             found = scipy.ndimage.binary_dilation(found)
         resolved[regular] = found
-    factors = shrinkage_factors(histograms[:, resolved], counts, noise)[:, None]
+    shrunk = histograms.copy()
+    shrunk[:, resolved] = _shrink_classes(histograms[:, resolved], counts, noise)
     marginals = []
     for cells, span in zip(columns, spans, strict=True):
         own = histograms[:, span]
         thin = ~(resolved[span] | is_special[span])
         thin &= _lacks_rows(own[:, resolved[span]], counts, noise)
-        probs = _to_probabilities(own, counts, resolved[span], thin)
-        pooled = np.average(probs, axis=0, weights=counts + 1e-9)
-        probs = factors * probs + (1 - factors) * pooled
+        probs = _to_probabilities(shrunk[:, span], counts, resolved[span], thin)
         marginals.append(Marginal(cells, own, noise, resolved[span], probs))
     return marginals
+
+
+def _shrink_classes(histograms: Float64Array, counts: Float64Array, noise: float) -> Float64Array:
+    """Move each count toward its class's share of the cell, as far as the gap could be noise.
+
+    Otherwise, a rare class is described mostly by its noise, and no real row resembles it. The gaps
+    have a normal prior that is fitted to all of them (empirical Bayes), unless one stands out.
+
+    Args:
+        histograms: Noisy counts, shape (num_classes, num_cells). The result has the same shape.
+        counts: Class sizes, shape (num_classes,).
+        noise: Standard deviation of the noise in each count.
+    """
+    prior = (counts / (counts.sum() or 1))[:, None]
+    even = prior * histograms.sum(axis=0)
+    gaps = histograms - even
+    errors = noise**2 * (1 - 2 * prior + len(prior) * prior**2) + 1e-12
+    # A large class pulls the pooled distribution toward its own.
+    spreads = prior**2 * (1 - 2 * prior + np.square(prior).sum()) * even.sum(axis=0).clip(0)
+    scale = max((gaps**2 - errors).sum(), 0) / (spreads.sum() or 1)
+    signals = np.maximum(scale * spreads, gaps**2 - MIN_STDDEVS**2 * errors)
+    return np.asarray(even + gaps * signals / (signals + errors))
 
 
 def _lacks_rows(histograms: Float64Array, counts: Float64Array, noise: float) -> bool:

@@ -27,8 +27,8 @@ def fit_classifier(moments: TableMoments) -> tuple[Float64Array, Float64Array]:
     correlations = moments.correlations
     values, vectors = clipped_eigh(correlations.matrix)
     ridge = MIN_RIDGE + 2 * moments.varies.sum() / moments.size + correlations.errors
-    covariance = (vectors * values) @ vectors.T + np.diag(ridge)
-    weights = _posterior_weights(moments, covariance)
+    covariance = (vectors * values) @ vectors.T
+    weights = _posterior_weights(moments, covariance + np.diag(ridge))
     separations = ((weights @ covariance) * weights).sum(axis=1)
     temperature = discriminant_temperature(separations, moments.counts)
     logits = []

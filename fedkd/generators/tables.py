@@ -272,18 +272,22 @@ class TableKind(GeneratorKind):
         histograms = total["histograms"] / self.unit
         noise = stddev / self.unit
         sizes = counts = (total["histograms"] @ self.size_weights).clip(0)
-        direct_sums = {}
+        sums = np.zeros((0, self.num_classes))
         if self._num_sums:
             sums = total["sums"].T / (SUM_SCALE * self.unit)
             sizes, counts = sums[:2].clip(0)
-            starts = np.cumsum([0, *(table.shape[1] for table in self.features)])
-            variance = np.array((noise / SUM_SCALE) ** 2)
-            for column, values in zip(self._summed, sums[2:], strict=True):
-                direct_sums[int(starts[column])] = ClassSums(values, variance)
         marginals = estimate_marginals(self.columns, histograms, counts, noise)
+        features = [table / FEATURE_SCALE for table in self.features]
+        starts = np.cumsum([0, *(table.shape[1] for table in features)]).tolist()
+        variance = (noise / SUM_SCALE) ** 2
+        direct_sums = {}
+        for index, own in zip(self._summed, sums[2:], strict=False):
+            values = features[index][:, 0]
+            marginals[index] = marginals[index].match_sums(values, own, variance, counts)
+            direct_sums[starts[index]] = ClassSums(own, np.array(variance))
         moments = TableMoments(
             marginals,
-            [table / FEATURE_SCALE for table in self.features],
+            features,
             counts,
             gram=self.gram.decode(total["moments"]) / FEATURE_SCALE**2 if self.gram.dim else None,
             gram_noise=stddev * self.gram.divisor / FEATURE_SCALE**2,
@@ -422,17 +426,16 @@ class TableGenerator(Generator):
         ):
             order = np.argsort(self.parameters["order"][span], kind="stable")
             cells = np.zeros(len(labels), np.int64)
+            positions = np.zeros(len(labels))
             for label, rows in members.items():
                 probs = self.parameters["probs"][label, span]
                 value, missingness = uniforms[rows, 2 * index : 2 * index + 2].T
                 if isinstance(column, Bins):
-                    is_missing = 1 - missingness < probs[-1]
-                    cells[rows] = np.where(
-                        is_missing, len(probs) - 1, inverse_cdf(probs[:-1], value)
-                    )
+                    bins, positions[rows] = _locate(column, probs[:-1], value)
+                    cells[rows] = np.where(1 - missingness < probs[-1], len(probs) - 1, bins)
                 else:
                     cells[rows] = order[inverse_cdf(probs[order], value)]
-            parts[column.column.name].append(column.decode(cells, rng.random(len(labels))))
+            parts[column.column.name].append(column.decode(cells, positions))
         return self._assemble(parts, len(labels))
 
     def _assemble(self, parts: Mapping[str, list[AnyArray]], num_samples: int) -> TableRows:
@@ -454,6 +457,33 @@ class TableGenerator(Generator):
         for cells, span in zip(self.kind.encode(inputs).T, self.kind.spans, strict=True):
             logits += self.parameters["logits"][:, span].T[cells]
         return logits
+
+
+def _locate(
+    column: Bins, probs: Float64Array, uniforms: Float64Array
+) -> tuple[Int64Array, Float64Array]:
+    """Return the bins of quantiles, and their positions in them, from 0 to 1.
+
+    A bin's density is linear and slopes like its neighbors'. A flat one would thicken the tails.
+
+    Args:
+        column: The bins.
+        probs: Their probabilities, shape (num_bins,).
+        uniforms: The quantiles' levels, shape (num_samples,), like both results.
+    """
+    bins = inverse_cdf(probs, uniforms)
+    probs = probs / (probs.sum() or 1)
+    levels = ((uniforms - (probs.cumsum() - probs)[bins]) / probs[bins].clip(1e-12)).clip(0, 1)
+    is_wide = ~column.is_exact
+    densities = np.pad(probs[is_wide] / column.widths[is_wide], 1, mode="constant")
+    densities[[0, -1]] = densities[[1, -2]] if is_wide.any() else 0
+    at_edges = np.sqrt(densities[:-1] * densities[1:]) + 1e-300
+    lower = np.full(len(probs), 0.5)
+    lower[is_wide] = at_edges[:-1] / (at_edges[:-1] + at_edges[1:])
+    # This solves level = 2 a t + (1 - 2 a) t² for t, where 2 a is the density at the lower edge.
+    a = lower[bins]
+    positions = levels / (a + np.sqrt(a**2 + (1 - 2 * a) * levels)).clip(1e-12)
+    return bins, positions.clip(0, 1 - 1e-9)
 
 
 def schema_generator(schema: DataSchema, num_classes: int) -> TableGenerator:
