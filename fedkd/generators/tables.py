@@ -43,8 +43,9 @@ MAX_COLUMNS = 10_000
 MAX_MOMENT_FEATURES = 512  # Columns beyond these count as independent within a class.
 MAX_RANK = 64
 MOMENT_SHARES = (0.0, 0.3, 0.5)  # of the squared sensitivity, by `TableKind.moments`
+ROW_NOISE = 0.3  # without DP, relative to the norm of one row's counts
 SUM_SCALE = 5  # of a numeric column's half range in the class sums, relative to a histogram's count
-FULL_WEIGHT_SIZE = 30  # people. The noise hides little in a smaller site, unless it weighs less.
+FULL_WEIGHT_SIZE = 25  # people. The noise hides little in a smaller site, unless it weighs less.
 MAX_MOMENT_NOISE = 0.03  # in a covariance of two features in [-1, 1]
 MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide
 MAX_UNRESOLVED_SHARE = 0.5
@@ -160,8 +161,11 @@ class TableKind(GeneratorKind):
 
     @property
     def perturbation_stddev(self) -> float:
-        """The standard deviation of the noise that a client without DP adds to each value."""
-        return COUNT_NOISE * self.unit
+        """The standard deviation of the noise that a client without DP adds to each value.
+
+        It grows in a wide table, where an attacker can add up the evidence of many columns.
+        """
+        return self.unit * max(COUNT_NOISE, ROW_NOISE * math.sqrt(len(self.columns)))
 
     @property
     def size_weights(self) -> Float64Array:
