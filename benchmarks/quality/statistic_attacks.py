@@ -3,9 +3,10 @@
     python -m benchmarks.quality.statistic_attacks
 
 The attacker sees the integers, knows a candidate's class, and has reference samples from the same
-population. Members and non-members have the same classes. There are three attacks:
+population. Members and non-members have the same classes. There are four attacks:
 
 - membership: the candidate's correlation with the class sums (Homer et al., 2008), as an AUC.
+- class means: the same for the features' means alone, whitened by their covariance.
 - subspace: the candidate's leverage in the second moments, relative to the reference, as an AUC.
 - reconstruction: the attacker knows every other feature or word and predicts the rest. The result
   is the members' error over the non-members', so 0 is exact recovery and 1 is no advantage.
@@ -54,7 +55,8 @@ RESULTS = Path(__file__).parents[1] / "results" / "statistic_attacks.json"
 ENCODER = ModelSpec(model="encoder", name="sentence-transformers/all-MiniLM-L6-v2")
 NOISE_MULTIPLIER = 3.73  # epsilon 1 at delta 1e-5
 RIDGE = 0.1  # relative to the mean variance
-NUM_CANDIDATES = 300  # members per setting, over all trials
+PRECISIONS = (0, 0.1, 0.3, 1, 100)  # inverse noise variances that an attacker may assume
+NUM_CANDIDATES = 900  # members per setting, over all trials
 
 
 class Dataset(NamedTuple):
@@ -207,6 +209,35 @@ def _score(
     errors = view.completion_error(features, labels)
     membership = roc_auc_score(is_member, scores)
     return [membership, means, subspace, errors[is_member].mean(), errors[~is_member].mean()]
+
+
+def reconstruct_only_patient(
+    data: Dataset, site_size: int, *, is_perturbed: bool, num_trials: int = 200
+) -> float:
+    """Return how many more cells of a class's only patient a message gives than other sites do.
+
+    The guess from other sites is each column's most frequent cell in that class. With the message,
+    it is the most probable cell, for the best of several assumptions about the noise.
+    """
+    kind, inputs, labels = data
+    assert isinstance(kind, TableKind)
+    rng = np.random.default_rng(0)
+    rare = np.bincount(labels).argmin()
+    own, reference = split(labels, 2, rng)
+    known = kind.compute(inputs[reference], labels[reference], None)["histograms"][rare]
+    log_prior = np.log(known / kind.unit + 0.5)
+    patients = own[labels[own] == rare]
+    others = own[labels[own] != rare]
+    hits = []
+    for patient in rng.choice(patients, num_trials):
+        rows = np.append(rng.permutation(others)[: site_size - 1], patient)
+        message = _message(data, rows, Setting(site_size, is_perturbed), rng)
+        counts = message["histograms"][rare] / kind.unit
+        scores = log_prior + np.outer(PRECISIONS, counts)
+        guesses = np.column_stack([scores[:, span].argmax(axis=1) for span in kind.spans])
+        hits.append((guesses == kind.encode(inputs[[patient]])).sum(axis=1))
+    without_message, *with_message = np.mean(hits, axis=0)
+    return round(float(max(with_message) - without_message), 2)
 
 
 def load_datasets() -> Iterator[tuple[str, Dataset]]:

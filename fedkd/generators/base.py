@@ -125,17 +125,18 @@ class GeneratorKind(ABC):
             arrays = self._compute_noisy(inputs, labels, perturbation, people)
         return {name: np.rint(arrays[name]).astype(np.int64) for name in self.shapes}
 
-    def fit(self, total: Mapping[str, AnyArray], stddev: float = 0.0) -> Generator:
+    def fit(self, total: Mapping[str, AnyArray], stddev: float | None = None) -> Generator:
         """Fit a generator. Any finite values, even negative counts, give a valid one.
 
         Args:
             total: The sum of the clients' statistics, with the declared :attr:`shapes`.
             stddev: Standard deviation of the noise in each value. For n clients without DP, it is
-                √n times :attr:`perturbation_stddev`.
+                √n times :attr:`perturbation_stddev`. The default is for one such client.
 
         Raises:
             ArgumentError: If an array is missing, has another shape or is not finite.
         """
+        stddev = self.perturbation_stddev if stddev is None else stddev
         if not 0 <= stddev < np.inf:
             message = "$key must be finite and not negative, got $value."
             raise ArgumentError(message, key="stddev", value=stddev)

@@ -60,8 +60,7 @@ def clipping_weights(
 
 def _clip(kind: GeneratorKind, arrays: Totals, size: float | None, dp_stddev: float) -> float:
     """Return the largest factor that brings one client's arrays within all limits."""
-    # Without DP, a class's noisy size moves each of its counts about as much as their own noise.
-    stddev = dp_stddev or 2 * kind.perturbation_stddev
+    stddev = dp_stddev or kind.perturbation_stddev
     size_noise = math.hypot(stddev * np.linalg.norm(kind.size_weights), COUNT_NOISE)
     margin = _max_deviation(kind.num_classes) * size_noise
     counts = arrays[kind.class_array] @ kind.size_weights
@@ -69,10 +68,12 @@ def _clip(kind: GeneratorKind, arrays: Totals, size: float | None, dp_stddev: fl
     max_total = SIZE_TOLERANCE * (total if size is None else size)
     max_total += margin * math.sqrt(kind.num_classes)
     num_values = sum(array.size for array in arrays.values())
+    # Without DP, a class's noisy size moves each of its counts about as much as their own noise.
+    max_mismatch = _max_deviation(num_values) * (dp_stddev or 2 * stddev)
     factors = [
         _shrink(total, max_total),
         _shrink(-counts.min(), margin),
-        _shrink(kind.mismatch(arrays), _max_deviation(num_values) * stddev),
+        _shrink(kind.mismatch(arrays), max_mismatch),
     ]
     for name, array in arrays.items():
         is_by_class = name == kind.class_array

@@ -51,6 +51,10 @@ class Cells(ABC):
     def decode(self, cells: Int64Array, uniforms: Float64Array) -> AnyArray:
         """Pick a value within each of ``cells`` by ``uniforms``, both of shape (num_samples,)."""
 
+    def look_up(self, table: Float64Array, values: AnyArray) -> Float64Array:
+        """Return a row of ``table``, shape (size, width), for each value: (num_samples, width)."""
+        return table[self.encode(values)]
+
     def features(self, *, missing: bool) -> Int64Array:
         """Return each cell's features, shape (size, num_features): one-hot, or ±1 for two values.
 
@@ -113,6 +117,20 @@ class Bins(Cells):
         offsets = uniforms * self.widths[bins]
         values = self.edges[bins] + (np.floor(offsets) if self.column.is_whole else offsets)
         return np.where(cells == bins, values, np.nan)
+
+    def look_up(self, table: Float64Array, values: AnyArray) -> Float64Array:
+        """Interpolate between the bins' centers, so that a wide bin's values are not all tied."""
+        cells = self.encode(values)
+        found = table[cells]
+        wide = np.flatnonzero(~self.is_exact)
+        rows = np.flatnonzero(np.isin(cells, wide))
+        if len(rows):
+            centers = self.edges[wide] + (self.widths[wide] - self.column.is_whole) / 2
+            positions = np.interp(values[rows], centers, range(len(wide)))
+            lower = table[wide[np.floor(positions).astype(np.int64)]]
+            upper = table[wide[np.ceil(positions).astype(np.int64)]]
+            found[rows] = lower + (positions % 1)[:, None] * (upper - lower)
+        return found
 
     def features(self, *, missing: bool) -> Int64Array:
         """Return the centered position and maybe a missing indicator, shape (size, 1 or 2)."""

@@ -10,6 +10,7 @@ from fedkd.generators.columns import Bins
 from fedkd.generators.moments import clipped_eigh
 from fedkd.generators.table_moments import TableMoments
 
+TYPICAL_LATENT = 0.5  # prior standard deviation of a latent correlation
 MAX_CORRELATION = 0.98
 MAX_COMMUNALITY = 0.99
 
@@ -52,7 +53,12 @@ def fit_copula(moments: TableMoments, rank: int) -> tuple[Float64Array, Float64A
     products = (slopes.T * moments.prior) @ slopes
     active = np.flatnonzero(np.diag(products) > 1e-6)
     scaled = mixing[:, active] * stddevs[:, None]
-    latent = scaled.T @ correlation @ scaled / products[np.ix_(active, active)].clip(1e-4)
+    spreads = np.sqrt(np.einsum("ij,ik,kj->j", scaled, correlation, scaled, optimize=True).clip(0))
+    attenuation = products[np.ix_(active, active)]
+    # Dividing by a small attenuation, as for a rare category, would blow up errors (Wiener filter).
+    error = 1 / moments.size + np.mean(moments.correlations.errors**2) / len(stddevs)
+    penalty = error / TYPICAL_LATENT**2 * np.outer(spreads, spreads) ** 2 + 1e-12
+    latent = scaled.T @ correlation @ scaled * attenuation / (attenuation**2 + penalty)
     latent = latent.clip(-MAX_CORRELATION, MAX_CORRELATION)
     np.fill_diagonal(latent, 1)
     values, vectors = clipped_eigh(latent)

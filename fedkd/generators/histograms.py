@@ -13,6 +13,7 @@ from fedkd._utils.arrays import BoolArray, Float64Array
 from fedkd.generators.columns import Bins, Cells, Word
 
 FALSE_DISCOVERY_RATE = 0.05
+SPECIAL_DISCOVERY_RATE = 0.005  # for cells that are empty in most columns
 NUM_TILT_STEPS = 5
 MIN_PENALTY = 0.01  # keeps a tilt finite if no occupied cell lies beyond the mean
 MIN_STDDEVS = 2.0  # of a difference that is not taken for noise
@@ -106,12 +107,12 @@ def estimate_marginals(
     p_values = _p_values(histograms, noise)
     is_special = np.concatenate([_is_special(cells) for cells in columns])
     resolved = np.zeros(len(p_values), bool)
-    resolved[is_special] = _discoveries(p_values[is_special])
+    resolved[is_special] = _discoveries(p_values[is_special], SPECIAL_DISCOVERY_RATE)
     stops = np.cumsum([cells.size for cells in columns]).tolist()
     spans = list(map(slice, [0, *stops], stops))
     for cells, span in zip(columns, spans, strict=True):
         regular = span.start + np.flatnonzero(~is_special[span])
-        found = _discoveries(p_values[regular])
+        found = _discoveries(p_values[regular], FALSE_DISCOVERY_RATE)
         if isinstance(cells, Bins):  # The next bin has the tail, and noise there does no harm.
             found = scipy.ndimage.binary_dilation(found)
         resolved[regular] = found
@@ -216,7 +217,7 @@ def _is_special(cells: Cells) -> BoolArray:
     return is_special
 
 
-def _discoveries(p_values: Float64Array) -> BoolArray:
+def _discoveries(p_values: Float64Array, rate: float) -> BoolArray:
     ascending = np.sort(p_values)
-    limits = FALSE_DISCOVERY_RATE * np.arange(1, len(ascending) + 1) / max(len(ascending), 1)
+    limits = rate * np.arange(1, len(ascending) + 1) / max(len(ascending), 1)
     return np.asarray(p_values <= ascending[ascending <= limits].max(initial=-1))

@@ -14,6 +14,7 @@ from fedkd.generators.table_moments import TableMoments
 MIN_RIDGE = 0.01
 NONLINEAR_WEIGHT = 0.5  # Columns are correlated, and naive Bayes counts their evidence twice.
 MAX_LOG_RATIO = 3.0
+TYPICAL_SCALE = 0.25  # prior mean of a squared standardized offset: a medium effect (Cohen, 1988)
 NUM_SCORING_STEPS = 10
 
 
@@ -27,13 +28,16 @@ def fit_classifier(moments: TableMoments) -> tuple[Float64Array, Float64Array]:
     correlations = moments.correlations
     values, vectors = clipped_eigh(correlations.matrix)
     ridge = MIN_RIDGE + 2 * moments.varies.sum() / moments.size + correlations.errors
-    covariance = (vectors * values) @ vectors.T
-    weights = _posterior_weights(moments, covariance + np.diag(ridge))
+    covariance = (vectors * values) @ vectors.T + np.diag(ridge)
+    weights = _posterior_weights(moments, covariance)
     separations = ((weights @ covariance) * weights).sum(axis=1)
     temperature = discriminant_temperature(separations, moments.counts)
     logits = []
     for marginal, table, span in moments.columns:
-        standardized = (table - moments.center[span]) / moments.balanced_stddevs[span]
+        # A tail that the noise hid would be many standard deviations out, so it is not extrapolated.
+        occupied = table[marginal.probs.any(axis=0)]
+        clipped = table.clip(occupied.min(axis=0), occupied.max(axis=0))
+        standardized = (clipped - moments.center[span]) / moments.balanced_stddevs[span]
         nonlinear = _residual_log_ratios(marginal, table, moments.counts)
         discount = NONLINEAR_WEIGHT if table.size else 1
         logits.append(weights[:, span] @ standardized.T + discount * nonlinear)
@@ -60,6 +64,9 @@ def _posterior_weights(moments: TableMoments, covariance: Float64Array) -> Float
     sampling = (1 - prior) / sizes + 1e-12
     varies = moments.varies
     signals = spreads * _fit_scale(offsets[:, varies], spreads, (noise + sampling)[:, varies])
+    # An offset that stands out from its noise is not shrunk like the many that do not.
+    excess = offsets**2 - 2 * math.log(max(offsets.size, 1)) * noise
+    noise *= signals / np.maximum(signals, excess.clip(max=1))
     return np.array(
         [
             signal * np.linalg.solve((signal + chance) * covariance + np.diag(own_noise), offset)
@@ -71,17 +78,18 @@ def _posterior_weights(moments: TableMoments, covariance: Float64Array) -> Float
 
 
 def _fit_scale(offsets: Float64Array, spreads: Float64Array, errors: Float64Array) -> float:
-    """Maximize the likelihood of offsets with variance ``scale * spreads + errors``.
+    """Return the most probable scale of offsets with variance ``scale * spreads + errors``.
 
-    The result is at least about its standard error, so that a signal too weak to detect still ranks
-    the samples. ``spreads`` has shape (num_classes, 1), and the others (num_classes, width).
+    Its prior is exponential. The result stays above zero, so that a signal too weak to detect still
+    ranks the samples. ``spreads`` has shape (num_classes, 1), and the others (num_classes, width).
     """
     scale = 1.0
     for _ in range(NUM_SCORING_STEPS):
         weights = spreads / (scale * spreads + errors) ** 2
         information = float((weights * spreads).sum()) + 1e-12
         estimate = float((weights * (offsets**2 - errors)).sum()) / information
-        scale = max(estimate, information**-0.5)
+        estimate -= 1 / (information * TYPICAL_SCALE)
+        scale = max(estimate, min(information**-0.5, TYPICAL_SCALE))
     return scale
 
 
@@ -106,7 +114,8 @@ def _residual_log_ratios(
     degrees_of_freedom = (np.count_nonzero(pooled * marginal.resolved) - rank) * (len(counts) - 1)
     if degrees_of_freedom <= 0:
         return np.zeros(ratios.shape)
-    variances = (expected + marginal.noise**2 + 1e-9) / (expected + smoothing) ** 2
+    # This is sampling error alone, since the probabilities are already shrunk for their noise.
+    variances = (expected + 1e-9) / (expected + smoothing) ** 2
     chi_squared = (residuals**2 / variances)[:, marginal.resolved].sum()
     by_chance = degrees_of_freedom + 2 * math.sqrt(2 * degrees_of_freedom)
     factor = 1 - by_chance / max(chi_squared, by_chance)  # James and Stein (1961)

@@ -14,6 +14,7 @@ from fedkd.generators.base import signal_fraction
 from fedkd.generators.histograms import Marginal
 
 TYPICAL_CORRELATION = 0.1  # prior standard deviation, for shrinking noisy correlations
+MIN_WITHIN_SHARE = 0.05  # of a feature's variance between the classes
 BALANCED_SIZE = 50  # Smaller classes have less say in the variances of the classifier.
 
 
@@ -169,5 +170,6 @@ class TableMoments:
     def _average_stddevs(self, weights: Float64Array) -> Float64Array:
         squares = np.hstack([marginal.probs @ table**2 for marginal, table, _ in self.columns])
         # A feature that separates the classes perfectly must not get an infinite weight.
-        floor = self._ranges**2 * (1e-4 + 0.25 / self.size) + 1e-12
+        floor = MIN_WITHIN_SHARE * self.prior @ (self._means - self.center) ** 2
+        floor += self._ranges**2 / (4 * self.size) + 1e-12
         return np.asarray(np.sqrt((weights @ (squares - self._means**2)).clip(0) + floor))

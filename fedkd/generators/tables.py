@@ -69,9 +69,9 @@ class TableKind(GeneratorKind):
 
     Example:
         >>> age = {"name": "age", "type": "integer", "constraints": {"minimum": 0, "maximum": 99}}
-        >>> kind = TableKind.plan(DataSchema.from_dict({"fields": [age]}), 2, num_samples=80)
-        >>> rows = TableRows.from_columns({"age": np.arange(10, 90)}, "rows", None)
-        >>> generator = kind.fit(kind.compute(rows, np.arange(80) // 40))
+        >>> kind = TableKind.plan(DataSchema.from_dict({"fields": [age]}), 2, num_samples=400)
+        >>> rows = TableRows.from_columns({"age": np.arange(400) // 4}, "rows", None)
+        >>> generator = kind.fit(kind.compute(rows, np.arange(400) // 200))
         >>> len(generator.sample(500, seed=0)), generator.predict_proba(rows)[[0, -1]].argmax(1)
         (500, array([0, 1]))
     """
@@ -233,10 +233,15 @@ class TableKind(GeneratorKind):
 
     def encode(self, rows: TableRows) -> Int64Array:
         """Return each row's cell in each of :attr:`columns`, shape (num_samples, num_columns)."""
+        pairs = zip(self.columns, self.read(rows), strict=True)
+        return np.column_stack([cells.encode(values) for cells, values in pairs])
+
+    def read(self, rows: TableRows) -> list[AnyArray]:
+        """Return the values of each of :attr:`columns`, with shape (num_samples,)."""
         rows = rows.conform(self.layout, "The table")
         values = dict(zip(rows.numeric, to_differences(rows.numbers, self.schema).T, strict=True))
         values |= zip(rows.categorical, rows.categories.T, strict=True)
-        return np.column_stack([cells.encode(values[cells.column.name]) for cells in self.columns])
+        return [values[cells.column.name] for cells in self.columns]
 
     @property
     def layout(self) -> dict[str, Any]:
@@ -458,8 +463,9 @@ class TableGenerator(Generator):
 
     def _logits(self, inputs: Any) -> Float64Array:
         logits = np.tile(self.parameters["bias"], (len(inputs), 1))
-        for cells, span in zip(self.kind.encode(inputs).T, self.kind.spans, strict=True):
-            logits += self.parameters["logits"][:, span].T[cells]
+        kind = self.kind
+        for cells, span, values in zip(kind.columns, kind.spans, kind.read(inputs), strict=True):
+            logits += cells.look_up(self.parameters["logits"][:, span].T, values)
         return logits
 
 

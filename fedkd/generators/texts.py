@@ -54,7 +54,7 @@ class TextKind(GeneratorKind):
             depend on the rest of the vocabulary.
 
     Example:
-        >>> texts, labels = ["good film"] * 5 + ["bad film"] * 5, np.arange(10) // 5
+        >>> texts, labels = ["good film"] * 50 + ["bad film"] * 50, np.arange(100) // 50
         >>> kind = TextKind.plan(["bad", "film", "good"], num_classes=2)
         >>> generator = kind.fit(kind.compute(texts, labels))
         >>> len(generator.sample(50, seed=0)), generator.predict_proba(["Bad!"]).argmax(1)

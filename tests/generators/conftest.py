@@ -10,7 +10,7 @@ import pytest
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
-from fedkd.generators import EmbeddingKind, GeneratorKind, TableKind, TextKind
+from fedkd.generators import EmbeddingKind, GeneratorKind, Perturbation, TableKind, TextKind
 
 WORDS = [f"w{index}" for index in range(30)]
 
@@ -42,6 +42,7 @@ class Case(NamedTuple):
 
     def compute(self, rows=slice(None), **options):
         rows = np.arange(len(self.labels))[rows]
+        options = {"perturbation": Perturbation(rows.tobytes()), **options}
         return self.kind.compute(self.inputs[rows], self.labels[rows], **options)
 
 

@@ -46,7 +46,7 @@ def test_sum_does_not_depend_on_the_partition():
 
 
 def test_statistics_are_not_computed_for_an_exact_release():
-    with raises(ArgumentError, key="suppression"):
+    with raises(ArgumentError, key="perturbation"):
         KIND.compute(TEXTS, LABELS)
 
 

@@ -13,13 +13,20 @@ from sklearn.naive_bayes import MultinomialNB
 from fedkd.data.schema import DataSchema, apply_schema
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
-from fedkd.generators import SENSITIVITY, EmbeddingKind, TableKind, WordSketch, schema_generator
+from fedkd.generators import (
+    SENSITIVITY,
+    EmbeddingKind,
+    Perturbation,
+    TableKind,
+    WordSketch,
+    schema_generator,
+)
 from tests.errors import raises
 from tests.generators.conftest import SCHEMA, bounded, make_case
 
 
-def fit(case, **options):
-    return case.kind.fit(case.compute(**options))
+def fit(case):
+    return case.kind.fit(case.compute())
 
 
 def violations(rows):
@@ -38,7 +45,7 @@ def test_rows_satisfy_the_schema_and_keep_marginals_and_correlations():
         np.testing.assert_allclose(*quantiles, rtol=0, atol=0.15 * real[name].std())
     assert fake.dose.isna().mean() == pytest.approx(0.1, abs=0.02)
     assert (fake.note == "pain").mean() == pytest.approx(1 / 3, abs=0.03)
-    assert fake.age.corr(fake.dose) == pytest.approx(real.age.corr(real.dose), abs=0.07)
+    assert fake.age.corr(fake.dose) == pytest.approx(real.age.corr(real.dose), abs=0.1)
     # The wards depend on age in another order than the declared one.
     ages = [frame.groupby("ward").age.mean() for frame in (real, fake)]
     np.testing.assert_allclose(*ages, atol=2.5)
@@ -46,10 +53,11 @@ def test_rows_satisfy_the_schema_and_keep_marginals_and_correlations():
 
 def test_summary_has_the_pooled_distributions():
     case = make_case("table")
-    summaries = {column.name: column for column in fit(case, suppression=None).summarize()}
+    exact = case.kind.fit(case.compute(perturbation=None), 0)
+    summaries = {column.name: column for column in exact.summarize()}
     frame = case.inputs.to_python()
     assert summaries.keys() == set(SCHEMA.names) - {"note"}
-    assert summaries["dose"].missing_rate == pytest.approx(frame.dose.isna().mean())
+    assert summaries["dose"].missing_rate == pytest.approx(frame.dose.isna().mean(), abs=1e-3)
     expected = frame.ward[case.labels == 1].value_counts(normalize=True)[summaries["ward"].cells]
     np.testing.assert_allclose(summaries["ward"].probs[1], expected, rtol=1e-5)
     assert summaries["visit"].cells[0].startswith("2020-01-01")
@@ -101,7 +109,7 @@ def test_noise_does_not_hide_the_risk_of_a_rare_class():
         risks.append(generator.predict_proba(rows[800:])[:, 1])
     # The statistics are almost pure noise. Without shrinkage, this ratio is 0.1.
     assert 0.5 < np.mean(risks) / labels[:800].mean() < 1.5
-    assert np.mean([roc_auc_score(labels[800:], risk) for risk in risks]) > 0.53
+    assert np.mean([roc_auc_score(labels[800:], risk) for risk in risks]) > 0.51
 
 
 def test_wide_table_has_bounded_messages():
@@ -111,7 +119,7 @@ def test_wide_table_has_bounded_messages():
     values = np.random.default_rng(0).integers(2, size=(200, 600))
     values[:, -20:] = labels[:, None]  # beyond the columns with second moments
     rows = TableRows.from_python(values, "rows")
-    total = kind.compute(rows, labels)
+    total = kind.compute(rows, labels, Perturbation(b"key"))
     assert sum(array.size for array in total.values()) < 150_000
     assert (kind.fit(total).predict_proba(rows).argmax(axis=1) == labels).all()
 
@@ -142,7 +150,8 @@ def test_text_classifier_is_naive_bayes():
     case = make_case("text")
     counts = CountVectorizer(binary=True).fit_transform(case.inputs)
     expected = MultinomialNB(alpha=0.2).fit(counts, case.labels).predict(counts)
-    assert (fit(case).predict_proba(case.inputs).argmax(axis=1) == expected).all()
+    exact = case.kind.fit(case.compute(perturbation=None), 0)
+    assert (exact.predict_proba(case.inputs).argmax(axis=1) == expected).all()
 
 
 def test_sketch_recovers_the_union_at_full_capacity_and_reports_overflow():

@@ -29,15 +29,15 @@ def declare(kind, **changes):
     return statistic, Query(3, (), {**statistic.parameters(kind), **changes}, SCHEMA)
 
 
-def test_client_rebuilds_the_kind_and_suppresses_by_default(case, monkeypatch):
+def test_client_rebuilds_the_kind_and_adds_noise_by_default(case, monkeypatch):
     monkeypatch.setattr(generators, "frozen_features", lambda *arguments: arguments[2])
-    statistic, query = declare(case.kind, min_count=0, suppression=0)
+    statistic, query = declare(case.kind, perturbation=0)
     assert statistic.generator_kind(query) == case.kind
     assert statistic.sent_sensitivity(query) == SENSITIVITY  # Half a million samples fit in int32.
     few = (case.inputs[np.arange(12)], case.labels[:12], None)
-    assert not statistic.encode(statistic.compute(PrivateData(*few), query), query).any()
-    noised = statistic.compute(PrivateData(*few, suppression=None), query)
-    assert statistic.encode(noised, query).any()
+    exact = statistic.compute(PrivateData(*few, perturbation=None), query)
+    noisy = statistic.compute(PrivateData(*few), query)
+    assert all((noisy[name] != exact[name]).any() for name in exact if exact[name].size > 1)
 
 
 @pytest.mark.parametrize("value", [-1, 10**9, 2.0, "a  a", float("nan")])

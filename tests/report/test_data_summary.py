@@ -42,7 +42,7 @@ def test_summary_matches_the_pooled_training_data(tmp_path):
     wards = percentages(r"<td>(north|south|east|west)</td>.*?</span></td><td>", html)
     expected = 100 * frame.ward.value_counts(normalize=True)
     assert wards == pytest.approx(expected.to_dict(), abs=0.2)
-    assert re.findall(r'data-caveat="(\w+)"', html) == ["suppression"]
+    assert re.findall(r'data-caveat="(\w+)"', html) == ["perturbation"]
 
 
 @pytest.mark.slow

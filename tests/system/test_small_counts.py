@@ -110,7 +110,6 @@ def test_teacher_accuracy_does_not_count_its_errors(traffic):
     assert abs(num_correct - round(num_correct)) > TOLERANCE
 
 
-@pytest.mark.xfail(reason="The size minus the one class that is not suppressed gives the count.")
 def test_generator_statistic_does_not_give_the_number_of_ill_patients(traffic):
     folder, replies = traffic
     (fields,) = (fields for kind, fields in replies if is_generator_statistic(kind, fields))

@@ -1,0 +1,122 @@
+"""Without DP, a client's message is unbiased, hides small cells and describes no one person."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from benchmarks.quality.statistic_attacks import Dataset, Setting, attack, reconstruct_only_patient
+from fedkd.data.schema import DataSchema
+from fedkd.data.types.table import TableRows
+from fedkd.generators import EmbeddingKind, Perturbation, TableKind, TextKind
+from fedkd.generators.perturbation import COUNT_NOISE
+from tests.generators.conftest import bounded
+
+KEY = Perturbation(b"key")
+# Classes of 57, 2 and 3 people
+RARE = np.concatenate([np.arange(0, 171, 3), [1, 4], [2, 5, 8]])
+
+
+def draws(case, rows, count=150, **options):
+    """Return each array's values under many keys, shape (count, *shape)."""
+    keys = (Perturbation(str(index).encode()) for index in range(count))
+    messages = [case.compute(rows, perturbation=key, **options) for key in keys]
+    return {name: np.array([message[name] for message in messages]) for name in messages[0]}
+
+
+def test_noise_has_mean_zero_even_in_classes_of_two_people(case):
+    exact = case.compute(RARE, perturbation=None)
+    for name, values in draws(case, RARE).items():
+        is_noisy = values.any(axis=0)  # Rare words are left out.
+        errors = (values.mean(axis=0) - exact[name])[is_noisy]
+        scores = errors / (values.std(axis=0)[is_noisy] / len(values) ** 0.5)
+        assert np.abs(scores).max() < 5
+
+
+@pytest.mark.parametrize("size", [0, 1, 3])
+def test_all_cells_together_do_not_give_the_size_of_a_small_class(case, size):
+    rows = np.append(np.arange(0, 180, 3), np.arange(size) * 3 + 1)
+    sizes = draws(case, rows)[case.kind.class_array][:, 1] @ case.kind.size_weights
+    assert sizes.std() > 0.85 * COUNT_NOISE
+    assert sizes.mean() == pytest.approx(size, abs=4 * sizes.std() / len(sizes) ** 0.5)
+
+
+def test_same_key_and_data_give_the_same_message_and_other_data_other_noise(case):
+    name = case.kind.class_array
+    first, again, other = (
+        case.compute(slice(stop), perturbation=KEY)[name] for stop in (300, 300, 301)
+    )
+    np.testing.assert_array_equal(first, again)
+    assert (first[1] != other[1]).mean() > 0.4  # The added sample has another class.
+
+
+@pytest.mark.parametrize("rows_per_person", [1, 20])
+@pytest.mark.parametrize("name", ["table", "embeddings"])
+def test_message_does_not_depend_on_the_only_person_of_a_class(name, rows_per_person):
+    labels = np.repeat([0, 1], [60, rows_per_person])
+    groups = [*map(str, range(60)), *["patient"] * rows_per_person]
+    fields = [bounded(f"x{index}", "number", -4, 4) for index in range(5)]
+    messages = []
+    for own in (-3.0, 3.0):
+        values = np.random.default_rng(0).normal(size=(len(labels), 5))
+        values[60:] = own
+        kind, inputs = EmbeddingKind(2, 5, 5), values
+        if name == "table":
+            kind = TableKind(2, DataSchema.from_dict({"fields": fields}))
+            inputs = TableRows.from_python(values, "rows")
+        messages.append(kind.compute(inputs, labels, KEY, groups))
+    np.testing.assert_equal(*messages)
+
+
+def test_only_patient_of_a_class_is_guessed_no_better_than_from_other_sites():
+    rng = np.random.default_rng(0)
+    labels = np.arange(1500) % 2
+    values = (rng.random((1500, 60)) < 0.45 + 0.1 * labels[:, None]).astype(float)
+    fields = [bounded(f"x{index}", "integer", 0, 1) for index in range(60)]
+    kind = TableKind(2, DataSchema.from_dict({"fields": fields}))
+    data = Dataset(kind, TableRows.from_python(values, "rows"), labels)
+    assert reconstruct_only_patient(data, 100, is_perturbed=False, num_trials=30) > 20
+    assert reconstruct_only_patient(data, 100, is_perturbed=True, num_trials=30) < 1
+
+
+def test_person_with_many_rows_counts_once(case):
+    rows = np.append(np.arange(90), [0] * 200)
+    sums = draws(case, rows, 30, groups=rows.astype(str))[case.kind.class_array]
+    np.testing.assert_allclose(sums.mean(axis=0) @ case.kind.size_weights, 30, atol=3)
+
+
+def test_word_of_two_people_is_left_out_even_if_the_server_asks_for_it():
+    kind = TextKind(1, ("common", "secret"))
+    texts = ["common secret"] * 4 + ["common"] * 8
+    arrays = kind.compute(texts, np.zeros(12, int), KEY, groups=list("aabbccddeeff"))
+    size, common, secret = arrays["counts"][0]
+    assert common == size != 0 and secret == 0
+
+
+def test_rare_word_leaves_no_trace_in_the_counts_of_other_words():
+    texts = [f"patient name{index} was admitted" for index in range(40)]
+    kinds = (TextKind(2, (word, "was"), max_words=2) for word in ("name7", "nobody"))
+    np.testing.assert_equal(*(kind.compute(texts, np.arange(40) % 2, KEY) for kind in kinds))
+
+
+def test_counts_of_a_word_do_not_depend_on_the_rest_of_the_vocabulary():
+    texts = ["first second"] + ["first"] * 5 + ["second"] * 5  # A difference would isolate one.
+    kinds = (TextKind(2, words, max_words=1) for words in (("second",), ("second", "first")))
+    alone, together = (kind.compute(texts, np.arange(11) % 2, KEY)["counts"] for kind in kinds)
+    np.testing.assert_array_equal(alone[:, 1], together[:, 1])
+
+
+@pytest.mark.parametrize("name", ["table", "embeddings"])
+def test_subspace_and_reconstruction_attacks_need_exact_moments(name):
+    rng = np.random.default_rng(0)
+    values = rng.normal(size=(600, 60))
+    fields = [bounded(f"x{index}", "number", -4, 4) for index in range(60)]
+    data = Dataset(EmbeddingKind(2, 60, 60), values, np.arange(600) % 2)
+    if name == "table":
+        kind = TableKind(2, DataSchema.from_dict({"fields": fields}))
+        data = data._replace(kind=kind, inputs=TableRows.from_python(values, "rows"))
+    control = attack(data, Setting(15, False), 45)
+    assert control["subspace"] > 0.99 and control["reconstruction"] < 0.1
+    assert attack(data, Setting(15, True), 45)["reconstruction"] > 0.6
+    noisy = attack(data, Setting(15, False, noise_multiplier=3.73), 90)
+    assert max(noisy["membership"], noisy["subspace"]) < 0.65
