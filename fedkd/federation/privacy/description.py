@@ -33,7 +33,7 @@ def describe_entry(entry: Mapping[str, Any]) -> str:
     if set(entry["metric_names"]) - {REFUSED_KEY, REFUSED_CODE} == {REFUSED}:
         return f"refusal to send {subject}"
     if entry["row_range"] is None:
-        return f"{subject}; exact values, no privacy guarantee"
+        return f"{subject}; no DP, no privacy guarantee"
     count = int(entry["row_range"][1]) - int(entry["row_range"][0])
     if "frequencies" in entry["arrays"]:
         count = int(entry["arrays"]["frequencies"]["shape"][0])
@@ -151,7 +151,7 @@ def disclaimers(privacy: PrivacyConfig | None, *, has_groups: bool = False) -> t
             "sets are sent without noise."
         )
     if None in units and privacy is not None and privacy.statistics:
-        lines.append("Exact statistics over a few samples can reveal those samples.")
+        lines.append("Statistics over a few samples can reveal those samples.")
     if units == {None}:
         return tuple(lines)
     lines += [
