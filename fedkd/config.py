@@ -3,9 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any, ClassVar, get_args
 
-from pydantic import BaseModel, ConfigDict, Field, StrictInt, ValidationInfo, field_validator
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    StrictInt,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 
 from fedkd.errors import ScenarioError, closest
 
@@ -16,9 +24,27 @@ ClientKeys = tuple[StrictInt | str, ...]  # client indices or names
 
 
 class BaseConfig(BaseModel):
-    """Immutable configuration that rejects unknown keys."""
+    """Immutable configuration that rejects unknown keys.
+
+    Attributes:
+        removed: What to do instead of each removed key, or of a value written as "key=value".
+    """
 
     model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, strict=False)
+    removed: ClassVar[Mapping[str, str]] = {}
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_removed(cls, table: Any) -> Any:
+        if not (cls.removed and isinstance(table, Mapping)):
+            return table
+        for key, value in table.items():
+            for entry, subject in ((key, "$key"), (f"{key}={value}", "$key = $value")):
+                if entry in cls.removed:
+                    message = f"{subject} was removed."
+                    hint = cls.removed[entry]
+                    raise ScenarioError(message, key=key, value=value, code="removed", hint=hint)
+        return table
 
     @field_validator("*", mode="before")
     @classmethod

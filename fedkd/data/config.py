@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import pairwise
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, FiniteFloat, model_validator
 
@@ -27,6 +27,10 @@ DEFAULT_NUM_SAMPLED = 8000
 
 class TransferConfig(BaseConfig):
     """The unlabeled transfer set on which teachers are queried: public or synthetic samples."""
+
+    removed: ClassVar[Mapping[str, str]] = {
+        "num_selected": "Delete the key. To limit the number of samples, set `max_samples`.",
+    }
 
     from_: str = Field(
         "train",
@@ -66,18 +70,6 @@ class TransferConfig(BaseConfig):
     def num_sampled(self) -> int:
         """Number of samples to draw from a generator."""
         return self.max_samples or DEFAULT_NUM_SAMPLED
-
-    @model_validator(mode="before")
-    @classmethod
-    def _reject_pool_selection(cls, table: Any) -> Any:
-        if isinstance(table, Mapping) and "num_selected" in table:
-            raise ScenarioError(
-                "$key was removed, since training on the whole transfer set is more accurate.",
-                key="num_selected",
-                value=table["num_selected"],
-                hint="Delete the key. To limit the number of samples, set `max_samples`.",
-            )
-        return table
 
 
 class ReaderConfig(BaseConfig):
