@@ -48,7 +48,7 @@ from fedkd.generators.columns import FEATURE_SCALE
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.embeddings import FEATURE_NORM
 from fedkd.generators.hashed_texts import SKETCH_SHARE
-from fedkd.generators.tables import SUM_SCALE
+from fedkd.generators.tables.kind import SUM_SCALE
 from fedkd.models.spec import ModelSpec
 
 RESULTS = Path(__file__).parents[1] / "results" / "statistic_attacks.json"

@@ -14,6 +14,7 @@ from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.data.schema.cells import WORD_PATTERN, to_datetime
 from fedkd.data.schema.model import MAX_CATEGORIES, Column
 from fedkd.errors import DataError
+from fedkd.generators.base import inverse_cdf
 
 FEATURE_SCALE = 64  # Features are integers of at most this magnitude.
 OTHER = "(other)"  # stands for all values outside a column's frequent ones
@@ -104,7 +105,9 @@ class Bins(Cells):
     def _format(self, value: float) -> str:
         if self.column.kind == "date":
             return to_datetime(float(np.clip(value, *_DATE_RANGE))).date().isoformat()
-        return f"{value:.0f}" if self.column.is_whole else f"{round(value, 300):.4g}"
+        if self.column.is_whole:
+            return f"{value:.0f}"
+        return f"{round(float(value), 300):.4g}"  # The bin after zero starts at 5e-324.
 
     def encode(self, values: AnyArray) -> Int64Array:
         """Return the cell of each parsed value, shape (num_samples,)."""
@@ -117,6 +120,30 @@ class Bins(Cells):
         offsets = uniforms * self.widths[bins]
         values = self.edges[bins] + (np.floor(offsets) if self.column.is_whole else offsets)
         return np.where(cells == bins, values, np.nan)
+
+    def locate(
+        self, probs: Float64Array, uniforms: Float64Array
+    ) -> tuple[Int64Array, Float64Array]:
+        """Return the bins of quantiles, and their positions in them, from 0 to 1.
+
+        A bin's density is linear and slopes like its neighbors'. A flat one thickens the tails.
+
+        Args:
+            probs: The probabilities of the bins, shape (num_bins,).
+            uniforms: The quantiles' levels, shape (num_samples,), like both results.
+        """
+        bins = inverse_cdf(probs, uniforms)
+        probs = probs / (probs.sum() or 1)
+        levels = ((uniforms - (probs.cumsum() - probs)[bins]) / probs[bins].clip(1e-12)).clip(0, 1)
+        wide = np.flatnonzero(~self.is_exact)
+        lower_shares = np.full(len(probs), 0.5)
+        if len(wide):
+            roots = np.pad(np.sqrt(probs[wide]) / np.sqrt(self.widths[wide]), 1, mode="edge")
+            lower_shares[wide] = (roots[:-2] + 1e-100) / (roots[:-2] + roots[2:] + 2e-100)
+        # This solves level = 2 a t + (1 - 2 a) t² for t, where 2 a is the density at t = 0.
+        a = lower_shares[bins]
+        positions = levels / (a + np.sqrt((a**2 + (1 - 2 * a) * levels).clip(0))).clip(1e-12)
+        return bins, positions.clip(0, 1 - 1e-9)
 
     def look_up(self, table: Float64Array, values: AnyArray) -> Float64Array:
         """Interpolate between the bins' centers, so that a wide bin's values are not all tied."""

@@ -9,7 +9,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd.generators.histograms import Marginal
 from fedkd.generators.moments import clipped_eigh, discriminant_temperature
-from fedkd.generators.table_moments import TableMoments
+from fedkd.generators.tables.moments import TableMoments
 
 MIN_RIDGE = 0.01
 NONLINEAR_WEIGHT = 0.5  # Columns are correlated, and naive Bayes counts their evidence twice.
@@ -34,7 +34,7 @@ def fit_classifier(moments: TableMoments) -> tuple[Float64Array, Float64Array]:
     temperature = discriminant_temperature(separations, moments.counts)
     logits = []
     for marginal, table, span in moments.columns:
-        # A tail that the noise hid would be many standard deviations out, so it is not extrapolated.
+        # A tail that the noise hid lies many standard deviations out, so it is not extrapolated.
         occupied = table[marginal.probs.any(axis=0)]
         clipped = table.clip(occupied.min(axis=0), occupied.max(axis=0))
         standardized = (clipped - moments.center[span]) / moments.balanced_stddevs[span]
@@ -64,7 +64,7 @@ def _posterior_weights(moments: TableMoments, covariance: Float64Array) -> Float
     sampling = (1 - prior) / sizes + 1e-12
     varies = moments.varies
     signals = spreads * _fit_scale(offsets[:, varies], spreads, (noise + sampling)[:, varies])
-    # An offset that stands out from its noise is not shrunk like the many that do not.
+    # An offset above the universal threshold (Donoho and Johnstone, 1994) is shrunk less.
     excess = offsets**2 - 2 * math.log(max(offsets.size, 1)) * noise
     noise *= signals / np.maximum(signals, excess.clip(max=1))
     return np.array(

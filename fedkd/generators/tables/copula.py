@@ -8,7 +8,7 @@ import scipy
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.generators.columns import Bins
 from fedkd.generators.moments import clipped_eigh
-from fedkd.generators.table_moments import TableMoments
+from fedkd.generators.tables.moments import TableMoments
 
 TYPICAL_LATENT = 0.5  # prior standard deviation of a latent correlation
 MAX_CORRELATION = 0.98

@@ -1,4 +1,4 @@
-"""Synthetic table rows: per-class histograms, joined by one Gaussian copula for all classes."""
+"""The statistics of a table, and the generator that is fitted to their sum."""
 
 from __future__ import annotations
 
@@ -11,33 +11,26 @@ from typing import Any, ClassVar, Self
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
-from fedkd.data.samples import format_truncated
-from fedkd.data.schema.differences import from_differences, to_differences
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.data.schema.model import DataSchema
-from fedkd.data.types.table import TableRows
-from fedkd.errors import Notice
 from fedkd.generators.base import (
     SENSITIVITY,
-    Generator,
-    GeneratorKind,
     Shapes,
     Totals,
     check_integer,
-    inverse_cdf,
     log_prior,
-    standard_normal,
 )
-from fedkd.generators.columns import FEATURE_SCALE, Bins, Cells, Word, divide_column
-from fedkd.generators.copula import fit_copula
+from fedkd.generators.columns import FEATURE_SCALE, Bins, Word
 from fedkd.generators.histograms import estimate_marginals
 from fedkd.generators.moments import GramCode
 from fedkd.generators.perturbation import COUNT_NOISE, Perturbation, SampleWeights
-from fedkd.generators.table_classifier import fit_classifier
-from fedkd.generators.table_moments import ClassSums, TableMoments
+from fedkd.generators.tables.classifier import fit_classifier
+from fedkd.generators.tables.copula import fit_copula
+from fedkd.generators.tables.generator import TableGenerator
+from fedkd.generators.tables.layout import TableLayout
+from fedkd.generators.tables.moments import ClassSums, TableMoments
 
 MAX_BINS = 48
-DEFAULT_BINS = 12
 MIN_NOISY_BINS = 4
 MAX_COLUMNS = 10_000
 MAX_MOMENT_FEATURES = 512  # Columns beyond these count as independent within a class.
@@ -47,13 +40,11 @@ ROW_NOISE = 0.3  # without DP, relative to the norm of one row's counts
 SUM_SCALE = 5  # of a numeric column's half range in the class sums, relative to a histogram's count
 FULL_WEIGHT_SIZE = 25  # people. The noise hides little in a smaller site, unless it weighs less.
 MAX_MOMENT_NOISE = 0.03  # in a covariance of two features in [-1, 1]
-MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide
-MAX_UNRESOLVED_SHARE = 0.5
 
 
 @dataclass(frozen=True)
-class TableKind(GeneratorKind):
-    """Per-class histograms of each column, and one Gram matrix of bin indices and categories.
+class TableKind(TableLayout):
+    """Per-class histograms of each column, and one Gram matrix of bin positions and categories.
 
     Proof of the sensitivity. A row adds ``unit`` to one cell of each of d histograms, a norm of
     ``unit`` √d, and at most ``SUM_SCALE * unit`` to each of its class's sums, if there are any.
@@ -61,8 +52,6 @@ class TableKind(GeneratorKind):
     outer product has at most c (c + 1) / 2 such entries in the upper triangle.
 
     Attributes:
-        schema: The input columns, with their ranges and categories.
-        num_bins: The number of regular bins of a numeric column. Some are subdivided.
         moments: 0 for no second moments, and 1 for those of the values. 2 is for clients without
             DP. It adds those of missingness, and class sums of the numeric columns: noise that
             hides a histogram's cells would also hide its mean.
@@ -80,8 +69,6 @@ class TableKind(GeneratorKind):
     class_array: ClassVar[str] = "histograms"
     has_only_counts: ClassVar[bool] = True
 
-    schema: DataSchema
-    num_bins: int = DEFAULT_BINS
     moments: int = 2
 
     def __post_init__(self) -> None:
@@ -118,7 +105,7 @@ class TableKind(GeneratorKind):
 
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
-        histograms = f"per-class histograms with up to {self.num_bins} bins"
+        histograms = f"per-class histograms with about {self.num_bins} bins"
         if not self.gram.dim:
             return f"The whole budget goes to {histograms}, since noise would drown correlations."
         share = self._moment_share
@@ -126,18 +113,6 @@ class TableKind(GeneratorKind):
             f"{1 - share:.0%} of the budget goes to {histograms} and {share:.0%} to "
             "second moments, since there are enough samples to estimate correlations."
         )
-
-    @cached_property
-    def columns(self) -> list[Cells]:
-        """The partition of each column. The words of free-text columns come last."""
-        fields = sorted(self.schema.model_columns, key=lambda column: column.kind == "text")
-        return [cells for column in fields for cells in divide_column(column, self.num_bins)]
-
-    @cached_property
-    def spans(self) -> list[slice]:
-        """Each column's range within the concatenated cells of all columns."""
-        stops = np.cumsum([cells.size for cells in self.columns]).tolist()
-        return list(map(slice, [0, *stops], stops))
 
     @property
     def unit(self) -> int:
@@ -231,24 +206,6 @@ class TableKind(GeneratorKind):
             "bias": (self.num_classes,),
         }
 
-    def encode(self, rows: TableRows) -> Int64Array:
-        """Return each row's cell in each of :attr:`columns`, shape (num_samples, num_columns)."""
-        pairs = zip(self.columns, self.read(rows), strict=True)
-        return np.column_stack([cells.encode(values) for cells, values in pairs])
-
-    def read(self, rows: TableRows) -> list[AnyArray]:
-        """Return the values of each of :attr:`columns`, with shape (num_samples,)."""
-        rows = rows.conform(self.layout, "The table")
-        values = dict(zip(rows.numeric, to_differences(rows.numbers, self.schema).T, strict=True))
-        values |= zip(rows.categorical, rows.categories.T, strict=True)
-        return [values[cells.column.name] for cells in self.columns]
-
-    @property
-    def layout(self) -> dict[str, Any]:
-        """The column names and which are categorical, as in ``TableRows.schema``."""
-        categorical = [column.name for column in self.schema.fields if not column.is_numeric]
-        return {"columns": list(self.schema.names), "categorical": categorical}
-
     def _compute(self, inputs: Any, weights: SampleWeights) -> dict[str, Float64Array]:
         cells = self.encode(inputs)
         indices = (cells + [span.start for span in self.spans]).ravel()
@@ -280,7 +237,8 @@ class TableKind(GeneratorKind):
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
         histograms = total["histograms"] / self.unit
         noise = stddev / self.unit
-        sizes = counts = (total["histograms"] @ self.size_weights).clip(0)
+        counts = (total["histograms"] @ self.size_weights).clip(0)
+        sizes = counts  # without the sites' weights
         sums = np.zeros((0, self.num_classes))
         if self._num_sums:
             sums = total["sums"].T / (SUM_SCALE * self.unit)
@@ -345,155 +303,6 @@ class TableKind(GeneratorKind):
     def from_dict(cls, values: Mapping[str, Any]) -> Self:
         """Invert :meth:`to_dict`."""
         return super().from_dict({**values, "schema": DataSchema.from_dict(values["schema"])})
-
-
-@dataclass(frozen=True)
-class ColumnSummary:
-    """One column's estimated distribution over all clients, from noisy counts.
-
-    Attributes:
-        name: The column's name.
-        cells: Names of its bins or categories.
-        is_ordered: Whether the cells are bins.
-        probs: The fraction of each class in each cell, shape (num_classes, num_cells). The
-            remainder of a row is missing.
-        missing_rate: The fraction of all rows in which the column is missing.
-    """
-
-    name: str
-    cells: list[str]
-    is_ordered: bool
-    probs: Float64Array
-    missing_rate: float
-
-
-class TableGenerator(Generator):
-    """A Gaussian copula with per-class histograms as marginals, and an additive classifier."""
-
-    kind: TableKind
-    non_negative = ("probs",)
-
-    def summarize(self) -> list[ColumnSummary]:
-        """Describe every column but those of free text. :attr:`class_counts` has the balance."""
-        summaries = []
-        prior = self.class_counts / (self.class_counts.sum() or 1)
-        for cells, span in zip(self.kind.columns, self.kind.spans, strict=True):
-            if not isinstance(cells, Word):
-                probs = self.parameters["probs"][:, span]
-                is_ordered = isinstance(cells, Bins)
-                missing = float(prior @ probs[:, -1])
-                name = cells.column.feature_name
-                summaries.append(
-                    ColumnSummary(name, cells.names, is_ordered, probs[:, :-1], missing)
-                )
-        return summaries
-
-    def warnings(self) -> list[Notice]:
-        """Also name the columns that the statistics cannot resolve."""
-        coarse = []
-        thin = []
-        pooled = np.average(self.parameters["probs"], axis=0, weights=self.class_counts + 1e-9)
-        for cells, span in zip(self.kind.columns, self.kind.spans, strict=True):
-            present = pooled[span][:-1]
-            if pooled[span] @ self.parameters["resolved"][span] < 1 - MAX_UNRESOLVED_SHARE:
-                thin.append(cells.column.feature_name)
-            elif isinstance(cells, Bins):
-                largest = present[~cells.is_exact].max(initial=0)
-                coarse += [cells.column.feature_name] * bool(
-                    largest > MAX_BIN_SHARE * present.sum()
-                )
-        notices = super().warnings()
-        if coarse:
-            text = (
-                f"Most values of {format_truncated(coarse)} fall into one bin, so the statistics "
-                "cannot tell them apart. Declare a narrower range or a `typicalRange` in "
-                "`data.schema`."
-            )
-            notices.append(Notice(text, code="coarse_columns", columns=coarse))
-        if thin:
-            text = (
-                f"Most values of {format_truncated(thin)} are too rare to stand out from the "
-                "noise, so the statistics say little about them. Merge rare categories, or use "
-                "more samples."
-            )
-            notices.append(Notice(text, code="thin_columns", columns=thin))
-        return notices
-
-    @property
-    def _sample_width(self) -> int:
-        return 2 * len(self.kind.columns) + len(self.kind.schema.fields)
-
-    def _sample(self, labels: Int64Array, rng: np.random.Generator) -> TableRows:
-        loadings = self.parameters["loadings"]
-        unique = np.sqrt((1 - np.square(loadings).sum(axis=1)).clip(0))
-        latents = standard_normal(rng, (len(labels), loadings.shape[1])) @ loadings.T
-        uniforms = scipy.special.ndtr(latents + unique * standard_normal(rng, latents.shape))
-        members = {label: np.flatnonzero(labels == label) for label in np.unique(labels).tolist()}
-        parts: dict[str, list[AnyArray]] = {name: [] for name in self.kind.schema.names}
-        for index, (column, span) in enumerate(
-            zip(self.kind.columns, self.kind.spans, strict=True)
-        ):
-            order = np.argsort(self.parameters["order"][span], kind="stable")
-            cells = np.zeros(len(labels), np.int64)
-            positions = np.zeros(len(labels))
-            for label, rows in members.items():
-                probs = self.parameters["probs"][label, span]
-                value, missingness = uniforms[rows, 2 * index : 2 * index + 2].T
-                if isinstance(column, Bins):
-                    bins, positions[rows] = _locate(column, probs[:-1], value)
-                    cells[rows] = np.where(1 - missingness < probs[-1], len(probs) - 1, bins)
-                else:
-                    cells[rows] = order[inverse_cdf(probs[order], value)]
-            parts[column.column.name].append(column.decode(cells, positions))
-        return self._assemble(parts, len(labels))
-
-    def _assemble(self, parts: Mapping[str, list[AnyArray]], num_samples: int) -> TableRows:
-        """Join the sampled values of each column, of which free text has one array per word."""
-        names = self.kind.schema.names
-        categorical = tuple(self.kind.layout["categorical"])
-        numbers = [parts[c.name][0] for c in self.kind.schema.fields if c.is_numeric]
-        categories = np.full((num_samples, len(categorical)), "", object)
-        for index, name in enumerate(categorical):
-            if parts[name]:
-                rows = zip(*parts[name], strict=True)
-                categories[:, index] = [" ".join(filter(None, row)) for row in rows]
-        empty = np.empty((num_samples, 0))
-        values = from_differences(np.column_stack([empty, *numbers]), self.kind.schema)
-        return TableRows(names, categorical, values, categories)
-
-    def _logits(self, inputs: Any) -> Float64Array:
-        logits = np.tile(self.parameters["bias"], (len(inputs), 1))
-        kind = self.kind
-        for cells, span, values in zip(kind.columns, kind.spans, kind.read(inputs), strict=True):
-            logits += cells.look_up(self.parameters["logits"][:, span].T, values)
-        return logits
-
-
-def _locate(
-    column: Bins, probs: Float64Array, uniforms: Float64Array
-) -> tuple[Int64Array, Float64Array]:
-    """Return the bins of quantiles, and their positions in them, from 0 to 1.
-
-    A bin's density is linear and slopes like its neighbors'. A flat one would thicken the tails.
-
-    Args:
-        column: The bins.
-        probs: Their probabilities, shape (num_bins,).
-        uniforms: The quantiles' levels, shape (num_samples,), like both results.
-    """
-    bins = inverse_cdf(probs, uniforms)
-    probs = probs / (probs.sum() or 1)
-    levels = ((uniforms - (probs.cumsum() - probs)[bins]) / probs[bins].clip(1e-12)).clip(0, 1)
-    is_wide = ~column.is_exact
-    densities = np.pad(probs[is_wide] / column.widths[is_wide], 1, mode="constant")
-    densities[[0, -1]] = densities[[1, -2]] if is_wide.any() else 0
-    at_edges = np.sqrt(densities[:-1] * densities[1:]) + 1e-300
-    lower = np.full(len(probs), 0.5)
-    lower[is_wide] = at_edges[:-1] / (at_edges[:-1] + at_edges[1:])
-    # This solves level = 2 a t + (1 - 2 a) t² for t, where 2 a is the density at the lower edge.
-    a = lower[bins]
-    positions = levels / (a + np.sqrt(a**2 + (1 - 2 * a) * levels)).clip(1e-12)
-    return bins, positions.clip(0, 1 - 1e-9)
 
 
 def schema_generator(schema: DataSchema, num_classes: int) -> TableGenerator:

@@ -1,0 +1,147 @@
+"""Sample and classify table rows with fitted marginals, a copula and logits."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import scipy
+
+from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
+from fedkd.data.samples import format_truncated
+from fedkd.data.schema.differences import from_differences
+from fedkd.data.types.table import TableRows
+from fedkd.errors import Notice
+from fedkd.generators.base import (
+    Generator,
+    inverse_cdf,
+    standard_normal,
+)
+from fedkd.generators.columns import Bins, Word
+from fedkd.generators.tables.layout import TableLayout
+
+MAX_BIN_SHARE = 0.75  # of a column's values, beyond which its range is too wide
+MAX_UNRESOLVED_SHARE = 0.5
+
+
+@dataclass(frozen=True)
+class ColumnSummary:
+    """One column's estimated distribution over all clients, from noisy counts.
+
+    Attributes:
+        name: The column's name.
+        cells: Names of its bins or categories.
+        is_ordered: Whether the cells are bins.
+        probs: The fraction of each class in each cell, shape (num_classes, num_cells). The
+            remainder of a row is missing.
+        missing_rate: The fraction of all rows in which the column is missing.
+    """
+
+    name: str
+    cells: list[str]
+    is_ordered: bool
+    probs: Float64Array
+    missing_rate: float
+
+
+class TableGenerator(Generator):
+    """A Gaussian copula with per-class histograms as marginals, and an additive classifier."""
+
+    kind: TableLayout
+    non_negative = ("probs",)
+
+    def summarize(self) -> list[ColumnSummary]:
+        """Describe every column but those of free text. :attr:`class_counts` has the balance."""
+        summaries = []
+        prior = self.class_counts / (self.class_counts.sum() or 1)
+        for cells, span in zip(self.kind.columns, self.kind.spans, strict=True):
+            if not isinstance(cells, Word):
+                probs = self.parameters["probs"][:, span]
+                is_ordered = isinstance(cells, Bins)
+                missing = float(prior @ probs[:, -1])
+                name = cells.column.feature_name
+                summaries.append(
+                    ColumnSummary(name, cells.names, is_ordered, probs[:, :-1], missing)
+                )
+        return summaries
+
+    def warnings(self) -> list[Notice]:
+        """Also name the columns that the statistics cannot resolve."""
+        coarse = []
+        thin = []
+        pooled = np.average(self.parameters["probs"], axis=0, weights=self.class_counts + 1e-9)
+        for cells, span in zip(self.kind.columns, self.kind.spans, strict=True):
+            present = pooled[span][:-1]
+            if pooled[span] @ self.parameters["resolved"][span] < 1 - MAX_UNRESOLVED_SHARE:
+                thin.append(cells.column.feature_name)
+            elif isinstance(cells, Bins):
+                largest = present[~cells.is_exact].max(initial=0)
+                if largest > MAX_BIN_SHARE * present.sum():
+                    coarse.append(cells.column.feature_name)
+        notices = super().warnings()
+        if coarse:
+            text = (
+                f"Most values of {format_truncated(coarse)} fall into one bin, so the statistics "
+                "cannot tell them apart. Declare a narrower range or a `typicalRange` in "
+                "`data.schema`."
+            )
+            notices.append(Notice(text, code="coarse_columns", columns=coarse))
+        if thin:
+            text = (
+                f"Most values of {format_truncated(thin)} are too rare to stand out from the "
+                "noise, so the statistics say little about them. Merge rare categories, or use "
+                "more samples."
+            )
+            notices.append(Notice(text, code="thin_columns", columns=thin))
+        return notices
+
+    @property
+    def _sample_width(self) -> int:
+        return 2 * len(self.kind.columns) + len(self.kind.schema.fields)
+
+    def _sample(self, labels: Int64Array, rng: np.random.Generator) -> TableRows:
+        loadings = self.parameters["loadings"]
+        unique = np.sqrt((1 - np.square(loadings).sum(axis=1)).clip(0))
+        latents = standard_normal(rng, (len(labels), loadings.shape[1])) @ loadings.T
+        uniforms = scipy.special.ndtr(latents + unique * standard_normal(rng, latents.shape))
+        members = {label: np.flatnonzero(labels == label) for label in np.unique(labels).tolist()}
+        parts: dict[str, list[AnyArray]] = {name: [] for name in self.kind.schema.names}
+        for index, (column, span) in enumerate(
+            zip(self.kind.columns, self.kind.spans, strict=True)
+        ):
+            order = np.argsort(self.parameters["order"][span], kind="stable")
+            cells = np.zeros(len(labels), np.int64)
+            positions = np.zeros(len(labels))
+            for label, rows in members.items():
+                probs = self.parameters["probs"][label, span]
+                value, missingness = uniforms[rows, 2 * index : 2 * index + 2].T
+                if isinstance(column, Bins):
+                    bins, positions[rows] = column.locate(probs[:-1], value)
+                    cells[rows] = np.where(1 - missingness < probs[-1], len(probs) - 1, bins)
+                else:
+                    cells[rows] = order[inverse_cdf(probs[order], value)]
+            parts[column.column.name].append(column.decode(cells, positions))
+        return self._assemble(parts, len(labels))
+
+    def _assemble(self, parts: Mapping[str, list[AnyArray]], num_samples: int) -> TableRows:
+        """Join the sampled values of each column, of which free text has one array per word."""
+        names = self.kind.schema.names
+        categorical = tuple(self.kind.layout["categorical"])
+        numbers = [parts[c.name][0] for c in self.kind.schema.fields if c.is_numeric]
+        categories = np.full((num_samples, len(categorical)), "", object)
+        for index, name in enumerate(categorical):
+            if parts[name]:
+                rows = zip(*parts[name], strict=True)
+                categories[:, index] = [" ".join(filter(None, row)) for row in rows]
+        empty = np.empty((num_samples, 0))
+        values = from_differences(np.column_stack([empty, *numbers]), self.kind.schema)
+        return TableRows(names, categorical, values, categories)
+
+    def _logits(self, inputs: Any) -> Float64Array:
+        logits = np.tile(self.parameters["bias"], (len(inputs), 1))
+        kind = self.kind
+        for cells, span, values in zip(kind.columns, kind.spans, kind.read(inputs), strict=True):
+            logits += cells.look_up(self.parameters["logits"][:, span].T, values)
+        return logits
