@@ -50,7 +50,8 @@ def reply_with_statistics(
         class_names: The server's classes, in the same order.
         perturbation: The source of the noise. Keep its key secret and reuse it, or the server can
             average several replies.
-        groups: The ID of each sample's person, shape (num_samples,), so that each counts once.
+        groups: The ID of each sample's person, shape (num_samples,), so that the noise hides
+            people instead of samples.
         input_column: The text column of a DataFrame or Dataset.
 
     Returns:

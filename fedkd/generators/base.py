@@ -239,10 +239,10 @@ class Generator(ABC):
         """
         if self.signal < MIN_SIGNAL:
             text = (
-                f"Only {self.signal:.0%} of the differences between the classes' statistics are "
-                "not noise, so the student may be close to guessing, and may underestimate rare "
-                "classes. Use more samples or fewer features. Under DP, raise `privacy.epsilon`, "
-                "or set `privacy.secure_aggregation` if it is off."
+                "The differences between the classes' statistics hardly stand out from the noise, "
+                "so the student may rank samples poorly, and its probabilities may stay too close "
+                "to the class frequencies. Use more samples or fewer features. Under DP, raise "
+                "`privacy.epsilon`, or set `privacy.secure_aggregation` if it is off."
             )
             return [Notice(text, code="weak_signal", signal=self.signal)]
         absent = np.flatnonzero(self.class_counts == 0).tolist()

@@ -24,11 +24,14 @@ class GramCode:
         dim: Number of features.
         max_norm: Bound on the L2 norm of the upper triangle of x xᵀ.
         sensitivity: The L2 sensitivity that the encoded values may have. It must exceed √m.
+        steps: What each feature is divided by beforehand, which multiplies its noise. They must
+            divide the features exactly. By default, all are 1.
     """
 
     dim: int
     max_norm: float
     sensitivity: float
+    steps: tuple[int, ...] = ()
 
     @property
     def size(self) -> int:
@@ -37,10 +40,16 @@ class GramCode:
 
     @property
     def divisor(self) -> int:
-        """The value of one encoded unit."""
+        """The value of one encoded unit, for features with a step of 1."""
         if not self.dim:
             return 1
         return math.ceil(self.max_norm / (self.sensitivity - math.sqrt(self.size)))
+
+    @property
+    def resolution(self) -> Float64Array:
+        """The value of one encoded unit in each entry of the Gram matrix, shape (dim, dim)."""
+        steps = np.array(self.steps or [1] * self.dim, np.float64)
+        return self.divisor * np.outer(steps, steps)
 
     def encode(self, features: Int64Array, weights: Float64Array) -> Float64Array:
         """Return a client's second moments as whole numbers, shape (size,).
@@ -50,14 +59,15 @@ class GramCode:
             weights: Shape (num_samples,). The sensitivity holds if all are 1.
         """
         values = features.astype(np.float64)  # exact, and much faster than an integer product
+        values /= self.steps or 1
         upper = ((values.T * weights) @ values)[np.triu_indices(self.dim)]
         return np.asarray((upper + self.divisor // 2) // self.divisor)
 
     def decode(self, values: Float64Array) -> Float64Array:
         """Convert a sum of shape (size,) to the Gram matrix, shape (dim, dim)."""
         gram = np.zeros((self.dim, self.dim))
-        gram[np.triu_indices(self.dim)] = values * self.divisor
-        return gram + np.triu(gram, 1).T
+        gram[np.triu_indices(self.dim)] = values
+        return (gram + np.triu(gram, 1).T) * self.resolution
 
 
 def discriminant_temperature(separations: Float64Array, counts: Float64Array) -> float:

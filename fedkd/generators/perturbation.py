@@ -1,8 +1,8 @@
 """Zero-mean noise that hides small cells in statistics without DP.
 
 It is no formal guarantee and is not accounted. ``benchmarks/quality/statistic_attacks.py`` measures
-what it stops. Nothing here depends on the values of a sample's features, and nothing is withheld
-from one class but not from another: either would reverse associations when many sites are summed.
+what it stops. Nothing here depends on the values of a sample's features, and no small cell is
+withheld from one class but not from another: that reverses associations when many sites are summed.
 """
 
 from __future__ import annotations
@@ -98,23 +98,25 @@ class Perturbation:
     def weights(self, labels: Int64Array, people: Int64Array, num_classes: int) -> SampleWeights:
         """Weight the samples such that no sum gives a class size or describes one person.
 
-        Each person counts once, as under person-level DP. A class is scaled to its size plus
-        noise, since many noisy cells together would give its exact size.
+        A class is scaled to its size plus noise, since many noisy cells together would give its
+        exact size. If people have several samples, all weights are lowered alike until a typical
+        person counts once. Weighting each person by their own number of samples would bias the
+        statistics whenever that number depends on the outcome.
 
         A class that is one person or nobody has the mean features of the site's other people. No
         noise that leaves a signal hides one record in a wide table, and omitting the person would
-        make the site's whole case mix look protective. This weakens the site's evidence of an
-        association instead.
+        make the site's whole case mix look protective. This drops only the site's own evidence of
+        an association.
 
         Args:
             labels: Class indices, shape (num_samples,).
             people: Index of each sample's person, shape (num_samples,).
             num_classes: Number of classes.
         """
-        rows_per_person = np.bincount(people)
-        weights = 1 / rows_per_person[people]
+        rows = np.bincount(people)
+        weights = np.full(len(people), len(people) / max(rows @ rows, 1))  # Kish (1965)
         by_person = scipy.sparse.coo_array(
-            (weights, (labels, people)), (num_classes, len(rows_per_person) + 1)
+            (weights, (labels, people)), (num_classes, len(rows) + 1)
         ).tocsr()
         sizes = by_person.sum(axis=1)
         is_crowd = by_person.max(axis=1).toarray().ravel() < MAX_PERSON_SHARE * sizes

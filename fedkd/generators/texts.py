@@ -152,7 +152,8 @@ class TextKind(GeneratorKind):
     ) -> dict[str, Float64Array]:
         """Leave out rare words, and blur how the uses of the others are split among the classes.
 
-        A word's total is protected by the threshold, so its noise sums to zero over the classes.
+        A word's total is protected by the threshold, so it gets only the noise of one count.
+        Without any, the classes' noisy sizes would let the server solve for the exact counts.
         """
         # If a rare word counted toward `max_words`, the word that it displaces would reveal it.
         texts = _drop_rare_words(_distinct_words(inputs), people)
@@ -161,7 +162,8 @@ class TextKind(GeneratorKind):
         for index in np.unique(words.indices).tolist():
             # Each word has its own noise, or asking with other vocabularies would average it out.
             noise = perturbation.normal(self.vocabulary[index], np.rint(counts[:, 1 + index]))
-            counts[:, 1 + index] += self.perturbation_stddev * (noise - noise.mean())
+            noise -= noise.mean() * (1 - self.num_classes**-0.5)
+            counts[:, 1 + index] += self.perturbation_stddev * noise
         return {"counts": counts}
 
     def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:

@@ -367,7 +367,9 @@ def _missed_classes(
     train, _ = setup.samples.split(predictions)
     confidence, votes = (values.numpy()[train] for values in targets.probs.max(dim=1))
     order = np.argsort(-confidence, kind="stable")
-    common = np.flatnonzero(np.bincount(votes) >= MIN_CLASS_SUPPORT)
+    # A rare class that only just wins the vote is not missed if it only just loses the student's.
+    best, second = targets.probs.topk(2, dim=1).values.numpy()[train].T
+    common = np.flatnonzero(np.bincount(votes[best >= 2 * second]) >= MIN_CLASS_SUPPORT)
     if not len(common):
         return ()
     probes = [train[order[votes[order] == label][:MAX_PROBE_SAMPLES]] for label in common]
@@ -377,7 +379,7 @@ def _missed_classes(
         return ()
     names = [space.names[label] for label in missed]
     text = (
-        "The student never predicts these classes, even where the teachers are most confident of "
+        "The student never predicts these classes, even where the soft labels clearly favor "
         f"them: {format_truncated(names)}. Train it longer or, with KNOT, raise `ce_weight`."
     )
     return (Notice(text, code="classes_never_predicted", classes=names),)

@@ -47,8 +47,16 @@ def advise(
     else:  # One warning is enough, and a comparison of models at chance would only rank noise.
         others = {**baselines, **students}
         better = [name for name in others if beats_constant(others[name])]
-        is_miscalibrated = gain < -error and _separates_classes(metrics[key], bootstrap.y_true)
-        notices = [_constant_notice(key, better, is_miscalibrated=is_miscalibrated)]
+        separates = _separates_classes(metrics[key], bootstrap.y_true)
+        if separates and gain >= -error:
+            text = (
+                f"The {key} student tells the classes apart, but the test set has too few samples "
+                "of some class to show that its probabilities beat a constant prediction. Check "
+                "them on more labeled data."
+            )
+            notices = [Notice(text, code="inconclusive_test_set", method=key)]
+        else:
+            notices = [_constant_notice(key, better, is_miscalibrated=separates)]
     generator = baselines.get(GENERATOR_BASELINE)
     if has_teachers and generator is not None and beats_constant(generator):
         scores = [metrics[name] for name in students]
@@ -73,13 +81,14 @@ def _constant_notice(key: str, better: Sequence[str], *, is_miscalibrated: bool)
         )
     elif better:
         text += (
-            f"The data can support a model, since {better[0]} does. Try another student, or a "
-            "larger or more representative transfer set."
+            f"The data can support a model, since {better[0]} does. Try another student, a "
+            "larger or more representative transfer set or, under DP, less noise."
         )
     else:
         text += (
-            "Do not rely on it. There may be too little signal, too few samples or too much "
-            "privacy noise. Check the columns, compare any centralized baselines, or add data."
+            "Do not rely on it without more evidence. There may be too little signal, too few "
+            "training or test samples, or too much noise. Check the columns, compare any "
+            "centralized baselines, or add data."
         )
     details = {"method": key, "better": list(better), "is_miscalibrated": is_miscalibrated}
     return Notice(text, code="no_better_than_constant", **details)

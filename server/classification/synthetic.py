@@ -34,6 +34,8 @@ from ..task import RunContext
 from .secure_aggregation import eligible_members
 from .store import insert_teacher
 
+MIN_PEOPLE_PER_CLIENT = 2  # With Poisson counts, a seventh of a class is then alone at a client.
+
 
 @dataclass(frozen=True)
 class FittedGenerator:
@@ -91,9 +93,14 @@ def sample_transfer_set(context: RunContext) -> FittedGenerator | None:
             with folder.stage("statistics"):
                 _GeneratorStage(context, template).run()
         generator = load_generator(folder.generator.read_bytes())
-        num_samples = int(read_arrays(folder.statistic(sampling.statistic))["_num_samples"])
+        total = read_arrays(folder.statistic(sampling.statistic))
+        num_samples = int(total["_num_samples"])
         fitted = FittedGenerator(context, generator, num_samples)
-        for notice in generator.warnings():
+        notices = generator.warnings()
+        if not total["_stddev"]:
+            names = context.manifest.class_names
+            notices += check_scattered_classes(generator, names, len(total["_clients"]))
+        for notice in notices:
             folder.warn(notice)
     else:
         generator = template.uniform_generator(len(context.manifest.class_names))
@@ -209,6 +216,29 @@ class _GeneratorStage:
     def _read(self, name: str) -> tuple[Mapping[str, GenericArray], Fields]:
         arrays = read_arrays(self.context.folder.statistic(name))
         return arrays, json.loads(str(arrays["_parameters"]))
+
+
+def check_scattered_classes(
+    generator: Generator, class_names: Sequence[str], num_clients: int
+) -> Iterator[Notice]:
+    """Name the classes whose people may often be the only one of their class at a client.
+
+    Args:
+        generator: A generator fitted to statistics without DP.
+        class_names: The name of each class.
+        num_clients: The number of clients in the statistics.
+    """
+    pairs = zip(class_names, generator.class_counts, strict=True)
+    names = [name for name, count in pairs if 0 < count < MIN_PEOPLE_PER_CLIENT * num_clients]
+    if names:
+        text = (
+            f"These classes average fewer than {MIN_PEOPLE_PER_CLIENT} people per client: "
+            f"{format_truncated(names)}. A client's statistics do not describe its only person of "
+            "a class, so they may understate effects, or reflect only how the clients differ. "
+            "Merge small clients, or set `privacy.epsilon` and `privacy.secure_aggregation`, "
+            "which count every person."
+        )
+        yield Notice(text, code="scattered_classes", classes=names)
 
 
 def check_constant_columns(inputs: Inputs) -> Iterator[Notice]:

@@ -104,3 +104,7 @@ def test_run_on_random_labels_says_so_without_baselines(tmp_path):
     )
     assert sum("constant prediction" in warning for warning in result.warnings) == 1
     assert not any("statistics_only" in warning for warning in result.warnings)
+
+
+def test_good_ranking_with_an_uncertain_nll_blames_the_test_set():
+    assert advice(expit(logit(RISK) * 2.1 + 1.5)).keys() <= {"inconclusive_test_set"}

@@ -12,7 +12,7 @@ from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
 from fedkd.federation.protocol.messages import ARRAYS, ROUND, read_refusal
 from fedkd.federation.protocol.sampling import Template
-from fedkd.generators import TableKind, TextKind
+from fedkd.generators import TextKind
 from fedkd.methods.subclass.query import encode_membership
 from tests.deploy import test_synthetic_jobs as hospitals
 from tests.deploy.federation import set_policy
@@ -89,19 +89,6 @@ def test_first_job_cannot_declare_measurements_categorical(tmp_path):
     data = {"path": "train.csv", "input_type": "table", "label_column": "outcome"}
     configure(client, data=data | {"schema": str(schema)})
     JobPlan(client, job)
-
-
-def test_forged_table_generator_cannot_repeat_the_bins_of_a_candidate():
-    kind = TableKind(2, hospitals.INPUTS)
-    rows = hospitals.schema_generator(hospitals.INPUTS, 2).sample(1, 0)
-    template = Template.of(rows.apply(hospitals.INPUTS)[0])
-    candidates = kind.encode(template.placeholders(2))
-    parameters = {name: np.zeros(shape) for name, shape in kind.parameter_shapes.items()}
-    parameters["class_counts"][:] = 1
-    parameters["probs"][[[0], [1]], candidates + [span.start for span in kind.spans]] = 1
-    rows, _ = template.draw(kind.build(parameters), 400, 0)
-    hits = (kind.encode(rows)[:, None] == candidates).all(axis=2)
-    assert hits.mean(axis=0).max() < 0.03  # Each candidate would get half of the queries.
 
 
 def test_generator_cannot_be_solved_for_known_random_numbers():

@@ -9,6 +9,7 @@ from benchmarks.quality.statistic_attacks import Dataset, Setting, attack, recon
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.table import TableRows
 from fedkd.generators import EmbeddingKind, Perturbation, TableKind, TextKind
+from fedkd.generators.columns import FEATURE_SCALE
 from fedkd.generators.perturbation import COUNT_NOISE
 from tests.generators.conftest import bounded
 
@@ -79,18 +80,50 @@ def test_only_patient_of_a_class_is_guessed_no_better_than_from_other_sites():
     assert reconstruct_only_patient(data, 100, is_perturbed=True, num_trials=30) < 1
 
 
-def test_person_with_many_rows_counts_once(case):
-    rows = np.append(np.arange(90), [0] * 200)
+def test_rows_of_the_same_people_get_as_much_noise_as_people(case):
+    rows = np.repeat(np.arange(90), 5)
     sums = draws(case, rows, 30, groups=rows.astype(str))[case.kind.class_array]
     np.testing.assert_allclose(sums.mean(axis=0) @ case.kind.size_weights, 30, atol=3)
+
+
+def test_class_frequencies_hold_if_the_number_of_rows_depends_on_the_outcome(case):
+    rows = np.concatenate([np.repeat(np.arange(0, 600, 3), 4), np.arange(1, 600, 3)])
+    sums = draws(case, rows, 10, groups=rows.astype(str))[case.kind.class_array]
+    sizes = sums.mean(axis=0) @ case.kind.size_weights
+    assert sizes[1] / sizes.sum() == pytest.approx(0.2, abs=0.02)
+
+
+def test_second_moments_do_not_list_the_values_of_the_only_person_with_a_rare_flag():
+    rng = np.random.default_rng(0)
+    fields = [bounded(f"x{index}", "integer", 0, 1) for index in range(21)]
+    kind = TableKind(1, DataSchema.from_dict({"fields": fields}))
+    hits = {False: [], True: []}
+    for trial in range(20):
+        values = rng.integers(2, size=(200, 21))
+        values[:, 0] = np.arange(200) == 0
+        rows = TableRows.from_python(values, "rows")
+        others = (2 * values[1:, 1:] - 1).sum(axis=0)  # The attacker even knows the other rows.
+        for is_noisy, own in hits.items():
+            key = Perturbation(bytes([trial])) if is_noisy else None
+            gram = kind.gram.decode(kind.compute(rows, np.zeros(200, int), key)["moments"])
+            own.append((gram[0, 2::2] / FEATURE_SCALE**2 + others > 0) == values[0, 1:])
+    assert np.mean(hits[False]) == 1 and np.mean(hits[True]) < 0.6
+
+
+def test_no_combination_of_a_word_s_counts_is_exact():
+    kind = TextKind(2, ("word",))
+    keys = (Perturbation(bytes([index])) for index in range(100))
+    counts = np.array([kind.compute(["word"] * 20, np.arange(20) % 2, k)["counts"] for k in keys])
+    errors = (counts[:, :, 1] - counts[:, :, 0]) / kind.unit  # Everyone uses the word.
+    assert np.linalg.eigvalsh(np.cov(errors.T)).min() > 0.25
 
 
 def test_word_of_two_people_is_left_out_even_if_the_server_asks_for_it():
     kind = TextKind(1, ("common", "secret"))
     texts = ["common secret"] * 4 + ["common"] * 8
     arrays = kind.compute(texts, np.zeros(12, int), KEY, groups=list("aabbccddeeff"))
-    size, common, secret = arrays["counts"][0]
-    assert common == size != 0 and secret == 0
+    _, common, secret = arrays["counts"][0]
+    assert common != 0 and secret == 0
 
 
 def test_rare_word_leaves_no_trace_in_the_counts_of_other_words():

@@ -32,7 +32,9 @@ LABEL = "label"
 _LABEL_KEY = "\0label"  # cannot clash with an input column
 
 OTHER_UNIT = Problem(
-    "different_units", "Possibly in another unit", "Convert the column to one unit everywhere."
+    "different_units",
+    "Possibly in another unit",
+    "If the unit differs, convert the column. If the populations do, there is nothing to fix.",
 )
 OTHER_SPELLING = Problem(
     "different_categories",

@@ -46,7 +46,7 @@ def noisy_sums(
 
     Returns:
         Arrays with the shapes of :func:`~fedkd.metrics.additive.sum_shapes`. ``noise`` is the
-        square of that largest number.
+        square of that largest number, rounded up to a power of two.
 
     Example:
         >>> sums = noisy_sums(np.tile([0.9, 0.1], (50, 1)), np.zeros(50, int), Perturbation())
@@ -56,7 +56,8 @@ def noisy_sums(
     exact = sum_scores(probs, y_true)
     if perturbation is None or not len(y_true):
         return exact
-    rows_per_person = max(Counter(groups).values(), default=1)
+    most_rows = max(Counter(groups).values(), default=1)
+    rows_per_person = 2 ** (most_rows - 1).bit_length()  # The server learns this number.
     stddev = COUNT_NOISE * rows_per_person
     cells = np.concatenate([values.ravel() for values in exact.values()])
     normal = perturbation.normal(f"test cells with noise {stddev}", cells)
@@ -98,7 +99,7 @@ def could_be_honest(sums: Sums) -> bool:
     """Return whether one site's sums without DP are within their noise of those of a test set."""
     count = float(sums["totals"][0])
     variance = float(sums["noise"][0])
-    if count < 0 or not 0 <= variance <= (count / UNIT) ** 2:
+    if count < 0 or not 0 <= variance <= (2 * count / UNIT) ** 2:
         return False
     # A value has at most the noise of every class and of two cells.
     margin = _MAX_STDDEVS * UNIT * COUNT_NOISE * math.sqrt(variance * (len(sums["classes"][0]) + 2))

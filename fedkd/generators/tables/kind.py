@@ -35,10 +35,13 @@ MIN_NOISY_BINS = 4
 MAX_COLUMNS = 10_000
 MAX_MOMENT_FEATURES = 512  # Columns beyond these count as independent within a class.
 MAX_RANK = 64
-MOMENT_SHARES = (0.0, 0.3, 0.5)  # of the squared sensitivity, by `TableKind.moments`
+MIN_MOMENT_SHARE = 0.05  # leaves room for the rounding of the largest Gram matrix
+MOMENT_SHARE = 0.3  # of the squared sensitivity, and thus of the privacy budget
 ROW_NOISE = 0.3  # without DP, relative to the norm of one row's counts
-SUM_SCALE = 5  # of a numeric column's half range in the class sums, relative to a histogram's count
-FULL_WEIGHT_SIZE = 25  # people. The noise hides little in a smaller site, unless it weighs less.
+# Without DP, these weigh a numeric column's half range and its square against a count.
+SUM_SCALE = 5
+MOMENT_SCALE = 1.5
+FULL_WEIGHT_SIZE = 100  # people. The noise hides little in a smaller site, unless it weighs less.
 MAX_MOMENT_NOISE = 0.03  # in a covariance of two features in [-1, 1]
 
 
@@ -49,7 +52,8 @@ class TableKind(TableLayout):
     Proof of the sensitivity. A row adds ``unit`` to one cell of each of d histograms, a norm of
     ``unit`` √d, and at most ``SUM_SCALE * unit`` to each of its class's sums, if there are any.
     Each of the c columns in the Gram matrix gives it at most one feature that is not zero, so its
-    outer product has at most c (c + 1) / 2 such entries in the upper triangle.
+    outer product has at most c (c + 1) / 2 such entries in the upper triangle, each
+    divided by two features' steps.
 
     Attributes:
         moments: 0 for no second moments, and 1 for those of the values. 2 is for clients without
@@ -117,8 +121,12 @@ class TableKind(TableLayout):
     @property
     def unit(self) -> int:
         """The integer that a row adds to its cell of a histogram."""
-        squared_norm = len(self.columns) + SUM_SCALE**2 * self._num_sums
-        return math.floor(SENSITIVITY * math.sqrt((1 - self._moment_share) / squared_norm))
+        return math.floor(SENSITIVITY * math.sqrt((1 - self._moment_share) / self._squared_norm))
+
+    @property
+    def _squared_norm(self) -> int:
+        """The squared norm of a row's histograms and sums, in units."""
+        return len(self.columns) + SUM_SCALE**2 * self._num_sums
 
     @cached_property
     def _summed(self) -> list[int]:
@@ -132,7 +140,30 @@ class TableKind(TableLayout):
 
     @property
     def _moment_share(self) -> float:
-        return MOMENT_SHARES[self.moments]
+        if self.moments < 2:
+            return MOMENT_SHARE * self.moments
+        moments = (MOMENT_SCALE * self._max_product_norm) ** 2
+        return max(moments / (moments + self._squared_norm), MIN_MOMENT_SHARE)
+
+    @cached_property
+    def _steps(self) -> list[Int64Array]:
+        """The step of each feature in the Gram matrix, by column; see :class:`GramCode`.
+
+        Without DP, a feature of a few values gets more noise. If one person alone has a rare
+        value, its row of the Gram matrix would otherwise list that person's other values.
+        """
+        steps = []
+        for table in self.features if self.moments else ():
+            gaps = np.gcd.reduce(table[:-1] - table[:1]) if table.size else np.zeros(0, np.int64)
+            is_discrete = (self.moments == 2) & (gaps % FEATURE_SCALE == 0)
+            steps.append(np.where(is_discrete, 2 * (gaps // FEATURE_SCALE).clip(1), 1))
+        return [own for own in steps if own.size]
+
+    @property
+    def _max_product_norm(self) -> float:
+        """The norm of the upper triangle of a row's outer product, for features in [-1, 1]."""
+        squares = np.array([1 / own.min() ** 2 for own in self._steps])
+        return math.sqrt((squares.sum() ** 2 + squares @ squares) / 2)
 
     @property
     def perturbation_stddev(self) -> float:
@@ -164,9 +195,9 @@ class TableKind(TableLayout):
     @cached_property
     def gram(self) -> GramCode:
         """The encoding of the second moments."""
-        widths = [table.shape[1] for table in self.features if table.size and self.moments]
-        max_norm = FEATURE_SCALE**2 * math.sqrt(len(widths) * (len(widths) + 1) / 2)
-        return GramCode(sum(widths), max_norm, SENSITIVITY * math.sqrt(self._moment_share))
+        steps = tuple(int(step) for own in self._steps for step in own)
+        max_norm = FEATURE_SCALE**2 * self._max_product_norm
+        return GramCode(len(steps), max_norm, SENSITIVITY * math.sqrt(self._moment_share), steps)
 
     @property
     def shapes(self) -> Shapes:
@@ -218,7 +249,7 @@ class TableKind(TableLayout):
         if self._num_sums:
             values = [features[index][:, 0] / FEATURE_SCALE for index in self._summed]
             terms = np.column_stack([np.ones((len(cells), 2)), *values])
-            arrays["sums"] = weights.sum_by_class(np.trunc(SUM_SCALE * self.unit * terms))
+            arrays["sums"] = weights.sum_by_class(np.rint(SUM_SCALE * self.unit * terms))
         if self.gram.dim:
             arrays["moments"] = self.gram.encode(np.hstack(features), weights.total)
         return arrays
@@ -228,7 +259,7 @@ class TableKind(TableLayout):
     ) -> dict[str, Float64Array]:
         """Give a tiny site less weight, equally in all classes, except in the class sizes."""
         arrays = self._compute(inputs, perturbation.weights(labels, people, self.num_classes))
-        site_weight = min(len(np.unique(people)) / FULL_WEIGHT_SIZE, 1) ** 2
+        site_weight = min(len(np.unique(people)) / FULL_WEIGHT_SIZE, 1)
         weighted = {name: site_weight * array for name, array in arrays.items()}
         if self._num_sums:
             weighted["sums"][:, 0] = arrays["sums"][:, 0]
@@ -257,7 +288,7 @@ class TableKind(TableLayout):
             features,
             counts,
             gram=self.gram.decode(total["moments"]) / FEATURE_SCALE**2 if self.gram.dim else None,
-            gram_noise=stddev * self.gram.divisor / FEATURE_SCALE**2,
+            gram_noise=stddev * self.gram.resolution / FEATURE_SCALE**2,
             direct_sums=direct_sums,
         )
         loadings, order = fit_copula(moments, self.parameter_shapes["loadings"][1])

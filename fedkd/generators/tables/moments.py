@@ -52,7 +52,7 @@ class TableMoments:
             width is 0 if there is no room for the column.
         counts: Class sizes, shape (num_classes,).
         gram: Sum of the features' outer products, shape (num_features, num_features), or None.
-        gram_noise: Standard deviation of the noise in each of its entries.
+        gram_noise: Standard deviation of the noise in each of its entries, with its shape.
         direct_sums: Class sums of features that were released as such, by the feature's index.
             They have less noise than those that follow from the histograms.
     """
@@ -61,7 +61,7 @@ class TableMoments:
     features: Sequence[Float64Array]
     counts: Float64Array
     gram: Float64Array | None
-    gram_noise: float
+    gram_noise: Float64Array
     direct_sums: dict[int, ClassSums]
 
     @cached_property

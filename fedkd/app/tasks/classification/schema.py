@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from fedkd._utils.arrays import AnyArray
+from fedkd.app.experiment.profile import is_identifier
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.config import DataConfig
 from fedkd.data.federation import Federation
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, report_findings
+from fedkd.data.schema.cells import number_name
 from fedkd.data.schema.differences import find_nearly_equal
 from fedkd.data.schema.draft import are_codes, complete_schema, has_domain, integer_codes
 from fedkd.data.schema.model import MAX_CATEGORIES
@@ -18,6 +23,8 @@ from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice
 from fedkd.federation.privacy.config import PrivacyOverride, PrivacyPolicy
 from fedkd.federation.privacy.description import DRAFTED_SCHEMA
+
+MAX_PROFILED_ROWS = 10_000
 
 
 def data_settings(scenario: Scenario) -> DataConfig:
@@ -101,6 +108,8 @@ def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice
     if rows is None:
         return
     arrays = rows.arrays()
+    if not (scenario.data.input_columns or scenario.data.schema_):
+        yield from _check_identifiers(schema, arrays)
     for name, reference in find_nearly_equal(schema, arrays).items():
         text = (
             f"The columns {name!r} and {reference!r} are nearly equal, so models cannot resolve "
@@ -116,6 +125,23 @@ def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice
                 "as its `enum` in `data.schema`, as `fedkd init` does."
             )
             yield Notice(text, code="codes_as_numbers", column=name)
+
+
+def _check_identifiers(schema: DataSchema, arrays: Mapping[str, AnyArray]) -> Iterator[Notice]:
+    """Name the columns that ``fedkd init`` would not have made inputs."""
+    names = []
+    for column in schema.fields:
+        cells = arrays[column.name][:MAX_PROFILED_ROWS].tolist()
+        if column.kind == "number":
+            cells = ["" if math.isnan(cell) else number_name(cell) for cell in cells]
+        if column.kind in ("number", "category") and is_identifier(column.name, Counter(cells)):
+            names.append(column.name)
+    if names:
+        text = (
+            f"These inputs look like IDs, from which a model learns nothing general: "
+            f"{format_truncated(names)}. List the other columns in `data.input_columns`."
+        )
+        yield Notice(text, code="identifier_columns", columns=names)
 
 
 def _training_rows(federation: Federation) -> TableRows | None:
