@@ -146,7 +146,8 @@ def _shrink_classes(histograms: Float64Array, counts: Float64Array, noise: float
     # A large class pulls the pooled distribution toward its own.
     spreads = prior**2 * (1 - 2 * prior + np.square(prior).sum()) * even.sum(axis=0).clip(0)
     scale = max((gaps**2 - errors).sum(), 0) / (spreads.sum() or 1)
-    signals = np.maximum(scale * spreads, gaps**2 - MIN_STDDEVS**2 * errors)
+    threshold = 2 * math.log(max(gaps.size, 1))  # universal (Donoho and Johnstone, 1994)
+    signals = np.maximum(scale * spreads, gaps**2 - threshold * errors)
     return np.asarray(even + gaps * signals / (signals + errors))
 
 

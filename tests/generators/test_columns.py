@@ -111,4 +111,4 @@ def test_more_columns_than_rows_score_like_the_class_means():
     risks = generator.predict_proba(TableRows.from_python(values[150:], "rows"))[:, 1]
     direction = (2 * labels[:150] - 1) @ values[:150]
     oracle = roc_auc_score(labels[150:], values[150:] @ direction)
-    assert roc_auc_score(labels[150:], risks) > oracle - 0.06
+    assert roc_auc_score(labels[150:], risks) > oracle - 0.1

@@ -14,8 +14,8 @@ from fedkd.generators.perturbation import COUNT_NOISE
 from tests.generators.conftest import bounded
 
 KEY = Perturbation(b"key")
-# Classes of 57, 2 and 3 people
-RARE = np.concatenate([np.arange(0, 171, 3), [1, 4], [2, 5, 8]])
+# Classes of 100, 2 and 3 people
+RARE = np.concatenate([np.arange(0, 300, 3), [1, 4], [2, 5, 8]])
 
 
 def draws(case, rows, count=150, **options):
@@ -36,7 +36,7 @@ def test_noise_has_mean_zero_even_in_classes_of_two_people(case):
 
 @pytest.mark.parametrize("size", [0, 1, 3])
 def test_all_cells_together_do_not_give_the_size_of_a_small_class(case, size):
-    rows = np.append(np.arange(0, 180, 3), np.arange(size) * 3 + 1)
+    rows = np.append(np.arange(0, 300, 3), np.arange(size) * 3 + 1)
     sizes = draws(case, rows)[case.kind.class_array][:, 1] @ case.kind.size_weights
     assert sizes.std() > 0.85 * COUNT_NOISE
     assert sizes.mean() == pytest.approx(size, abs=4 * sizes.std() / len(sizes) ** 0.5)
@@ -81,9 +81,9 @@ def test_only_patient_of_a_class_is_guessed_no_better_than_from_other_sites():
 
 
 def test_rows_of_the_same_people_get_as_much_noise_as_people(case):
-    rows = np.repeat(np.arange(90), 5)
+    rows = np.repeat(np.arange(120), 5)
     sums = draws(case, rows, 30, groups=rows.astype(str))[case.kind.class_array]
-    np.testing.assert_allclose(sums.mean(axis=0) @ case.kind.size_weights, 30, atol=3)
+    np.testing.assert_allclose(sums.mean(axis=0) @ case.kind.size_weights, 40, atol=3)
 
 
 def test_class_frequencies_hold_if_the_number_of_rows_depends_on_the_outcome(case):

@@ -105,17 +105,20 @@ def _residual_log_ratios(
     """
     pooled = counts @ marginal.probs / max(counts.sum(), 1)
     expected = np.outer(counts, pooled)
+    observed = counts[:, None] * marginal.probs
     smoothing = 1 + marginal.noise
-    ratios = np.log((counts[:, None] * marginal.probs + smoothing) / (expected + smoothing))
+    ratios = np.log((observed + smoothing) / (expected + smoothing))
     design = np.column_stack([np.ones(len(pooled)), features])
     root = np.sqrt(pooled)[:, None]
     coefficients, _, rank, _ = np.linalg.lstsq(root * design, root * ratios.T, rcond=1e-6)
-    residuals = (ratios - (design @ coefficients).T) * (pooled > 0)
+    # A nearly empty cell has a ratio of 0 for lack of evidence. That must not undo the trend.
+    evidence = np.maximum(observed, expected)
+    residuals = (ratios - (design @ coefficients).T) * evidence / (evidence + smoothing)
     degrees_of_freedom = (np.count_nonzero(pooled * marginal.resolved) - rank) * (len(counts) - 1)
     if degrees_of_freedom <= 0:
-        return np.zeros(ratios.shape)
+        return np.zeros(residuals.shape)
     # This is sampling error alone, since the probabilities are already shrunk for their noise.
-    variances = (expected + 1e-9) / (expected + smoothing) ** 2
+    variances = (expected + 1) / (expected + smoothing) ** 2
     chi_squared = (residuals**2 / variances)[:, marginal.resolved].sum()
     by_chance = degrees_of_freedom + 2 * math.sqrt(2 * degrees_of_freedom)
     factor = 1 - by_chance / max(chi_squared, by_chance)  # James and Stein (1961)

@@ -61,6 +61,7 @@ class TableKind(TableLayout):
             hides a histogram's cells would also hide its mean.
 
     Example:
+        >>> from fedkd.data.types.table import TableRows
         >>> age = {"name": "age", "type": "integer", "constraints": {"minimum": 0, "maximum": 99}}
         >>> kind = TableKind.plan(DataSchema.from_dict({"fields": [age]}), 2, num_samples=400)
         >>> rows = TableRows.from_columns({"age": np.arange(400) // 4}, "rows", None)
