@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 import tomllib
 from itertools import product
 from pathlib import Path
@@ -17,11 +16,11 @@ from fedkd.app.sweep.points import (
     SweepFile,
     describe_size,
     format_params,
-    iter_boundary_params,
     iter_grid,
+    iter_one_at_a_time,
     to_toml,
 )
-from fedkd.errors import FedkdError, ScenarioError
+from fedkd.errors import ScenarioError
 from tests.errors import raises
 from tests.system.small import small, write_scenario
 
@@ -65,12 +64,12 @@ def test_sweep_grid_is_cartesian_product_and_one_at_a_time_trials_cover_all_valu
     grid = {"a": [1, 2, 3], "b": ["x", "y"], "c": [True, False]}
     trials = list(iter_grid(grid))
     assert [tuple(trial.values()) for trial in trials] == list(product(*grid.values()))
-    corners = list(iter_boundary_params(SweepConfig(grid=grid)))
+    corners = list(iter_one_at_a_time(grid))
     assert all(
         any(corner[key] == value for corner in corners) for key in grid for value in grid[key]
     )
     assert len(corners) == 1 + 2 + 1 + 1
-    assert re.findall(r"\d+", describe_size(SweepConfig(grid=grid), 3)) == ["12", "3", "36"]
+    assert re.findall(r"\d+", describe_size(grid, 3)) == ["12", "3", "36"]
 
 
 def test_format_params_uses_shortest_unambiguous_keys() -> None:
@@ -146,22 +145,10 @@ def test_topic_model_sweep_rejects_epsilon_as_metric(key: str) -> None:
         )
 
 
-@pytest.mark.parametrize(
-    ("table", "fields"),
-    [
-        ({"grid": {"a": [1]}, "space": {"b": [1]}}, {"key": "grid"}),
-        ({"grid": {"a": 1}}, {"key": "grid"}),
-        ({"grid": {"a": [1, 1]}}, {"key": "grid"}),
-        ({"space": {"a": {"low": 2, "high": 1}}}, {"key": "space.a.high"}),
-        ({"space": {"a": {"low": 0, "high": 1, "log": True}}}, {"key": "space.a.low"}),
-        ({"space": {"a": {"low": 0}}}, {"key": "space.a.high"}),
-    ],
-)
-def test_sweep_config_rejects_invalid_grid_or_space(
-    table: dict[str, object], fields: dict[str, str]
-) -> None:
-    with raises(ValueError, **fields):
-        SweepConfig(**table)
+@pytest.mark.parametrize("values", [1, [], [1, 1], {"low": 1, "high": 2}])
+def test_sweep_config_requires_lists_of_distinct_values(values: object) -> None:
+    with raises(ValueError, key="grid"):
+        SweepConfig(grid={"a": values})
 
 
 def test_nested_and_dotted_grid_keys_are_equivalent() -> None:
@@ -169,7 +156,13 @@ def test_nested_and_dotted_grid_keys_are_equivalent() -> None:
     assert SweepConfig(grid={"student": {"hidden_size": [1]}}, objective="test/accuracy") == quoted
 
 
-def test_search_reports_missing_optuna(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "optuna", None)
-    with raises(FedkdError, code="missing_package", value="optuna"):
-        plan_sweep(file, ["sweep.space.student.hidden_size=[8,16]"])
+@pytest.mark.parametrize(
+    "setting",
+    ["space={ a = [1] }", "sampler=tpe", "num_trials=9", "parallel_trials=2", "prune=false"],
+)
+def test_removed_search_keys_name_their_replacements(file: Path, setting: str) -> None:
+    key = f"sweep.{setting.partition('=')[0]}"
+    with raises(
+        ScenarioError, key=key, code="removed", mentions=["sweep.grid", "optuna_search.py"]
+    ):
+        load_scenario(file, [f"sweep.{setting}"])

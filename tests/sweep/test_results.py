@@ -56,10 +56,10 @@ def test_pareto_cost_axis_skips_nearly_constant_metrics(tmp_path: Path) -> None:
     assert list(results.compared_metrics) == [SCORE, COST]
 
 
-def test_pruned_trial_is_excluded_from_ranking(tmp_path: Path) -> None:
+def test_trial_without_a_score_for_every_seed_is_excluded_from_ranking(tmp_path: Path) -> None:
     results = fake_results(tmp_path, [[0.5, 0.5], [0.9, 0.9]], [1, 1])
-    pruned = EvaluatedTrial(results.trials[1].trial, TrialResult({0: {"knot": {SCORE: 0.9}}}))
-    trials = (results.trials[0], pruned)
+    partial = EvaluatedTrial(results.trials[1].trial, TrialResult({0: {"knot": {SCORE: 0.9}}}))
+    trials = (results.trials[0], partial)
     assert replace(results, trials=trials).ranking == [0]
 
 

@@ -183,7 +183,7 @@ def check(file: ScenarioFile, overrides: Overrides = None) -> None:
 
         plan = add_cache_forecast(make_plan(scenario))
     typer.echo(format_plan(plan, width))
-    if scenario.sweep is not None and scenario.sweep.axes:
+    if scenario.sweep is not None and scenario.sweep.grid:
         from fedkd.app.sweep.plan import check_sweep
         from fedkd.app.sweep.points import SweepFile
 

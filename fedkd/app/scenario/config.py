@@ -97,7 +97,7 @@ class Scenario(BaseConfig):
     adversary: tuple[AdversaryConfig, ...] = Field(
         (), description="Byzantine clients that poison their predictions (simulation only)."
     )
-    sweep: SweepConfig | None = Field(None, description="Hyperparameter search for `fedkd sweep`.")
+    sweep: SweepConfig | None = Field(None, description="Grid search for `fedkd sweep`.")
 
     @model_validator(mode="before")
     @classmethod

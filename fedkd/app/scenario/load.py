@@ -74,7 +74,7 @@ def load_trial(path: str | Path, overrides: Sequence[str], changes: Sequence[str
     """Load a trial's scenario, treating values swept by the scenario file as set in that file."""
     keys = [override.partition("=")[0].strip().replace('"', "") for override in overrides]
     axes = [key.split(".", 2)[-1] for key in keys if key.startswith("sweep.")]
-    from_file = [] if {"grid", "space"} & {*axes} else changes
+    from_file = [] if "grid" in axes else changes
     from_file = [c for c in from_file if not is_overridden(c.partition("=")[0].split("."), axes)]
     return _load(path, [*overrides, *changes], import_plugins=True, from_file=from_file)
 

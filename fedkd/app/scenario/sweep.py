@@ -1,67 +1,31 @@
-"""The ``[sweep]`` table: the search space and objective of a hyperparameter sweep."""
+"""The ``[sweep]`` table: the grid and objective of a hyperparameter sweep."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, ClassVar, Self
 
-from pydantic import (
-    Field,
-    StrictFloat,
-    StrictInt,
-    ValidationError,
-    field_validator,
-    model_validator,
-)
+from pydantic import Field, field_validator, model_validator
 
-from fedkd._utils.validation import FolderName, translate_errors
-from fedkd.config import BaseConfig, PositiveInt
+from fedkd._utils.validation import FolderName
+from fedkd.config import BaseConfig
 from fedkd.errors import ScenarioError
 
 _UNSWEEPABLE_KEYS = ("name", "seeds", "run", "plugins", "sweep")
 
 
-class SearchRange(BaseConfig):
-    """A numeric search range. Integers are sampled if both bounds are integers."""
-
-    low: StrictInt | StrictFloat = Field(description="Lower bound of the search range.")
-    high: StrictInt | StrictFloat = Field(description="Upper bound of the search range.")
-    log: bool = Field(False, description="Sample on a logarithmic scale.")
-
-    @model_validator(mode="after")
-    def _check_bounds(self) -> Self:
-        if not self.low < self.high:
-            raise ScenarioError(
-                f"$key must exceed `low` ({self.low}).", key="high", value=self.high
-            )
-        if self.log and not self.low > 0:
-            raise ScenarioError("$key must be positive if `log = true`.", key="low", value=self.low)
-        return self
-
-
 class SweepConfig(BaseConfig):
-    """A hyperparameter sweep for ``fedkd sweep``. ``fedkd run`` ignores this table."""
+    """A grid search for ``fedkd sweep``. ``fedkd run`` ignores this table."""
+
+    removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("space", "sampler", "num_trials", "parallel_trials", "prune"),
+        "List the values to try in `sweep.grid`, or call `fedkd.run` from Optuna, as in "
+        "examples/optuna_search.py.",
+    )
 
     grid: dict[str, Any] = Field(
         {}, description="Values for a grid search, such as { 'student.hidden_size' = [32, 64] }."
-    )
-    space: dict[str, Any] = Field(
-        {},
-        description="Search space to sample from instead of a grid. Each key maps to a list or to "
-        "a range such as { low = 1, high = 100, log = true }.",
-    )
-    sampler: Literal["tpe", "random"] = Field(
-        "tpe", description="Search algorithm for `space`: Optuna's TPE sampler or random search."
-    )
-    num_trials: PositiveInt = Field(20, description="Number of trials to sample from `space`.")
-    parallel_trials: PositiveInt = Field(
-        4,
-        description="Number of trials sampled at once, which `run.num_workers` can run in "
-        "parallel.",
-    )
-    prune: bool = Field(
-        True, description="Prune trials that score below the median after some of their seeds."
     )
     objective: str | None = Field(
         None,
@@ -80,21 +44,16 @@ class SweepConfig(BaseConfig):
     )
     name: FolderName = Field("sweep", description="Name of the sweep's report directory.")
 
-    @field_validator("grid", "space", mode="after")
+    @field_validator("grid", mode="after")
     @classmethod
     def _join_keys(cls, table: dict[str, Any]) -> dict[str, Any]:
         """Flatten unquoted dotted keys, which TOML parses as nested tables."""
         return dict(_flatten(table))
 
     @property
-    def axes(self) -> dict[str, Any]:
-        """The candidate values or search range of each swept key."""
-        return self.space or self.grid
-
-    @property
     def swept_methods(self) -> dict[str, int]:
         """The index of the method that each swept key such as ``method.2.alpha`` belongs to."""
-        matches = (re.match(r"method\.(\d+)(\.|$)", key) for key in self.axes)
+        matches = (re.match(r"method\.(\d+)(\.|$)", key) for key in self.grid)
         return {match.string: int(match[1]) for match in matches if match}
 
     @property
@@ -105,22 +64,16 @@ class SweepConfig(BaseConfig):
         return self.method_index
 
     @model_validator(mode="after")
-    def _check_axes(self) -> Self:
-        if self.grid and self.space:
-            raise ScenarioError(
-                "$key cannot be combined with `space`.", key="grid", hint="Remove one of them."
-            )
-        table = "space" if self.space else "grid"
-        for key, choices in self.axes.items():
+    def _check_grid(self) -> Self:
+        for key, choices in self.grid.items():
             if key.partition(".")[0] in _UNSWEEPABLE_KEYS:
                 message = "$value in $key is not a hyperparameter. Set it outside [sweep]."
-                raise ScenarioError(message, key=table, value=key)
-            if not (isinstance(choices, SearchRange) and self.space):
-                _check_choices(table, key, choices)
+                raise ScenarioError(message, key="grid", value=key)
+            _check_choices(key, choices)
         return self
 
 
-def _check_choices(table: str, key: str, choices: Any) -> None:
+def _check_choices(key: str, choices: Any) -> None:
     if isinstance(choices, str) and choices.startswith("["):  # invalid TOML from the command line
         hint = 'Quote the strings, as in ["size", "norm"].'
     elif not isinstance(choices, list | tuple) or not choices:
@@ -130,21 +83,12 @@ def _check_choices(table: str, key: str, choices: Any) -> None:
     else:
         return
     message = "Each entry of $key must be a list of distinct values, got $value."
-    raise ScenarioError(message, key=table, value={key: choices}, hint=hint)
+    raise ScenarioError(message, key="grid", value={key: choices}, hint=hint)
 
 
 def _flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for key, value in table.items():
-        if isinstance(value, dict) and {"low", "high"} & value.keys():
-            yield f"{prefix}{key}", _parse_range(f"{prefix}{key}", value)
-        elif isinstance(value, dict):
+        if isinstance(value, dict):
             yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value
-
-
-def _parse_range(key: str, bounds: Mapping[str, Any]) -> SearchRange:
-    try:
-        return SearchRange(**bounds)
-    except ValidationError as error:
-        raise translate_errors(error.errors(), SearchRange, key) from None

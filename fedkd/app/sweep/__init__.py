@@ -1,1 +1,1 @@
-"""Hyperparameter sweeps over scenario keys, by grid search or with Optuna."""
+"""Grid search over scenario keys."""

@@ -48,7 +48,6 @@ def write_sweep_page(results: SweepResults, source: SweepFile) -> Path:
         header=["Trial", *titles.values(), *metrics, "Seeds"],
         rows=[_row(results, index) for index in (*results.ranking, *unranked)],
         text_columns=1 + len(results.keys),
-        pruned=any(0 < len(t.result.seeds) < len(results.seeds) for t in results.trials),
         errors=[(t.trial.name, t.result.error) for t in results.trials if t.result.error],
     )
     return write_page(results.folder, page)

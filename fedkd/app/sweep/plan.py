@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedkd._utils.imports import import_optional
 from fedkd._utils.uploads import local_output_dir
 from fedkd.app.report.metrics import Metric
 from fedkd.app.scenario.config import Scenario
@@ -19,8 +18,8 @@ from fedkd.app.sweep.points import (
     check_unique,
     count_trials,
     describe_size,
-    iter_boundary_params,
     iter_grid,
+    iter_one_at_a_time,
 )
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import ScenarioError, closest
@@ -36,7 +35,7 @@ class SweepPlan:
         source: Scenario file from which trials are created.
         scenario: Base scenario, without trial parameters.
         settings: The ``[sweep]`` table, including command-line overrides.
-        trials: All trials of a grid, or the boundary trials of a search space.
+        trials: The trials, in grid order.
         metrics: The objective followed by the candidate trade-off metrics, by name.
     """
 
@@ -56,7 +55,7 @@ class SweepPlan:
     @property
     def size(self) -> str:
         """A description of the number of trials, seeds and runs."""
-        return describe_size(self.settings, len(self.scenario.seeds))
+        return describe_size(self.settings.grid, len(self.scenario.seeds))
 
 
 def plan_sweep(
@@ -92,14 +91,14 @@ def plan_sweep(
         changes.append(f"run.num_workers={workers}")
     scenario = load_scenario(file, [*overrides, *changes])
     settings = scenario.sweep or SweepConfig()
-    if not settings.axes:
+    if not settings.grid:
         raise ScenarioError(
             "There are no parameters to sweep because $key is empty.",
             key="sweep.grid",
             value={},
             hint="Set it in the scenario, or pass --grid 'student.hidden_size=[32,64]'.",
         )
-    runs = count_trials(settings) * len(scenario.seeds)
+    runs = count_trials(settings.grid) * len(scenario.seeds)
     if runs > MAX_RUNS and not allow_large:
         raise ScenarioError(
             f"The sweep needs $value runs, which exceeds the limit of {MAX_RUNS}.",
@@ -132,10 +131,8 @@ def check_sweep(
             value="remote",
             hint="Tune in simulation, for example with backend = 'inline'.",
         )
-    if settings.space:
-        import_optional("optuna", "search")
-    trials = source.check(iter_boundary_params(settings), data=True)
-    if not settings.space and (max_runs is None or count_trials(settings) <= max_runs):
+    trials = source.check(iter_one_at_a_time(settings.grid), data=True)
+    if max_runs is None or count_trials(settings.grid) <= max_runs:
         trials = source.check(iter_grid(settings.grid))
         check_unique(trials)
     _check_scored_method([trial.scenario for trial in trials], settings)

@@ -15,12 +15,12 @@ from fedkd._utils.toml_files import is_overridden
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import add_error_locations, load_trial
-from fedkd.app.scenario.sweep import SearchRange, SweepConfig
 from fedkd.app.tasks.task_type import get_task, make_plan
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.federation.run_directory import RunDirectory
 
 TrialParams = Mapping[str, Any]  # Parameter values by dotted scenario key.
+Grid = Mapping[str, Sequence[Any]]  # The values to try, by dotted scenario key.
 MAX_ERRORS = 12
 
 
@@ -51,10 +51,6 @@ class Trial:
     def folders(self) -> list[RunDirectory]:
         """The output directory of each seed."""
         return [RunDirectory(self.scenario.folder(seed)) for seed in self.scenario.seeds]
-
-    def with_seeds(self, seeds: Sequence[int]) -> Trial:
-        """Return a copy of this trial with different seeds and the same run directory."""
-        return Trial(self.params, self.scenario.model_copy(update={"seeds": tuple(seeds)}))
 
 
 @dataclass(frozen=True)
@@ -103,38 +99,33 @@ def _combine_errors(errors: Sequence[tuple[FedkdError, list[str]]]) -> ScenarioE
     return ScenarioError(errors=[error for error, _ in shown], hint=hint)
 
 
-def iter_grid(grid: Mapping[str, Sequence[Any]]) -> Iterator[TrialParams]:
+def iter_grid(grid: Grid) -> Iterator[TrialParams]:
     """Yield the Cartesian product of the grid axes, with the last axis varying fastest."""
     for values in product(*grid.values()):
         yield dict(zip(grid, values, strict=True))
 
 
-def iter_boundary_params(settings: SweepConfig) -> Iterator[TrialParams]:
-    """Vary one parameter at a time to cover every listed value and every range endpoint."""
-    axes = {
-        key: (values.low, values.high) if isinstance(values, SearchRange) else values
-        for key, values in settings.axes.items()
-    }
-    first = {key: values[0] for key, values in axes.items()}
+def iter_one_at_a_time(grid: Grid) -> Iterator[TrialParams]:
+    """Vary one parameter at a time, to cover every listed value in few trials."""
+    first = {key: values[0] for key, values in grid.items()}
     yield first
-    for key, values in axes.items():
+    for key, values in grid.items():
         yield from (first | {key: value} for value in values[1:])
 
 
-def count_trials(settings: SweepConfig) -> int:
-    """Return the number of trials in a grid or search."""
-    return settings.num_trials if settings.space else prod(map(len, settings.grid.values()))
+def count_trials(grid: Grid) -> int:
+    """Return the number of trials in a grid."""
+    return prod(map(len, grid.values()))
 
 
-def describe_size(settings: SweepConfig, num_seeds: int) -> str:
+def describe_size(grid: Grid, num_seeds: int) -> str:
     """Describe the size of a sweep, such as ``6 trials × 3 seeds = 18 runs``."""
-    total = count_trials(settings)
+    total = count_trials(grid)
     trials, seeds, runs = (
         f"{count:,} {word}{'s' if count > 1 else ''}"
         for count, word in ((total, "trial"), (num_seeds, "seed"), (total * num_seeds, "run"))
     )
-    at_most = "at most " if settings.space and settings.prune and num_seeds > 1 else ""
-    return f"{trials} × {seeds} = {at_most}{runs}"
+    return f"{trials} × {seeds} = {runs}"
 
 
 def check_unique(trials: Sequence[Trial]) -> None:

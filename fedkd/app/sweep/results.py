@@ -27,7 +27,7 @@ def size_metric(name: str) -> str:
 
 @dataclass(frozen=True)
 class EvaluatedTrial:
-    """A trial and its result. Pruned trials have results for only some seeds."""
+    """A trial and its result. A failed trial has an error instead of metrics."""
 
     trial: Trial
     result: TrialResult
@@ -35,7 +35,7 @@ class EvaluatedTrial:
 
 @dataclass(frozen=True)
 class SweepResults:
-    """The evaluated trials of a sweep, in grid or sampling order.
+    """The evaluated trials of a sweep, in grid order.
 
     Attributes:
         scenario: Scenario name.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-
 from fedkd._utils.files import write_json
 from fedkd._utils.progress import LogFunction, Progress
 from fedkd._utils.uploads import upload_results
@@ -13,47 +11,22 @@ from fedkd.app.experiment.runner import start_workers
 from fedkd.app.sweep.evaluation import run_trial
 from fedkd.app.sweep.page import write_sweep_page
 from fedkd.app.sweep.plan import SweepPlan
-from fedkd.app.sweep.points import Trial, TrialParams
 from fedkd.app.sweep.results import TEST_ACCURACY, EvaluatedTrial, SweepResults, size_metric
 from fedkd.errors import DataError
 from fedkd.federation.run_directory import lock_run_directory
 
 
-def _run_trials(
-    plan: SweepPlan, trials: Sequence[Trial], progress: Progress
-) -> list[EvaluatedTrial]:
-    """Run trials and return their results in order. Duplicate trials are run only once."""
-    unique = {trial.scenario.folder(): trial for trial in trials}
+def _run_trials(plan: SweepPlan) -> list[EvaluatedTrial]:
+    """Run the trials in parallel and return their results in grid order."""
     names = (*plan.metrics, TEST_ACCURACY, size_metric(next(iter(plan.metrics))))
-    jobs = [(trial, names) for trial in unique.values()]
-    results = {}
-    for folder, result in zip(unique, coordinate(run_trial, jobs), strict=True):
-        progress.advance(postfix=unique[folder].name)
-        results[folder] = result
-    return [EvaluatedTrial(trial, results[trial.scenario.folder()]) for trial in trials]
-
-
-def _search(plan: SweepPlan, progress: Progress) -> list[EvaluatedTrial]:
-    """Run an Optuna search and return its trials in sampling order."""
-    from fedkd.app.sweep.search import run_search  # noqa: PLC0415  # Optuna is optional
-
-    evaluated: dict[int, EvaluatedTrial] = {}
-    seeds = plan.scenario.seeds
-    objective = next(iter(plan.metrics))
-
-    def evaluate(params: Mapping[int, TrialParams], count: int) -> dict[int, float | None]:
-        trials = [plan.source.make_trial(p).with_seeds(seeds[:count]) for p in params.values()]
-        scores = {}
-        method = plan.settings.scored_method
-        for number, outcome in zip(params, _run_trials(plan, trials, progress), strict=True):
-            evaluated[number] = outcome
-            values = [outcome.result.score(seed, method, objective) for seed in seeds[:count]]
-            scores[number] = None if None in values else sum(filter(None, values)) / count
-        return scores
-
-    maximize = plan.metrics[objective].higher_is_better is not False
-    run_search(plan.settings, seeds, evaluate, plan.folder, maximize=maximize)
-    return [evaluated[number] for number in sorted(evaluated)]
+    jobs = [(trial, names) for trial in plan.trials]
+    num_workers = min(plan.scenario.run.num_workers, len(jobs))
+    evaluated = []
+    with start_workers(plan.scenario, num_workers), Progress("Sweep", len(jobs)) as progress:
+        for trial, result in zip(plan.trials, coordinate(run_trial, jobs), strict=True):
+            progress.advance(postfix=trial.name)
+            evaluated.append(EvaluatedTrial(trial, result))
+    return evaluated
 
 
 def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> SweepResults:
@@ -68,21 +41,15 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
     with lock_run_directory(plan.folder):
         log(f"sweep    {plan.size}")
         done = sum(all(folder.done for folder in trial.folders) for trial in plan.trials)
-        if done and not settings.space:
+        if done:
             log(f"         {done} of {len(plan.trials)} trials already completed")
-        total = None if settings.space else len(plan.trials)
-        num_workers = min(plan.scenario.run.num_workers, total or settings.parallel_trials)
-        with start_workers(plan.scenario, num_workers), Progress("Sweep", total) as progress:
-            if settings.space:
-                evaluated = _search(plan, progress)
-            else:
-                evaluated = _run_trials(plan, plan.trials, progress)
+        evaluated = _run_trials(plan)
         if reused := describe_reuse({f for item in evaluated for f in item.trial.folders}):
             log(f"reused   {reused}")
         results = SweepResults(
             scenario=plan.scenario.name,
             folder=plan.folder,
-            keys=tuple(settings.axes),
+            keys=tuple(settings.grid),
             seeds=plan.scenario.seeds,
             metrics=plan.metrics,
             method=settings.scored_method,

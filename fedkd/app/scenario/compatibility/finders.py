@@ -177,7 +177,7 @@ def missing_server_source(settings: Settings) -> Iterator[Use]:
 
 def swept_privacy(settings: Settings) -> Iterator[Use]:
     """Find the privacy keys that ``[sweep]`` varies."""
-    axes = [*(settings.get("sweep.grid") or ()), *(settings.get("sweep.space") or ())]
+    axes = settings.get("sweep.grid") or ()
     if swept := [key for key in axes if key.partition(".")[0] == "privacy"]:
         yield Use("sweep", swept)
 
