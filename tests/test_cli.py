@@ -325,6 +325,15 @@ def test_unwritable_output_directory_is_rejected(tmp_path):
             run_cli(command, "tiny.toml", "--set", "run.output_dir=taken/here", cwd=tmp_path)
 
 
+@pytest.mark.parametrize("url", ["s3://bucket/runs", "s3:/bucket", "simplecache::gs://bucket"])
+def test_url_as_output_directory_is_rejected_before_anything_is_written(url, tmp_path):
+    (tmp_path / "tiny.toml").write_text(SCENARIO)
+    for command in (["check"], ["run"], ["sweep", "--grid", "student.epochs=[1]"]):
+        with raises(ScenarioError, key="run.output_dir", value=url, code="removed"):
+            run_cli(*command, "tiny.toml", "--set", f"run.output_dir={url}", cwd=tmp_path)
+    assert [file.name for file in tmp_path.iterdir()] == ["tiny.toml"]
+
+
 def test_version_option_prints_the_version(tmp_path):
     assert fedkd("--version", cwd=tmp_path).stdout == f"fedkd {fedkd_version}\n"
 

@@ -22,7 +22,6 @@ from zipfile import ZipFile
 from fedkd._utils.cache.keys import code_hash, digest, environment_key
 from fedkd._utils.files import atomic_open, file_lock, list_files, read_json_or_none, slugify
 from fedkd._utils.remote_files import fetch, publish
-from fedkd._utils.uploads import local_output_dir
 from fedkd.errors import PolicyError
 
 logger = logging.getLogger(__name__)
@@ -96,7 +95,7 @@ class StageCache:
 def shared_cache_dir(output_dir: str | Path) -> Path | None:
     """Return ``$FEDKD_CACHE``, by default ``<output_dir>/.cache``, or None if it is "off"."""
     setting = os.environ.get(CACHE_VARIABLE)
-    default = local_output_dir(str(output_dir)) / ".cache"
+    default = Path(output_dir) / ".cache"
     return None if setting == "off" else Path(setting or default).expanduser()
 
 

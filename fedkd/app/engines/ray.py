@@ -242,10 +242,10 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
         with use_engine(replace(outer, config=config, plugins=plugins)):
             yield
         return
-    if "://" not in config.output_dir and _JOB_DIR in Path(config.output_dir).resolve().parts:
+    if _JOB_DIR in Path(config.output_dir).resolve().parts:
         logger.warning(
             "The results are in the Ray job's working directory, which Ray deletes. Set "
-            "`run.output_dir` to an absolute path or a URL to keep them."
+            "`run.output_dir` to an absolute path to keep them."
         )
     with connect(config.resources.address):
         node = ray.get_runtime_context().get_node_id()

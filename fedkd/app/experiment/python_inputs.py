@@ -19,10 +19,9 @@ from fedkd._utils.files import hash_file
 from fedkd._utils.registry import plugin_hash
 from fedkd._utils.session import SESSION_MODULE, Session, open_session
 from fedkd._utils.toml_files import is_overridden
-from fedkd._utils.uploads import check_output_dir, local_output_dir
 from fedkd.app.experiment.settings import flatten_keys
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.data.config import DataConfig
@@ -240,9 +239,7 @@ def _save_frames(values: Table) -> dict[str, str]:
     inputs = data.get("input_columns", ())
     kind = data.get("input_type") or "text"
     saved = [*columns.values(), *inputs] if inputs or kind == "text" else None
-    writer = FrameWriter(
-        local_output_dir(output_dir).resolve() / ".data", saved, is_table=kind == "table"
-    )
+    writer = FrameWriter(Path(output_dir).resolve() / ".data", saved, is_table=kind == "table")
     if not data.get("labeled", True):
         clients.setdefault("count", 1)
     if frames := client_frames(data.get("source")):

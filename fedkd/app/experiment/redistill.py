@@ -12,7 +12,6 @@ from pathlib import Path
 from fedkd._utils.cache.keys import digest
 from fedkd._utils.files import read_json_or_none, truncate_name, write_json
 from fedkd._utils.runtime import use_runtime
-from fedkd._utils.uploads import upload_results
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.experiment.prepare import write_scenario
@@ -84,9 +83,7 @@ def redistill_run(
             except BaseException:
                 _keep_only_checkpoints(folder.root)
                 raise
-        report = task.write_report(base)
-        upload_results(base, output_dir)
-        return RunResults(base, tuple(folders), report)
+        return RunResults(base, tuple(folders), task.write_report(base))
 
 
 def _keep_only_checkpoints(root: Path) -> None:

@@ -17,7 +17,6 @@ from fedkd._utils.files import list_files, read_text_or_none, write_text
 from fedkd._utils.progress import LogFunction
 from fedkd._utils.registry import load_plugins
 from fedkd._utils.runtime import use_runtime
-from fedkd._utils.uploads import upload_results
 from fedkd.app.engines import apps
 from fedkd.app.engines.inline import GridFactory, InlineGrid, MessageHook, UserConfig
 from fedkd.app.engines.placement import client_task_options, plan_placement
@@ -71,7 +70,6 @@ def run_scenario(
             with open_engine(scenario, on_message, client_app) as grid_for:
                 list(map_seeds(_finish_seed, [(scenario, s, grid_for, log) for s in pending]))
         report = _update_report(task, base)
-        upload_results(base, scenario.run.output_dir, fresh=fresh)
         return RunResults(base, tuple(folders), report, reused)
 
 

@@ -9,7 +9,6 @@ from typing import Annotated, Any, Self
 from pydantic import Field, model_validator
 
 from fedkd._utils.registry import plugin_hash
-from fedkd._utils.uploads import local_output_dir
 from fedkd._utils.validation import FolderName
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.app.scenario.baselines import BaselineConfig
@@ -336,5 +335,5 @@ class Scenario(BaseConfig):
 
     def folder(self, seed: int | None = None) -> Path:
         """Return the results directory of this configuration, or of one of its seeds."""
-        base = local_output_dir(self.run.output_dir) / self.name / self.config_hash
+        base = Path(self.run.output_dir) / self.name / self.config_hash
         return base if seed is None else base / str(seed)

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
+from fedkd._utils.files import can_write
 from fedkd._utils.runtime import RuntimeConfig
 from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
 from fedkd.errors import ScenarioError
 
 Backend = Literal["inline", "ray", "remote"]
+_URL = re.compile(r"\w\w+:/|.*://")  # pathlib turns s3://bucket into s3:/bucket
 
 
 class ModelResources(BaseConfig):
@@ -64,7 +68,7 @@ class ExecutionConfig(RuntimeConfig):
         None, description="Base of relative input paths. Defaults to the scenario file's directory."
     )
     output_dir: str = Field(
-        "runs", description="Results path, relative to the working directory, or an fsspec URL."
+        "runs", description="Results directory, relative to the working directory."
     )
     chunk_size: PositiveInt = Field(4096, description="Number of samples per prediction request.")
     max_retries: Annotated[int, Field(ge=0)] = Field(
@@ -102,3 +106,22 @@ class ExecutionConfig(RuntimeConfig):
             hint = "On Ray, control parallelism with `run.resources`."
             raise ScenarioError(message, key="num_workers", value=self.num_workers, hint=hint)
         return self
+
+
+def check_output_dir(output_dir: str) -> None:
+    """Raise :class:`ScenarioError` unless ``run.output_dir`` is a writable local directory.
+
+    This is not part of validation, because the stored scenario of any finished run must load.
+    """
+    if _URL.match(output_dir):
+        raise ScenarioError(
+            "$key is the URL $value, but writing to cloud storage was removed.",
+            key="run.output_dir",
+            value=output_dir,
+            code="removed",
+            hint="Use a local or mounted directory. If you copy the results elsewhere, leave out "
+            "the `clients`, `checkpoints` and cache directories, which hold private data.",
+        )
+    if not can_write(Path(output_dir), is_dir=True):
+        message = "$key is $value, which is not a writable directory."
+        raise ScenarioError(message, key="run.output_dir", value=output_dir)

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from fedkd._utils.uploads import local_output_dir
 from fedkd.app.report.metrics import Metric
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario
@@ -48,9 +47,7 @@ class SweepPlan:
     @property
     def folder(self) -> Path:
         """The sweep's output directory, next to the run directories."""
-        return (
-            local_output_dir(self.scenario.run.output_dir) / self.scenario.name / self.settings.name
-        )
+        return Path(self.scenario.run.output_dir) / self.scenario.name / self.settings.name
 
     @property
     def size(self) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from fedkd._utils.files import write_json
 from fedkd._utils.progress import LogFunction, Progress
-from fedkd._utils.uploads import upload_results
 from fedkd.app.engines.tasks import coordinate
 from fedkd.app.experiment.reuse import describe_reuse
 from fedkd.app.experiment.runner import start_workers
@@ -67,5 +66,4 @@ def run_sweep(plan: SweepPlan, *, log: LogFunction = lambda line: None) -> Sweep
             )
         write_json(plan.folder / "sweep.json", results.to_dict())
         write_sweep_page(results, plan.source)
-        upload_results(plan.folder, plan.scenario.run.output_dir)
     return results

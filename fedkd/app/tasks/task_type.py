@@ -13,12 +13,11 @@ from typing import Protocol
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import read_json
 from fedkd._utils.runtime import default_device, use_runtime
-from fedkd._utils.uploads import check_output_dir
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import Summary
 from fedkd.app.report.terminal.plan import Plan
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
 from fedkd.data.federation import Federation
 from fedkd.data.types.base import Inputs
