@@ -20,7 +20,7 @@ from tests.errors import raises, run_cli
 from tests.report.fake_run import write_fake_run
 from tests.system.small import small
 
-STUDENT_COMMANDS = ["predict {} text", "export {} --onnx", "calibrate {} a.csv", "push {} hub:a/b"]
+STUDENT_COMMANDS = ["predict {} text", "export {} --onnx", "calibrate {} a.csv"]
 RUN_COMMANDS = [
     *("report {}", "show {}", "ledger {}", "audit {}", "export {} --to csv", "compare {} {}"),
     *STUDENT_COMMANDS,

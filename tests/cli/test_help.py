@@ -24,3 +24,9 @@ def test_former_distill_command_names_its_replacements(arguments: list[str]) -> 
     result = CliRunner().invoke(app, ["distill", *arguments])
     assert result.exit_code == 2
     assert "redistill" in result.output and "fedkd.distill" in result.output
+
+
+def test_former_push_command_names_its_replacement() -> None:
+    result = CliRunner().invoke(app, ["push", "runs/quickstart", "hub:owner/name"])
+    assert result.exit_code == 2
+    assert {"`hf", "upload"} <= set(typer.unstyle(result.output).split())

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from huggingface_hub import ModelCard
 
-from fedkd.app.cli.push import _privacy_warning
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import load_results
 from fedkd.app.report.summary_text import print_results
@@ -48,10 +47,3 @@ def test_a_separate_transfer_set_discloses_nothing(tmp_path):
     plan = make_plan(scenario(tmp_path, source=str(tmp_path / "public.csv")))
     assert (plan.num_transfer, plan.num_disclosed) == (NUM_PUBLIC, 0)
     assert describe_disclosure(NUM_PUBLIC) not in str(plan)
-
-
-def test_push_warns_that_epsilon_does_not_cover_disclosed_samples():
-    card = ModelCard("---\ndifferential_privacy: {epsilon: 1.0}\n---\n")
-    assert _privacy_warning(card) is None
-    card.data["disclosed_samples"] = NUM_PUBLIC
-    assert str(NUM_PUBLIC) in _privacy_warning(card)

@@ -33,7 +33,6 @@ from fedkd.app.cli.groups import MainCommands
 from fedkd.app.cli.init import init
 from fedkd.app.cli.listing import list_results, show
 from fedkd.app.cli.personalize import personalize
-from fedkd.app.cli.push import push
 from fedkd.app.cli.sweep import sweep
 from fedkd.errors import FedkdError, Notice
 
@@ -338,7 +337,6 @@ app.command()(compare)
 app.command()(calibrate)
 app.command()(personalize)
 app.command()(export)
-app.command()(push)
 app.command()(sweep)
 app.command()(cache)
 

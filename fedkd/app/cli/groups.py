@@ -6,6 +6,15 @@ from typing import Any, ClassVar
 
 from typer.core import TyperGroup
 
+_FORMER_COMMANDS = {
+    "distill": "`fedkd distill` is now `fedkd redistill`, which trains new students from a "
+    "finished run. To run a scenario, use `fedkd run`. To distill your own teachers in Python, "
+    "call `fedkd.distill`.",
+    "push": "`fedkd push` was removed. Read the Privacy section of the student's README.md, then "
+    "run `hf upload OWNER/NAME STUDENT_DIR . --private --exclude predictions.npz "
+    "--exclude history.json`.",
+}
+
 
 class _GroupedCommands(TyperGroup):
     """A command group that lists its commands under the titles and in the order of ``PANELS``."""
@@ -30,19 +39,15 @@ class MainCommands(_GroupedCommands):
         "Set up an experiment": ("init", "check", "schema", "scenarios", "datasets"),
         "Train": ("run", "sweep", "redistill", "cache"),
         "Read the results": ("list", "show", "report", "compare"),
-        "Use a student": ("predict", "calibrate", "personalize", "export", "push"),
+        "Use a student": ("predict", "calibrate", "personalize", "export"),
         "Verify privacy": ("ledger", "audit"),
         "Run across organizations": ("deploy",),
     }
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Find a command, and explain the alternatives to the former ``fedkd distill``."""
-        if args[0] == "distill" and not ctx.resilient_parsing:
-            ctx.fail(
-                "`fedkd distill` is now `fedkd redistill`, which trains new students from a "
-                "finished run. To run a scenario, use `fedkd run`. To distill your own teachers in "
-                "Python, call `fedkd.distill`."
-            )
+        """Find a command, or explain the alternatives to a former one."""
+        if args[0] in _FORMER_COMMANDS and not ctx.resilient_parsing:
+            ctx.fail(_FORMER_COMMANDS[args[0]])
         return super().resolve_command(ctx, args)
 
 

@@ -31,7 +31,7 @@ from fedkd.models.serialization import README_FILE, update_readme
 
 HUB_PREFIX = "hub:"
 HUB_METRIC_TYPES = {"Accuracy": "accuracy", "Macro-F1": "f1"}  # Hugging Face Hub metric IDs.
-PRIVACY_KEY = "differential_privacy"  # In the card's front matter, where `fedkd push` reads it.
+PRIVACY_KEY = "differential_privacy"  # In the card's front matter.
 DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
 _MAX_NAMED_CLIENTS = 30
 

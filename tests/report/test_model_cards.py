@@ -1,0 +1,59 @@
+"""The privacy guarantee in a model card's metadata."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+from huggingface_hub import ModelCard
+
+from fedkd.app.experiment.results import find_student_dir
+from fedkd.app.report.export.model_cards import privacy_metadata, write_model_cards
+from fedkd.app.report.results import load_results
+from fedkd.app.tasks.task_type import task_from_results
+from fedkd.federation.privacy.guarantee import Guarantee
+from fedkd.federation.privacy.ledger import LEDGER_FILE
+from fedkd.federation.privacy.ledger_comparison import ClientTotals
+from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.serialization import update_readme
+
+
+@pytest.fixture
+def run(completed_run: RunDirectory, tmp_path: Path) -> Path:
+    """A writable copy of a run without differential privacy."""
+    return shutil.copytree(completed_run.root.parent, tmp_path / "run", symlinks=True)
+
+
+def stated_privacy(run: Path) -> object:
+    card = ModelCard.load(find_student_dir(run, None) / "README.md")
+    return card.data.get("differential_privacy")
+
+
+def test_card_names_the_clients_without_a_privacy_guarantee(run: Path) -> None:
+    results = load_results(run)
+    write_model_cards(results, task_from_results(run).load_metrics(run))
+    assert stated_privacy(run) == {"unprotected_clients": sorted(results[0].clients)}
+
+
+def test_card_drops_its_guarantee_if_the_ledgers_were_lost(run: Path) -> None:
+    results = load_results(run)
+    summary = task_from_results(run).load_metrics(run)
+    guarantee = {"unit": "record", "epsilon": 1.0, "delta": 1e-5}
+    update_readme(find_student_dir(run, None), {}, {"differential_privacy": guarantee})
+    assert stated_privacy(run) == guarantee
+    for ledger in run.rglob(LEDGER_FILE):
+        ledger.unlink()
+    write_model_cards(results, summary)
+    assert stated_privacy(run) is None
+
+
+def test_privacy_metadata_covers_all_clients_of_a_large_federation() -> None:
+    def totals(client: str, guarantee: Guarantee) -> ClientTotals:
+        return ClientTotals(client, 1, 1, 10, 100, "", (), guarantee, guarantee, "")
+
+    clients = [totals(f"client-{i}", Guarantee("client", 1e-5, 1.0)) for i in range(40)]
+    weaker = totals("last", Guarantee("record", 1e-6, 3.0))
+    assert privacy_metadata([*clients, weaker]) == {"unit": "record", "epsilon": 3, "delta": 1e-5}
+    unprotected = totals("last", Guarantee())
+    assert privacy_metadata([*clients, unprotected]) == {"unprotected_clients": ["last"]}
