@@ -106,13 +106,9 @@ def test_compare_skips_reports_and_sweep_directories(tmp_path, capsys):
     (tmp_path / "a/report.html").touch()
     (tmp_path / "a/sweep").mkdir()
     (tmp_path / "a/sweep/sweep.json").touch()
-    compare(sorted((tmp_path / "a").iterdir()), latex=tmp_path / "both.tex")
+    compare(sorted((tmp_path / "a").iterdir()))
     runs = load_runs([tmp_path / "a/1", tmp_path / "a/2"])
     verdict = describe_comparison(runs, compare_runs(runs))[0]
     assert codes([verdict]) == ["no_significant_difference"]
     assert verdict in (tmp_path / "a/comparison.html").read_text()
     assert verdict in " ".join(capsys.readouterr().out.split())
-    names = [line.split(" & ")[0] for line in (tmp_path / "both.tex").read_text().splitlines()]
-    assert [name for name in names if name.endswith(")")] == [
-        f"{method} ({run})" for run in "AB" for method in METHODS
-    ]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import csv
 import json
 import re
-from math import isclose
 from pathlib import Path
 
 import pyarrow.parquet as pq
@@ -68,45 +67,6 @@ def small_run(tmp_path_factory) -> Path:
 
 def parse_float(text: str) -> float | None:
     return float(text) if text else None
-
-
-def test_latex_table_has_one_row_per_method_and_the_best_value_in_bold(run, tmp_path):
-    export(run, tmp_path / "table.tex", to=ExportFormat.LATEX)
-    text = (tmp_path / "table.tex").read_text()
-    check_latex(text)
-    summary = json.loads((run / "summary.json").read_text())
-    body = re.search(r"\\midrule\n(.*)\\midrule\n(.*)\\bottomrule", text, re.DOTALL)
-    assert body is not None
-    rows = [line.removesuffix(r" \\").split(" & ") for line in body[1].splitlines()]
-    assert len(rows) == sum("entropy-matched" not in name for name in summary["methods"])
-    best = max(summary["methods"][row[0]]["accuracy"]["mean"] for row in rows)
-    for row in rows:
-        mean = summary["methods"][row[0]]["accuracy"]["mean"]
-        assert row[1].startswith(r"\textbf{") == isclose(round(mean, 3), round(best, 3))
-    baselines = dict(line.split(" & ")[:2] for line in body[2].splitlines())
-    assert baselines.keys() == summary["baselines"].keys()
-    for name, cell in baselines.items():
-        expected = summary["baselines"][name]["accuracy"]["mean"]
-        assert float(cell.split()[0]) == pytest.approx(expected, abs=1e-3)
-
-
-def check_latex(text: str) -> None:
-    """Assert that braces, math delimiters, environments and column counts are consistent."""
-    code = "\n".join(re.sub(r"(?<!\\)%.*", "", line) for line in text.splitlines())
-    plain = re.sub(r"\\[&%$#_{}\\]", "", code)
-    assert plain.count("{") == plain.count("}") and plain.count("$") % 2 == 0
-    assert not re.search(r"[#_^~]", plain) and plain.isascii()
-    assert re.findall(r"\\begin{(\w+)}", code) == re.findall(r"\\end{(\w+)}", code)
-    columns = re.search(r"tabular}{(\w+)}", code)
-    rows = [line for line in code.splitlines() if line.endswith(r"\\")]
-    assert columns and {len(re.findall(r"(?<!\\)&", row)) + 1 for row in rows} == {len(columns[1])}
-
-
-def test_latex_export_escapes_method_names(tmp_path):
-    methods = ("cross-entropy", "my_50%&{x}~^$#\\")
-    folder = write_fake_run(tmp_path / "a" / "b", methods=methods, rows=60, seeds=(0,))
-    export(folder, tmp_path / "table.tex", to=ExportFormat.LATEX)
-    check_latex((tmp_path / "table.tex").read_text())
 
 
 @pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])

@@ -16,9 +16,6 @@ def compare(
     output: Annotated[
         Path | None, typer.Option(help="HTML output. Defaults to comparison.html next to the runs.")
     ] = None,
-    latex: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Also write a LaTeX table to this file.")
-    ] = None,
 ) -> None:
     """Compare runs against the first one, with significance tests paired by seed."""
     from fedkd._utils.files import check_writable
@@ -26,18 +23,17 @@ def compare(
 
     # A glob such as runs/NAME/* also matches reports and sweep directories.
     folders = [f for f in run_folders if not (f.is_file() or (f / "sweep.json").is_file())]
-    for file in filter(None, (output, latex)):
-        check_writable(file)
+    if output is not None:
+        check_writable(output)
     with report_corruption(*folders):
-        _compare(folders, output, latex)
+        _compare(folders, output)
 
 
-def _compare(run_folders: list[Path], output: Path | None, latex: Path | None) -> None:
+def _compare(run_folders: list[Path], output: Path | None) -> None:
     from fedkd._utils.files import write_text
     from fedkd.app.experiment.comparison import compare_settings, load_runs
-    from fedkd.app.report.comparison import compare_runs, merge_metrics
+    from fedkd.app.report.comparison import compare_runs
     from fedkd.app.report.comparison_page import comparison_page, print_comparison
-    from fedkd.app.report.export.tables import latex_table
     from fedkd.app.report.formatting import join_words, shorten
 
     runs = load_runs(run_folders)
@@ -57,7 +53,4 @@ def _compare(run_folders: list[Path], output: Path | None, latex: Path | None) -
     names = {name: str(folder) for name, folder in folders.items()}
     rows = [(key, *row) for key, row in settings.items()]
     write_text(file, comparison_page(runs, students, rows, names))
-    if latex is not None:
-        write_text(latex, latex_table(merge_metrics(runs)))
-        typer.echo(f"table    {latex}")
     typer.echo(f"report   {file}")

@@ -20,7 +20,6 @@ class ExportFormat(StrEnum):
 
     CSV = "csv"
     PARQUET = "parquet"
-    LATEX = "latex"
     SVG = "svg"
     PDF = "pdf"
     MLFLOW = "mlflow"
@@ -83,22 +82,19 @@ def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> st
         path = file or folder / to
         check_writable(path, is_dir=True)
         return f"records  {path}  ({TRACKERS[to](records, path)})"
-    target = file or folder / f"metrics.{'tex' if to is ExportFormat.LATEX else to}"
+    target = file or folder / f"metrics.{to}"
     check_writable(target)
     _write_metrics(metrics, target, to)
     return f"metrics  {target}"
 
 
 def _write_metrics(metrics: Summary, target: Path, to: ExportFormat) -> None:
-    from fedkd._utils.files import write_text
-    from fedkd.app.report.export.tables import latex_table, write_csv, write_parquet
+    from fedkd.app.report.export.tables import write_csv, write_parquet
 
     if to is ExportFormat.CSV:
         write_csv(metrics, target)
     elif to is ExportFormat.PARQUET:
         write_parquet(metrics, target)
-    elif to is ExportFormat.LATEX:
-        write_text(target, latex_table(metrics))
     else:
         from fedkd.app.report.export.figures import write_figure
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import fmean
 
 import numpy as np
@@ -88,22 +88,6 @@ def compare_runs(runs: Sequence[ComparedRun]) -> tuple[ComparedStudent, ...]:
         for student, p_value in zip(tested, corrected, strict=True):
             student.p_values[metric] = p_value
     return tuple(students)
-
-
-def merge_metrics(runs: Sequence[ComparedRun]) -> Summary:
-    """Merge the students of all runs into one summary, suffixing each name with its run."""
-    summaries = [run.metrics for run in runs]
-    return replace(
-        summaries[0],
-        scenario=" and ".join(dict.fromkeys(summary.scenario for summary in summaries)),
-        seeds=tuple(sorted({seed for summary in summaries for seed in summary.seeds})),
-        baselines=(),
-        methods=tuple(
-            replace(model, name=f"{model.name} ({run.name})")
-            for run in runs
-            for model in run.metrics.students
-        ),
-    )
 
 
 def _align(stats: MetricStats, seeds: Sequence[int], all_seeds: Sequence[int]) -> MetricStats:
