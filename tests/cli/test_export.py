@@ -1,4 +1,4 @@
-"""``fedkd export``: tables, plots, experiment trackers and ONNX."""
+"""``fedkd export``: tables, plots and ONNX."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from fedkd._utils.files import hash_files, list_files, slugify
+from fedkd._utils.files import hash_files, list_files
 from fedkd.app.cli.export import ExportFormat, export
 from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError, FedkdError
@@ -57,14 +57,6 @@ def test_csv_and_parquet_exports_match_the_summary(run, tmp_path):
     }
 
 
-@pytest.fixture(scope="module")
-def small_run(tmp_path_factory) -> Path:
-    folder = tmp_path_factory.mktemp("runs") / "small" / "0123456789ab"
-    write_fake_run(folder, seeds=(0, 1), methods=("cross-entropy", "knot/sum/size"), rows=60)
-    task_from_results(folder).write_report(folder)
-    return folder
-
-
 def parse_float(text: str) -> float | None:
     return float(text) if text else None
 
@@ -83,11 +75,10 @@ def test_export_rejects_a_run_in_progress(run, tmp_path):
         export(run, tmp_path / "metrics.csv", to=ExportFormat.CSV)
 
 
-@pytest.mark.parametrize("to", [ExportFormat.CSV, ExportFormat.PDF, ExportFormat.TENSORBOARD])
+@pytest.mark.parametrize("to", [ExportFormat.CSV, ExportFormat.PDF])
 def test_export_rejects_unwritable_paths(run, tmp_path, to):
     (tmp_path / "taken").touch()
-    wrong_type = tmp_path if to != "tensorboard" else tmp_path / "taken"
-    for file in (wrong_type, tmp_path / "taken" / "below"):
+    for file in (tmp_path, tmp_path / "taken" / "below"):
         with raises(FedkdError, code="not_writable", value=str(file)):
             export(run, file, to=to)
 
@@ -112,46 +103,6 @@ def test_onnx_export_does_not_modify_the_student_directory(tmp_path, monkeypatch
     export(Path(), onnx=True)
     assert (tmp_path / "student-onnx" / "model.onnx").is_file()
     assert hash_files(list_files([student])) == files
-
-
-@pytest.mark.parametrize("to", [ExportFormat.MLFLOW, ExportFormat.TENSORBOARD, ExportFormat.WANDB])
-def test_export_reports_a_missing_tracker_package(run, tmp_path, to, monkeypatch):
-    monkeypatch.setitem(__import__("sys").modules, str(to), None)
-    with raises(FedkdError, code="missing_package") as caught:
-        export(run, tmp_path / to, to=to)
-    assert caught.value.value.partition(".")[0] == to
-
-
-@pytest.mark.slow
-def test_repeated_tracker_export_logs_each_student_once(small_run, tmp_path):
-    tensorboard = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    mlflow = pytest.importorskip("mlflow")
-    for _ in range(2):
-        export(small_run, tmp_path / "boards", to=ExportFormat.TENSORBOARD)
-        export(small_run, tmp_path / "mlflow", to=ExportFormat.MLFLOW)
-    summary = json.loads((small_run / "summary.json").read_text())
-    expected = {
-        f"{slugify(name)}-seed-{seed}": row["accuracy"]["values"][index]
-        for name, row in summary["methods"].items()
-        for index, seed in enumerate(summary["seeds"])
-    }
-    boards = {}
-    for folder in (tmp_path / "boards").iterdir():
-        events = tensorboard.EventAccumulator(str(folder)).Reload()
-        boards[folder.name] = [event.value for event in events.Scalars("accuracy")]
-    assert boards == {name: [pytest.approx(value)] for name, value in expected.items()}
-    client = mlflow.MlflowClient(f"sqlite:///{tmp_path / 'mlflow' / 'mlflow.db'}")
-    runs = client.search_runs([e.experiment_id for e in client.search_experiments()])
-    assert {r.info.run_name: r.data.metrics["accuracy"] for r in runs} == expected
-    assert len(runs) == len(expected)
-
-
-def test_wandb_export_writes_offline_runs(small_run, tmp_path):
-    pytest.importorskip("wandb")
-    export(small_run, tmp_path / "records", to=ExportFormat.WANDB)
-    files = list((tmp_path / "records").glob("wandb/offline-run-*/run-*.wandb"))
-    assert len(files) == 4
-    assert all(file.stat().st_size for file in files)
 
 
 def test_svg_export_has_method_and_metric_names_as_text(run, tmp_path):

@@ -22,9 +22,6 @@ class ExportFormat(StrEnum):
     PARQUET = "parquet"
     SVG = "svg"
     PDF = "pdf"
-    MLFLOW = "mlflow"
-    TENSORBOARD = "tensorboard"
-    WANDB = "wandb"
 
 
 def export(
@@ -37,7 +34,7 @@ def export(
     onnx: Annotated[bool, typer.Option("--onnx", help="Export the student to ONNX.")] = False,
     method: MethodName = None,
 ) -> None:
-    """Export metrics to a table, plot or experiment tracker, or export a student to ONNX."""
+    """Export metrics to a table or plot, or export a student to ONNX."""
     if onnx and to is not None:
         raise ScenarioError("$key cannot be combined with --onnx.", key="--to", value=str(to))
     if to is not None:
@@ -65,7 +62,6 @@ def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> st
     from fedkd._utils.files import check_writable
     from fedkd.app.experiment.listing import is_running
     from fedkd.app.experiment.results import open_results
-    from fedkd.app.experiment.trackers import TRACKERS, student_records
 
     if (run_folder / "fedkd.json").is_file():
         message = "$value is a student directory, which has no metrics to export."
@@ -77,11 +73,6 @@ def _export_metrics(run_folder: Path, file: Path | None, to: ExportFormat) -> st
             hint = "Wait for it to finish."
             raise DataError(message, key="run", value=str(run_folder), hint=hint)
         metrics = task.load_metrics(folder)
-        records = student_records(folder, metrics) if to in TRACKERS else ()
-    if to in TRACKERS:
-        path = file or folder / to
-        check_writable(path, is_dir=True)
-        return f"records  {path}  ({TRACKERS[to](records, path)})"
     target = file or folder / f"metrics.{to}"
     check_writable(target)
     _write_metrics(metrics, target, to)
