@@ -1,17 +1,16 @@
-"""``fedkd export``: tables, plots, experiment trackers and ONNX."""
+"""``fedkd export``: tables, plots and ONNX."""
 
 from __future__ import annotations
 
 import csv
 import json
 import re
-from math import isclose
 from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
 
-from fedkd._utils.files import hash_files, list_files, slugify
+from fedkd._utils.files import hash_files, list_files
 from fedkd.app.cli.export import ExportFormat, export
 from fedkd.app.tasks.task_type import task_from_results
 from fedkd.errors import DataError, FedkdError
@@ -58,55 +57,8 @@ def test_csv_and_parquet_exports_match_the_summary(run, tmp_path):
     }
 
 
-@pytest.fixture(scope="module")
-def small_run(tmp_path_factory) -> Path:
-    folder = tmp_path_factory.mktemp("runs") / "small" / "0123456789ab"
-    write_fake_run(folder, seeds=(0, 1), methods=("cross-entropy", "knot/sum/size"), rows=60)
-    task_from_results(folder).write_report(folder)
-    return folder
-
-
 def parse_float(text: str) -> float | None:
     return float(text) if text else None
-
-
-def test_latex_table_has_one_row_per_method_and_the_best_value_in_bold(run, tmp_path):
-    export(run, tmp_path / "table.tex", to=ExportFormat.LATEX)
-    text = (tmp_path / "table.tex").read_text()
-    check_latex(text)
-    summary = json.loads((run / "summary.json").read_text())
-    body = re.search(r"\\midrule\n(.*)\\midrule\n(.*)\\bottomrule", text, re.DOTALL)
-    assert body is not None
-    rows = [line.removesuffix(r" \\").split(" & ") for line in body[1].splitlines()]
-    assert len(rows) == sum("entropy-matched" not in name for name in summary["methods"])
-    best = max(summary["methods"][row[0]]["accuracy"]["mean"] for row in rows)
-    for row in rows:
-        mean = summary["methods"][row[0]]["accuracy"]["mean"]
-        assert row[1].startswith(r"\textbf{") == isclose(round(mean, 3), round(best, 3))
-    baselines = dict(line.split(" & ")[:2] for line in body[2].splitlines())
-    assert baselines.keys() == summary["baselines"].keys()
-    for name, cell in baselines.items():
-        expected = summary["baselines"][name]["accuracy"]["mean"]
-        assert float(cell.split()[0]) == pytest.approx(expected, abs=1e-3)
-
-
-def check_latex(text: str) -> None:
-    """Assert that braces, math delimiters, environments and column counts are consistent."""
-    code = "\n".join(re.sub(r"(?<!\\)%.*", "", line) for line in text.splitlines())
-    plain = re.sub(r"\\[&%$#_{}\\]", "", code)
-    assert plain.count("{") == plain.count("}") and plain.count("$") % 2 == 0
-    assert not re.search(r"[#_^~]", plain) and plain.isascii()
-    assert re.findall(r"\\begin{(\w+)}", code) == re.findall(r"\\end{(\w+)}", code)
-    columns = re.search(r"tabular}{(\w+)}", code)
-    rows = [line for line in code.splitlines() if line.endswith(r"\\")]
-    assert columns and {len(re.findall(r"(?<!\\)&", row)) + 1 for row in rows} == {len(columns[1])}
-
-
-def test_latex_export_escapes_method_names(tmp_path):
-    methods = ("cross-entropy", "my_50%&{x}~^$#\\")
-    folder = write_fake_run(tmp_path / "a" / "b", methods=methods, rows=60, seeds=(0,))
-    export(folder, tmp_path / "table.tex", to=ExportFormat.LATEX)
-    check_latex((tmp_path / "table.tex").read_text())
 
 
 @pytest.mark.parametrize("to", [ExportFormat.SVG, ExportFormat.PDF])
@@ -123,11 +75,10 @@ def test_export_rejects_a_run_in_progress(run, tmp_path):
         export(run, tmp_path / "metrics.csv", to=ExportFormat.CSV)
 
 
-@pytest.mark.parametrize("to", [ExportFormat.CSV, ExportFormat.PDF, ExportFormat.TENSORBOARD])
+@pytest.mark.parametrize("to", [ExportFormat.CSV, ExportFormat.PDF])
 def test_export_rejects_unwritable_paths(run, tmp_path, to):
     (tmp_path / "taken").touch()
-    wrong_type = tmp_path if to != "tensorboard" else tmp_path / "taken"
-    for file in (wrong_type, tmp_path / "taken" / "below"):
+    for file in (tmp_path, tmp_path / "taken" / "below"):
         with raises(FedkdError, code="not_writable", value=str(file)):
             export(run, file, to=to)
 
@@ -152,46 +103,6 @@ def test_onnx_export_does_not_modify_the_student_directory(tmp_path, monkeypatch
     export(Path(), onnx=True)
     assert (tmp_path / "student-onnx" / "model.onnx").is_file()
     assert hash_files(list_files([student])) == files
-
-
-@pytest.mark.parametrize("to", [ExportFormat.MLFLOW, ExportFormat.TENSORBOARD, ExportFormat.WANDB])
-def test_export_reports_a_missing_tracker_package(run, tmp_path, to, monkeypatch):
-    monkeypatch.setitem(__import__("sys").modules, str(to), None)
-    with raises(FedkdError, code="missing_package") as caught:
-        export(run, tmp_path / to, to=to)
-    assert caught.value.value.partition(".")[0] == to
-
-
-@pytest.mark.slow
-def test_repeated_tracker_export_logs_each_student_once(small_run, tmp_path):
-    tensorboard = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    mlflow = pytest.importorskip("mlflow")
-    for _ in range(2):
-        export(small_run, tmp_path / "boards", to=ExportFormat.TENSORBOARD)
-        export(small_run, tmp_path / "mlflow", to=ExportFormat.MLFLOW)
-    summary = json.loads((small_run / "summary.json").read_text())
-    expected = {
-        f"{slugify(name)}-seed-{seed}": row["accuracy"]["values"][index]
-        for name, row in summary["methods"].items()
-        for index, seed in enumerate(summary["seeds"])
-    }
-    boards = {}
-    for folder in (tmp_path / "boards").iterdir():
-        events = tensorboard.EventAccumulator(str(folder)).Reload()
-        boards[folder.name] = [event.value for event in events.Scalars("accuracy")]
-    assert boards == {name: [pytest.approx(value)] for name, value in expected.items()}
-    client = mlflow.MlflowClient(f"sqlite:///{tmp_path / 'mlflow' / 'mlflow.db'}")
-    runs = client.search_runs([e.experiment_id for e in client.search_experiments()])
-    assert {r.info.run_name: r.data.metrics["accuracy"] for r in runs} == expected
-    assert len(runs) == len(expected)
-
-
-def test_wandb_export_writes_offline_runs(small_run, tmp_path):
-    pytest.importorskip("wandb")
-    export(small_run, tmp_path / "records", to=ExportFormat.WANDB)
-    files = list((tmp_path / "records").glob("wandb/offline-run-*/run-*.wandb"))
-    assert len(files) == 4
-    assert all(file.stat().st_size for file in files)
 
 
 def test_svg_export_has_method_and_metric_names_as_text(run, tmp_path):

@@ -33,7 +33,6 @@ from fedkd.app.cli.groups import MainCommands
 from fedkd.app.cli.init import init
 from fedkd.app.cli.listing import list_results, show
 from fedkd.app.cli.personalize import personalize
-from fedkd.app.cli.push import push
 from fedkd.app.cli.sweep import sweep
 from fedkd.errors import FedkdError, Notice
 
@@ -183,7 +182,7 @@ def check(file: ScenarioFile, overrides: Overrides = None) -> None:
 
         plan = add_cache_forecast(make_plan(scenario))
     typer.echo(format_plan(plan, width))
-    if scenario.sweep is not None and scenario.sweep.axes:
+    if scenario.sweep is not None and scenario.sweep.grid:
         from fedkd.app.sweep.plan import check_sweep
         from fedkd.app.sweep.points import SweepFile
 
@@ -338,7 +337,6 @@ app.command()(compare)
 app.command()(calibrate)
 app.command()(personalize)
 app.command()(export)
-app.command()(push)
 app.command()(sweep)
 app.command()(cache)
 
