@@ -270,12 +270,12 @@ def test_lelp_trains_a_module_with_one_output_per_subclass():
 
 
 @pytest.mark.parametrize("cost", [None, cost_matrix([0, 1, 2])])
-def test_coarse_teacher_only_moves_the_totals_of_its_classes(cost):
+def test_coarse_class_is_split_evenly(cost):
     teachers = [np.tile([0.3, 0.1, 0.6], (120, 1)), pd.DataFrame({"top": 0.2, "rest": [0.8] * 120})]
     label_sets = {1: {"rest": ["low", "mid"], "top": "high"}}
     options = {"class_names": NAMES, "label_sets": label_sets, "cost": cost, "prior_strength": 0}
     labels = fedkd.distill(teachers, X, epochs=1, **options).soft_labels
-    assert labels == pytest.approx(np.tile([0.45, 0.15, 0.4], (120, 1)), abs=1e-4)  # iterative
+    assert labels == pytest.approx(np.tile([0.35, 0.25, 0.4], (120, 1)), abs=1e-4)
 
 
 @pytest.mark.parametrize(("count", "is_augmented"), [(None, True), (0, False), (200, True)])

@@ -11,7 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.aggregation.ensemble import PROB_FLOOR, Ensemble, correct_bias
-from fedkd.aggregation.label_sets import maximize_likelihood, split_groups
+from fedkd.aggregation.label_sets import split_groups
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 
 MAX_CHUNK_FLOATS = 2**22  # 16 MiB per chunk across all teachers
@@ -28,12 +28,7 @@ def iter_chunks(
     """
     for rows in chunk_slices(predictions, predictions.num_teachers):
         probs = np.stack(list(read_teachers(predictions, rows)))
-        weights = compute_weights(predictions, rows, probs, weighting, normalize=normalize)
-        if predictions.groups is not None:  # Impute what each teacher's label set cannot express.
-            consensus = maximize_likelihood(probs, weights, predictions.groups)
-            for teacher, groups in zip(probs, predictions.groups, strict=True):
-                teacher[:] = split_groups(teacher, groups, consensus)
-        yield probs, weights
+        yield probs, compute_weights(predictions, rows, probs, weighting, normalize=normalize)
 
 
 def chunk_slices(predictions: Ensemble, num_teachers: int = 1) -> Iterator[slice]:

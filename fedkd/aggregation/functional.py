@@ -27,7 +27,6 @@ from fedkd._utils.array_checks import (
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, iter_chunks, weighted_sum
 from fedkd.aggregation.ensemble import ArrayEnsemble
-from fedkd.aggregation.label_sets import as_groups, maximize_likelihood
 from fedkd.aggregation.means import mixture, weighted_geometric_mean
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.aggregation.priors import fit_ensemble, tune_prior_strength
@@ -137,31 +136,6 @@ def as_ensemble(
         class_counts: Samples per class, shape (num_teachers, num_classes), or None.
     """
     return _with_odds(_ensemble(probs, sizes, bias=bias), odds, class_counts)
-
-
-def merge_label_sets(probs: ArrayT, groups: ArrayLike, weights: ArrayLike | None = None) -> ArrayT:
-    """Combine teachers with different classes by marginal likelihood (Vongkulbhisal et al., 2019).
-
-    Args:
-        probs: Shape (num_samples, num_teachers, num_classes). Only each group's total is used.
-        groups: Each teacher's class for each student class, or -1 if it has none, shape
-            (num_teachers, num_classes).
-        weights: Shape (num_teachers,) or (num_samples, num_teachers). Uniform by default.
-
-    Returns:
-        Soft labels, shape (num_samples, num_classes).
-
-    Raises:
-        ValueError: If ``probs`` are not probabilities or a shape is invalid.
-
-    Example:
-        >>> probs = np.array([[[0.3, 0.1, 0.6], [0.8, 0.0, 0.2]]])
-        >>> merge_label_sets(probs, [[0, 1, 2], [0, 0, 1]]).round(2)
-        array([[0.45, 0.15, 0.4 ]])
-    """
-    chunks = _unsmoothed_chunks(_ensemble(probs), weights)
-    label_sets = as_groups(groups, tuple(probs.shape[1:]))
-    return _like(probs, np.concatenate([maximize_likelihood(*c, label_sets) for c in chunks]))
 
 
 def teacher_weights(

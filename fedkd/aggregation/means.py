@@ -1,7 +1,6 @@
 """Weighted arithmetic and geometric means of teacher predictions.
 
-If ``predictions.robust`` names a robust estimator, it replaces either mean. Otherwise, teachers
-with different label sets are combined by marginal likelihood.
+If ``predictions.robust`` names a robust estimator, it replaces either mean.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from fedkd.aggregation.chunks import (
     weighted_sum,
 )
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.aggregation.label_sets import maximize_likelihood
 from fedkd.aggregation.robust import robust_aggregate
 from fedkd.aggregation.weights import WeightingScheme
 
@@ -59,14 +57,9 @@ def _mean(
         chunks = iter_chunks(predictions, weighting)
         centers = [robust_aggregate(predictions.robust, w, probs) for probs, w in chunks]
         return np.concatenate(centers).astype(np.float32)
-    groups = predictions.groups
     result = np.empty((predictions.num_samples, predictions.num_classes), np.float32)
-    for rows in chunk_slices(predictions, 1 if groups is None else len(groups)):
+    for rows in chunk_slices(predictions):
         teachers = read_teachers(predictions, rows)  # lazy: only read if the weights need them
         weights = compute_weights(predictions, rows, teachers, weighting, normalize=normalize)
-        if groups is None:
-            result[rows] = mean(weights, read_teachers(predictions, rows))
-        else:
-            probs = np.stack(list(read_teachers(predictions, rows)))
-            result[rows] = maximize_likelihood(probs, weights, groups) * weights.sum(0)[:, None]
+        result[rows] = mean(weights, read_teachers(predictions, rows))
     return result

@@ -47,7 +47,7 @@ class Reply:
         size: Training set size.
         odds: Open-set odds, shape (num_samples,).
         class_counts: Relative class counts, shape (num_classes,).
-        groups: The client's label set, shape (num_classes,), as in ``merge_label_sets``.
+        groups: The client's label set, shape (num_classes,), as in ``Ensemble.groups``.
     """
 
     node_id: int

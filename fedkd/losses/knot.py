@@ -15,8 +15,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.array_checks import as_array, as_cost, check_literal
 from fedkd._utils.arrays import AnyArray, check_shape
-from fedkd.aggregation.functional import Solver, barycenter, merge_label_sets
-from fedkd.aggregation.label_sets import as_groups
+from fedkd.aggregation.functional import Solver, barycenter
 from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
     Reduction,
@@ -32,7 +31,6 @@ from fedkd.losses._inputs import (
 )
 from fedkd.losses.kd import tempered_cross_entropy
 from fedkd.transport.base import Transport
-from fedkd.transport.rectangular import RectangularTransport
 from fedkd.transport.solver import (
     ClosedFormTransport,
     ConvergenceStats,
@@ -50,7 +48,6 @@ def knot_loss(
     cost: TensorLike,
     *,
     weights: TensorLike | None = None,
-    groups: TensorLike | None = None,
     objective: Objective = "mixture",
     ce_weight: float | None = None,
     solver: Solver = "auto",
@@ -77,8 +74,6 @@ def knot_loss(
             shape (num_classes, num_classes). See :func:`cost_matrix`.
         weights: Teacher weights w, broadcastable to (..., num_teachers), by default uniform. The
             ``sum`` objective uses them as given, and the others normalize them.
-        groups: The teachers' label sets for the ``sum`` objective, as in
-            :func:`~fedkd.aggregation.merge_label_sets`. A coarse class lies at its group's center.
         objective: ``mixture`` for OT(s, Σ_k w_k p_k), ``sum`` for Σ_k w_k OT(s, p_k), or
             ``barycenter`` for the cross-entropy to the teachers' Wasserstein barycenter.
         ce_weight: Weight of an added cross-entropy to the teachers' weighted mean, without which
@@ -104,7 +99,6 @@ def knot_loss(
     """
     loss = eager(_cached_loss)(
         cost,
-        groups,
         objective=objective,
         ce_weight=ce_weight,
         solver=solver,
@@ -121,15 +115,13 @@ def knot_loss(
 class KnotLoss(nn.Module):
     """The module form of :func:`knot_loss`, which validates and prepares the cost once.
 
-    Ordinal and uniform costs have a closed form. It stays on the device of the logits and, without
-    ``groups``, supports ``torch.compile(fullgraph=True)``, ``vmap`` and meta tensors. The other
-    solvers run on the CPU, behind a graph break.
+    Ordinal and uniform costs have a closed form. It stays on the device of the logits and supports
+    ``torch.compile(fullgraph=True)``, ``vmap`` and meta tensors. The other solvers run on the CPU,
+    behind a graph break.
 
     Args:
         cost: Cost C[i, j] of predicting class i instead of j, shape (num_classes, num_classes). It
             is copied.
-        groups: The teachers' label sets for the ``sum`` objective, shape (num_teachers,
-            num_classes).
         objective: ``mixture``, ``sum`` or ``barycenter``.
         ce_weight: Weight of an added cross-entropy, by default 1 for ``mixture`` and 0 otherwise.
         solver: ``auto``, ``sinkhorn`` or ``pot``.
@@ -155,7 +147,6 @@ class KnotLoss(nn.Module):
         self,
         cost: TensorLike,
         *,
-        groups: TensorLike | None = None,
         objective: Objective = "mixture",
         ce_weight: float | None = None,
         solver: Solver = "auto",
@@ -175,35 +166,26 @@ class KnotLoss(nn.Module):
         check_non_negative(ce_weight=self.ce_weight)
         if self.ce_weight and objective == "barycenter":
             raise ArgumentError("$key does not apply to `objective='barycenter'`.", key="ce_weight")
-        if groups is not None and objective != "sum":
-            raise ArgumentError("$key requires `objective='sum'`.", key="groups")
         self.reduction = reduction
         self.validate_args = validate_args
         self._objective = objective
         matrix = np.atleast_1d(as_array("cost", cost))
         self._num_classes = max(1, len(matrix))
         matrix = as_cost(matrix, self._num_classes)
-        self._groups = None
-        if groups is not None:
-            num_teachers = len(np.atleast_2d(as_array("groups", groups)))
-            self._groups = as_groups(groups, (num_teachers, self._num_classes))
         self._barycenter = partial(
             barycenter, cost=matrix, solver=solver, relative_reg=relative_reg
         )
-        build = partial(
-            build_transport,
-            solver=solver,
-            epsilon=relative_reg,
-            iterations=max_iter,
-            tolerance=tolerance,
-            debias=debias,
-        )
         self._transport: Transport | None = None
         with torch.inference_mode(False):  # A later call may need gradients.
-            if self._groups is not None:
-                self._transport = RectangularTransport(matrix, self._groups, build)
-            elif objective != "barycenter":
-                self._transport = build(matrix)
+            if objective != "barycenter":
+                self._transport = build_transport(
+                    matrix,
+                    solver=solver,
+                    epsilon=relative_reg,
+                    iterations=max_iter,
+                    tolerance=tolerance,
+                    debias=debias,
+                )
             if isinstance(self._transport, ClosedFormTransport):
                 self.register_buffer("_matrix", self._transport.matrix.float(), persistent=False)
 
@@ -254,22 +236,16 @@ class KnotLoss(nn.Module):
         return (weights * losses).sum(dim=1) if is_sum else losses
 
     def _solve(self, logits: Tensor, probs: Tensor, weights: Tensor) -> Tensor:
-        """Return the reduced loss, computed on the CPU if the solver needs it."""
+        """Return the reduced loss, computed on the CPU."""
         device = logits.device
-        if self._transport is None or self._transport.needs_cpu:
-            logits, probs, weights = (tensor.cpu() for tensor in (logits, probs, weights))
+        logits, probs, weights = (tensor.cpu() for tensor in (logits, probs, weights))
         with torch.autocast("cpu", enabled=False):
             if self._transport is None:
                 losses = tempered_cross_entropy(logits, self._barycenter(probs, weights), 1, "none")
                 return reduce(losses, self.reduction).to(device)
-            targets = probs if self._groups is None else _fill_unknown(logits, probs, self._groups)
-            loss = _transport_loss(self._transport, logits, targets, weights, self.reduction)
+            loss = _transport_loss(self._transport, logits, probs, weights, self.reduction)
             if self.ce_weight:
-                if self._groups is None:
-                    mean = (weights[:, :, None] * probs).sum(dim=1)
-                else:
-                    total = weights.sum(dim=1, keepdim=True)
-                    mean = merge_label_sets(probs, self._groups, weights) * total
+                mean = (weights[:, :, None] * probs).sum(dim=1)
                 losses = tempered_cross_entropy(logits, mean, 1, "none")
                 loss = loss + self.ce_weight * reduce(losses, self.reduction)
         return loss.to(device)
@@ -310,29 +286,19 @@ def _teachers(
     return probs, weights.contiguous()
 
 
-def _fill_unknown(logits: Tensor, probs: Tensor, groups: AnyArray) -> Tensor:
-    """Make each teacher agree with the student on the classes that it does not know."""
-    check_shape("groups", groups.shape, tuple(probs.shape[1:]))
-    known = torch.tensor(groups >= 0).to(probs)
-    own = logits.detach().softmax(dim=1)[:, None]
-    probs = nn.functional.normalize((probs + 1e-12) * known, p=1, dim=2)
-    return probs * (own * known).sum(dim=2, keepdim=True) + own * (1 - known)
-
-
 _recent_losses: deque[tuple[object, list[bytearray], KnotLoss]] = deque(maxlen=4)
 
 
-def _cached_loss(cost: TensorLike, groups: TensorLike | None, **options: Any) -> KnotLoss:
+def _cached_loss(cost: TensorLike, **options: Any) -> KnotLoss:
     """Return a module for the arguments, reusing a recent one if the cost has not changed."""
     with torch._C._DisableFuncTorch():  # The module outlives the caller's `vmap` or `grad`.
         matrix = np.ascontiguousarray(as_array("cost", cost))
-        label_sets = None if groups is None else as_array("groups", groups).tolist()
-        key = (matrix.shape, matrix.dtype, label_sets, options)
+        key = (matrix.shape, matrix.dtype, options)
         blocks = _blocks(matrix)
         for other_key, other_blocks, loss in tuple(_recent_losses):
             if other_key == key and other_blocks == blocks:
                 return loss
-        loss = KnotLoss(matrix, groups=label_sets, **options)
+        loss = KnotLoss(matrix, **options)
     copies = {bytes(block): bytearray(block) for block in blocks}  # compared with memcmp
     _recent_losses.appendleft((key, [copies[bytes(block)] for block in blocks], loss))
     return loss

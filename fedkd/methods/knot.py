@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from tempfile import TemporaryFile
 from typing import Annotated, ClassVar, Literal, Self
 
@@ -27,7 +26,6 @@ from fedkd.methods.base import Method, Requirements, Targets, TunableMixin, cros
 from fedkd.methods.kd import KD
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
-from fedkd.transport.rectangular import RectangularTransport
 from fedkd.transport.solver import EntropicTransport, Solver, build_transport
 
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
@@ -63,8 +61,7 @@ class TransportTargets(Targets):
     @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings from building the targets, plus one if over 0.1% of solves did not converge."""
-        solver = getattr(self.transport, "square", self.transport)
-        stats = solver.stats if isinstance(solver, EntropicTransport) else None
+        stats = self.transport.stats if isinstance(self.transport, EntropicTransport) else None
         if stats is None or stats.unconverged <= 1e-3 * stats.solved:
             return self.notes
         text = (
@@ -211,8 +208,8 @@ class KNOT(Method, TunableMixin):
         """Build optimal transport targets: the teachers' predictions or their barycenters."""
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
-        build = partial(
-            build_transport,
+        transport = build_transport(
+            space.cost,
             points=space.points,
             solver=self.solver,
             epsilon=self.relative_reg,
@@ -222,16 +219,7 @@ class KNOT(Method, TunableMixin):
             reach=self.reach,
         )
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
-        groups = predictions.groups
-        transport = build(space.cost)
-        if groups is not None and space.geometry != "onehot" and predictions.robust == "none":
-            pools = None
-            if self.objective == "mixture":  # Only teachers with the same classes can be mixed.
-                groups, inverse = np.unique(groups, axis=0, return_inverse=True)
-                pools = np.eye(len(groups), dtype=np.float32)[inverse]
-            transport = RectangularTransport(space.cost, groups, build)
-            prepared, weights = self._prepare_teachers(predictions, transport, pools)
-        elif self.objective == "mixture":
+        if self.objective == "mixture":
             prepared = transport.prepare(torch.from_numpy(probs)[:, None])
             weights = torch.ones(predictions.num_samples, 1)
         else:
@@ -272,25 +260,13 @@ class KNOT(Method, TunableMixin):
         return loss
 
     def _prepare_teachers(
-        self,
-        predictions: Ensemble,
-        transport: Transport,
-        pools: Float32Array | None = None,
+        self, predictions: Ensemble, transport: Transport
     ) -> tuple[Tensor, Tensor]:
-        """Return solver-format teacher probabilities and weights, indexed [sample, teacher].
-
-        The 0/1 matrix ``pools``, shape (num_teachers, num_pools), selects teachers to mix first.
-        """
+        """Return solver-format teacher probabilities and weights, indexed [sample, teacher]."""
         prepared: Float32Array | None = None
-        count = predictions.num_teachers if pools is None else pools.shape[1]
-        weights = np.empty((predictions.num_samples, count), np.float32)
+        weights = np.empty((predictions.num_samples, predictions.num_teachers), np.float32)
         start = 0
-        for teachers in self.iter_chunks(predictions):
-            probs, chunk_weights = teachers
-            if pools is not None:
-                shares = pools.T * chunk_weights[:, None].clip(min=1e-12)
-                chunk_weights = shares.sum(axis=2)
-                probs = (shares / chunk_weights[..., None]) @ probs
+        for probs, chunk_weights in self.iter_chunks(predictions):
             chunk = transport.prepare(torch.from_numpy(probs)).numpy()
             if prepared is None:
                 prepared = _allocate(predictions, chunk.shape[1:])

@@ -1,18 +1,16 @@
-"""Clients with different label sets, against SciPy and POT and in complete runs."""
+"""Clients with different label sets, in aggregation and in complete runs."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import numpy as np
-import ot
 import pytest
-import torch
-from scipy.optimize import minimize
-from scipy.special import softmax
 
 from fedkd._utils.files import read_arrays, read_rows, write_rows
-from fedkd.aggregation import merge_label_sets
+from fedkd.aggregation.chunks import iter_chunks
+from fedkd.aggregation.ensemble import ArrayEnsemble
+from fedkd.aggregation.means import mixture
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
@@ -21,7 +19,6 @@ from fedkd.data.config import LabelsConfig
 from fedkd.data.label_sets import LabelSetConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
-from fedkd.losses import cost_matrix, knot_loss
 from server.classification.consensus import Consensus
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import run_job, submit
@@ -29,48 +26,20 @@ from tests.deploy.topic_deployment import set_data
 from tests.errors import codes, raises
 from tests.system.small import run, write_scenario
 
-GROUPS = np.array([[0, 1, 2, 3, 4], [0, 0, 1, 2, 2], [0, 0, -1, 1, 1]])
 MAX_NOISE = 6  # samples in a count that a client reports
 SIGN = {"bad": [1, 2], "good": [3, 4]}
 
 
-def test_merged_labels_maximize_the_marginal_likelihood() -> None:
-    probs, weights = np.random.default_rng(0).dirichlet(np.ones(5), 3) * (GROUPS >= 0), [1, 3, 4]
-    probs /= probs.sum(axis=1, keepdims=True)
-
-    def loss(logits: np.ndarray) -> float:
-        q = softmax(logits)
-        return -sum(
-            w * p[row == g].sum() * np.log(q[row == g].sum() / q[row >= 0].sum())
-            for w, p, row in zip(weights, probs, GROUPS, strict=True)
-            for g in range(row.max() + 1)
-        )
-
-    expected = softmax(minimize(loss, np.zeros(5)).x)
-    assert merge_label_sets(probs[None], GROUPS, weights)[0] == pytest.approx(expected, abs=1e-3)
-
-
-def test_disjoint_subsets_are_combined_by_their_weights() -> None:
-    probs = np.array([[[0.5, 0.5, 0, 0], [0, 0, 1, 0]]])
-    merged = merge_label_sets(probs, [[0, 1, -1, -1], [-1, -1, 0, -1]], [4, 1])
-    assert merged[0] == pytest.approx([0.4, 0.4, 0.2, 0], abs=1e-6)
-
-
-@pytest.mark.parametrize(("dim", "tolerance"), [(1, 1e-6), (2, 0.03)])
-@pytest.mark.slow
-def test_rectangular_loss_matches_pot(dim: int, tolerance: float) -> None:
-    rng = np.random.default_rng(0)
-    points, (student, teacher) = rng.normal(size=(5, dim)), rng.dirichlet(np.ones(5), 2)
-    centers = np.array([points[GROUPS[1] == g].mean(axis=0) for g in range(3)])
-    exact = ot.emd2(student, np.bincount(GROUPS[1], teacher), ot.dist(points, centers, "euclidean"))
-    options = {"groups": GROUPS[1:2], "objective": "sum", "relative_reg": 0.01}
-    loss = knot_loss(torch.tensor(student).log(), teacher, cost_matrix(points), **options)
-    assert loss.item() == pytest.approx(exact, abs=tolerance)
-
-
-def test_unknown_class_is_not_penalized() -> None:
-    logits, cost = torch.tensor([0.0, 3.0, 0.0]), cost_matrix([1, 2, 3])
-    assert knot_loss(logits, [0.5, 0, 0.5], cost, groups=[[0, -1, 1]], objective="sum") < 1e-6
+def test_coarse_classes_are_split_evenly_whatever_the_other_teachers_predict() -> None:
+    fine = [0.7, 0.0, 0.1, 0.0, 0.2]
+    split = [0.4, 0.4, 0.0, 0.1, 0.1]
+    probs = np.array([[fine, [0.8, 0.0, 0.0, 0.2, 0.0]]])
+    label_sets = {"1": (0, 0, -1, 3, 3)}
+    teachers = ArrayEnsemble(1, 5, np.array([1.0, 3.0]), label_sets=label_sets, probs=probs)
+    [(individual, _)] = iter_chunks(teachers, "size")
+    np.testing.assert_allclose(individual[:, 0], [fine, split], atol=1e-5)
+    expected = np.average([fine, split], axis=0, weights=[1, 3])
+    np.testing.assert_allclose(mixture(teachers)[0], expected, atol=1e-5)
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,6 @@ WITH_GRAPH_BREAK = {
     "sinkhorn": lambda x, p: knot_loss(x, p, SQUARED),
     "pot": KnotLoss(ORDINAL**2, solver="pot"),
     "barycenter": with_teachers(KnotLoss(ORDINAL, objective="barycenter")),
-    "groups": with_teachers(KnotLoss(ORDINAL, objective="sum", groups=[[0, 0, 2, -1]] * 2)),
 }
 
 

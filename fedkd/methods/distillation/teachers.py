@@ -298,7 +298,7 @@ def align_label_set(
 
     Returns:
         Probabilities, shape (num_samples, num_classes), with each of the teacher's classes in the
-        column of one class that it covers, and the ``groups`` of ``merge_label_sets``.
+        column of one class that it covers, and the teacher's row of ``Ensemble.groups``.
     """
     if not isinstance(label_set, Mapping):
         (groups,) = as_groups([label_set], (1, len(classes)))
