@@ -80,8 +80,6 @@ def render() -> str:
     models, mechanisms = MODELS.built_in(), MECHANISMS.built_in()
     pretrained = {name: cls for name, cls in models.items() if is_pretrained(name)}
     trainable = {name: cls for name, cls in models.items() if name not in pretrained}
-    heuristics = {name: cls for name, cls in mechanisms.items() if cls.protection == "heuristic"}
-    mechanisms = {name: cls for name, cls in mechanisms.items() if name not in heuristics}
     sections = [
         INTRO,
         _table(_basic_rows()),
@@ -99,9 +97,6 @@ def render() -> str:
         "## Mechanisms",
         "Keys of `[privacy.mechanism]`.",
         *_variant_sections(mechanisms, "name"),
-        "## Output post-processing",
-        "These are also selected in `[privacy.mechanism]`, but give no privacy guarantee.",
-        *_variant_sections(heuristics, "name"),
         "## Models",
         "Keys of `[teacher]` and `[student]`.",
         *_variant_sections(trainable, "model"),

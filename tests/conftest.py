@@ -131,6 +131,14 @@ def noisy_label(monkeypatch):
 
 
 @pytest.fixture
+def hard_labels(monkeypatch):
+    """Register the custom mechanism "hard-labels", which has no guarantee, in this process."""
+    from fedkd.federation.privacy.mechanisms import MECHANISMS
+
+    monkeypatch.setitem(MECHANISMS.builtin_paths, "hard-labels", "tests.hard_labels:HardLabels")
+
+
+@pytest.fixture
 def unlimited_mean_weights(monkeypatch):
     """Only clip instance weights, like clients that cannot see each other's under their masks."""
     monkeypatch.setattr("fedkd.aggregation.open_set.limit_mean_weights", lambda weights: weights)

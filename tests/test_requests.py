@@ -33,7 +33,7 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
     ("mechanism", "refused"),
     [
         ({"name": "none"}, set()),
-        ({"name": "argmax"}, {"statistic", "send_consensus", "follow_up"}),
+        ({"name": "hard-labels"}, {"statistic", "send_consensus", "follow_up"}),
         ({"name": "dp-sgd"}, {"statistic", "evaluate"}),
         (
             {"name": "pate"},
@@ -46,6 +46,7 @@ def test_kind_of_a_non_prediction_request_does_not_depend_on_the_dataset_split(k
         ),
     ],
 )
+@pytest.mark.usefixtures("hard_labels")
 def test_default_allowed_requests_depend_on_the_privacy_mechanism(mechanism, refused):
     allowed = PrivacyPolicy(mechanism=mechanism).effective_requests
     assert set(REQUESTS) - set(allowed) == refused

@@ -52,7 +52,6 @@ SMALL_TRANSFORMER = {
 }
 POLICIES: list[dict[str, Any]] = [
     {"mechanism": {"name": "none"}},
-    {"mechanism": {"name": "argmax"}},
     *({"epsilon": 8, "mechanism": {"name": name}} for name in ("dp-sgd", "pate")),
 ]
 SCENARIOS: dict[str, dict[str, Any]] = {

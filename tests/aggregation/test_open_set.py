@@ -188,10 +188,11 @@ def test_secure_aggregation_matches_plain_instance_weights(tmp_path):
     np.testing.assert_allclose(total, labels, atol=1e-3)
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     override = [
         {"clients": [0], "allow_instance_weights": False},
-        {"clients": [1], "mechanism": {"name": "argmax"}},
+        {"clients": [1], "mechanism": {"name": "hard-labels"}},
         {"clients": [2], "mechanism": {"name": "pate", "num_teachers": 2}, "epsilon": 50},
     ]
     folder = run(small(tmp_path, clients=SHARDS, privacy={"override": override}))

@@ -33,8 +33,9 @@ def test_dp_sgd_teachers_pass_audit(run: Run, plain: AuditResult) -> None:
     assert result.pooled["confidence"].high < 0.69 < plain.pooled["confidence"].auc
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_privacy_mechanism_is_applied_to_predictions_queried_by_the_audit(run: Run) -> None:
-    folder = run(**SKEWED, privacy={"mechanism": {"name": "argmax"}})
+    folder = run(**SKEWED, privacy={"mechanism": {"name": "hard-labels"}})
     audit_seed(folder, 20)
     with np.load(folder.root / "audit" / "probes.npz") as arrays:
         predictions = [arrays[name] for name in arrays.files if name.startswith("probs/")]

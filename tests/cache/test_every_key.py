@@ -31,6 +31,8 @@ from fedkd.topics.method import TopicMethod
 from tests.cache.tiny import PATE, TOPICS, complete, outcome, tiny, write_data
 from tests.tiny_bert import write_tiny_bert
 
+pytestmark = pytest.mark.usefixtures("hard_labels")
+
 DP_SGD = {"privacy": {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}}
 KNOT = {"method": [{"name": "knot"}], "labels": {"geometry": "ordinal", "keep": list("abc")}}
 KNOT["labels.values"] = [0, 1, 3]
@@ -126,7 +128,11 @@ VALUES: dict[str, Any] = {
     "adversary.0.trigger": "zahq",
     "*.allowed_requests": list(REQUESTS),
 }
-VALUES = {"*mechanism.name": "argmax", "method.0.name": "kd", "baseline.0.name": "fedavg"} | VALUES
+VALUES = {
+    "*mechanism.name": "hard-labels",
+    "method.0.name": "kd",
+    "baseline.0.name": "fedavg",
+} | VALUES
 EXEMPT = {
     "no stage reads them": "sweep.* run.resources.* run.*put_dir run.backend run.num_workers",
     "tested with tables": "data.schema data.on_bad_cells",

@@ -167,13 +167,14 @@ def test_class_sums_work_without_noise(tmp_path, secure):
     assert not (run.client(0) / "teacher").exists()
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_deployed_client_sends_exact_sums_only_by_consent(tmp_path):
     client = deploy_reviews(root := tmp_path / "d")
     configure(client, teacher={"num_features": 64})
     exact = JOB[0], "privacy.statistics=[{name='class_sums'}]"
     for policy, key in (
         ("", "allow_exact_statistics"),
-        ("mechanism.name = 'argmax'", "privacy.mechanism"),
+        ("mechanism.name = 'hard-labels'", "privacy.mechanism"),
         ("mechanism.name = 'dp-sgd'\nepsilon = 3", "privacy.mechanism"),
     ):
         set_policy(client, policy)

@@ -17,16 +17,16 @@ from tests.errors import raises
 
 MECHANISMS = {
     "none": {},
-    "argmax": {},
+    "hard-labels": {},
     "dp-sgd": {"noise_multiplier": 2},
     "pate": {"noise_scale": 5, "num_teachers": 2},
     "gaussian": {"noise_multiplier": 2},
 }
 ALLOWED = {  # written by hand, so that a change to a declaration shows up here
-    "probabilities": "none argmax dp-sgd pate",
+    "probabilities": "none hard-labels dp-sgd pate",
     "odds": "none",
     "prior": "none",
-    "bias": "none argmax dp-sgd",
+    "bias": "none hard-labels dp-sgd",
     "subclasses": "none dp-sgd",
     "embeddings": "none dp-sgd",
     "word_counts": "none",
@@ -65,6 +65,7 @@ def open_gate(run_dir, mechanism):
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
+@pytest.mark.usefixtures("hard_labels")
 def test_release_passes_only_under_the_mechanisms_that_it_lists(run_dir, mechanism):
     gate, num_classes = open_gate(run_dir, mechanism)
     for name, allowed in ALLOWED.items():

@@ -147,10 +147,10 @@ def test_missing_predictions_are_masked_as_abstentions_on_the_server(
 
 @pytest.mark.parametrize(
     ("mechanism", "absent"),
-    [({"name": "argmax"}, 25), ({"name": "noisy-label", "noise_scale": 1.0}, 0)],
+    [({"name": "hard-labels"}, 25), ({"name": "noisy-label", "noise_scale": 1.0}, 0)],
     ids=["without DP", "with DP"],
 )
-@pytest.mark.usefixtures("noisy_label")
+@pytest.mark.usefixtures("hard_labels", "noisy_label")
 def test_dp_mechanism_hides_which_predictions_are_missing(
     mechanism: dict[str, Any],
     absent: int,

@@ -10,7 +10,6 @@ import pytest
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DeployError, PolicyError, ReleaseError
-from fedkd.federation.privacy.mechanisms.heuristics import Argmax
 from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.methods.feature_distillation import FULL_EMBEDDINGS
@@ -20,6 +19,7 @@ from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_side_channels import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, offer
 from tests.errors import assert_refused, codes, raises
+from tests.hard_labels import HardLabels
 
 AUTOMATIC = "approval.automatic = true\n"
 UNIFORM = np.full((99, 2), 0.5, np.float16)
@@ -167,9 +167,10 @@ def test_expensive_training_needs_the_operator(tmp_path, count, is_routine):
         approve(client, job)
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_only_identical_releases_are_replayed(tmp_path, monkeypatch):
-    monkeypatch.setattr(Argmax, "apply", lambda self, probs, stream: probs)  # keeps them distinct
-    client = deploy_reviews(tmp_path / "d", "mechanism = { name = 'argmax' }")
+    monkeypatch.setattr(HardLabels, "apply", lambda self, probs, stream: probs)  # stay distinct
+    client = deploy_reviews(tmp_path / "d", "mechanism = { name = 'hard-labels' }")
 
     def bias(estimator):
         settings = "method=[{name='knot', weights='bias'}]", f"release.bias_estimator={estimator}"

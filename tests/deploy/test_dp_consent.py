@@ -25,12 +25,13 @@ AUTOMATIC = "approval.automatic = true\n"
     ("policy", "overrides"),
     [
         ("", ()),
-        ("mechanism.name = 'argmax'", ()),
+        ("mechanism.name = 'hard-labels'", ()),
         ("allow_exact_statistics = true", ("privacy.statistics=[{name='class_sums'}]",)),
         ("", ("privacy={epsilon=1000, mechanism.name='dp-sgd'}",)),
     ],
     ids=["predictions", "heuristic", "statistics", "coordinators-epsilon"],
 )
+@pytest.mark.usefixtures("hard_labels")
 def test_job_without_dp_is_refused_before_any_data_is_read(tmp_path, policy, overrides):
     client = deploy_reviews(root := tmp_path / "d")
     (client / "policy.toml").write_text(AUTOMATIC + policy)

@@ -302,11 +302,11 @@ def test_client_policy_is_calibrated_and_cannot_be_relaxed_by_scenario(deploymen
     assert (calibrated.epsilon, calibrated.delta) == (3, 1e-6)
     assert any(describe_guarantee(calibrated) in note for note in notes)
     file = deployment / "server" / "scenario.toml"
-    relaxed = file.read_text() + "\n[privacy]\nepsilon = 50\nmechanism = { name = 'argmax' }\n"
+    relaxed = file.read_text() + "\n[privacy]\nepsilon = 50\nmechanism = { name = 'dp-sgd' }\n"
     file.write_text(relaxed)
-    with raises(PolicyError, key="privacy.mechanism", value="argmax"):
+    with raises(PolicyError, key="privacy.mechanism", value="dp-sgd"):
         approve(client)
-    file.write_text(relaxed.replace("argmax", "pate"))
+    file.write_text(relaxed.replace("dp-sgd", "pate"))
     approve(client)
     merged = read_policy(seed_dir(client))
     assert merged is not None and merged.epsilon == 3 and merged.delta == 1e-6

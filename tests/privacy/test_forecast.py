@@ -7,7 +7,7 @@ import pytest
 from fedkd.federation.privacy.forecast import (
     expected_vote_accuracy,
 )
-from fedkd.federation.privacy.mechanisms.heuristics import Unprotected
+from fedkd.federation.privacy.mechanisms.base import Unprotected
 from fedkd.federation.privacy.mechanisms.pate import PATE
 
 

@@ -19,12 +19,8 @@ from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.dp_sgd_training import _clipped_sum, fit_dp_sgd
 from fedkd.federation.privacy.keystream import NoiseKey, bits_to_uniform, load_noise_secret
 from fedkd.federation.privacy.mechanisms import MECHANISMS, Mechanism, pate
-from fedkd.federation.privacy.mechanisms.base import TeacherSetup
+from fedkd.federation.privacy.mechanisms.base import TeacherSetup, Unprotected
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
-from fedkd.federation.privacy.mechanisms.heuristics import (
-    Argmax,
-    Unprotected,
-)
 from fedkd.federation.privacy.mechanisms.pate import PATE
 from fedkd.federation.privacy.policy import calibrate_policy
 from fedkd.models.base import TrainableModel
@@ -39,7 +35,6 @@ KEY = NoiseKey(0, "client")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(4), 3000)
 EXAMPLES: list[Mechanism] = [
     PATE(noise_scale=2, num_teachers=20),
-    Argmax(),
     DPSGD(),
     Unprotected(),
 ]
@@ -107,12 +102,6 @@ def test_dp_noise_streams_are_correctly_distributed_and_uncorrelated(tmp_path):
     assert len(secret) == 32 and load_noise_secret(tmp_path) == secret
     (tmp_path / "noise.key").unlink()
     assert load_noise_secret(tmp_path) != secret
-
-
-def test_argmax_releases_the_most_probable_class():
-    labels = Argmax().apply(PROBS, KEY.stream("", ""))
-    assert set(np.unique(labels)) == {0.0, 1.0}
-    assert (labels.argmax(axis=1) == PROBS.argmax(axis=1)).all()
 
 
 TEXTS = [f"{word} {word}er thing {i % 5}" for i in range(60) for word in ("good", "bad")]

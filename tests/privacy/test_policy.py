@@ -27,6 +27,7 @@ INVALID_POLICIES = {
         {"key": "mechanism.temperature"},
     ),
     "removed mechanism": ("mechanism = { name = 'top-k' }\n", {"code": "removed"}),
+    "removed hard labels": ("mechanism = { name = 'argmax' }\n", {"code": "removed"}),
     "removed choice": ("allowed_mechanisms = ['prototypes']\n", {"code": "removed"}),
     "uncovered": (
         "epsilon = 3\nmechanism = { name = 'dp-sgd' }\n"
@@ -72,7 +73,6 @@ def test_policy_round_trips_through_toml(tmp_path):
     ("policy", "num_samples", "key"),
     [
         (PrivacyPolicy(epsilon=3), 100, "mechanism"),
-        (PrivacyPolicy(epsilon=3, mechanism={"name": "argmax"}), 100, "mechanism"),
         (PrivacyPolicy(epsilon=3, delta=0.01, mechanism={"name": "dp-sgd"}), 100, "delta"),
         (PrivacyPolicy(min_train_samples=50), 49, "min_train_samples"),
     ],
@@ -80,6 +80,17 @@ def test_policy_round_trips_through_toml(tmp_path):
 def test_check_policy_rejects_settings_the_client_cannot_satisfy(policy, num_samples, key):
     with raises(PolicyError, key=key):
         check_policy(policy, num_samples)
+
+
+@pytest.mark.usefixtures("hard_labels")
+def test_post_processing_cannot_satisfy_a_budget():
+    with raises(PolicyError, key="mechanism"):
+        check_policy(PrivacyPolicy(epsilon=3, mechanism={"name": "hard-labels"}), 100)
+
+
+def test_policy_of_a_run_that_an_earlier_version_approved_stays_readable(tmp_path):
+    (tmp_path / "policy.toml").write_text("allowed_mechanisms = ['none', 'pate', 'argmax']")
+    assert read_policy(tmp_path).allowed_mechanisms == ("none", "pate")
 
 
 def test_scenario_can_only_tighten_a_clients_policy():
@@ -146,10 +157,11 @@ def test_merge_policies_drops_requests_the_mechanism_cannot_protect():
     assert merge_policies(local, requested).allowed_requests == ("predict_transfer",)
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_merge_policies_rejects_conflicting_mechanism_or_privacy_unit():
     local = PrivacyPolicy(epsilon=3, mechanism={"name": "dp-sgd"})
-    with raises(PolicyError, key="privacy.mechanism", value="argmax"):
-        merge_policies(local, PrivacyPolicy(mechanism={"name": "argmax"}))
+    with raises(PolicyError, key="privacy.mechanism", value="hard-labels"):
+        merge_policies(local, PrivacyPolicy(mechanism={"name": "hard-labels"}))
     with raises(PolicyError, key="privacy.unit", value="client"):
         merge_policies(PrivacyPolicy(unit="record"), PrivacyPolicy(unit="client"))
     with raises(PolicyError, key="privacy.mechanism", value="pate"):
@@ -219,10 +231,11 @@ def test_overrides_apply_per_client_and_privacy_table_changes_config_hash(tmp_pa
     assert plain.privacy is None
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_guarantee_description_states_budget_only_for_dp_mechanisms():
     unprotected = describe_guarantee(PrivacyPolicy())
     assert "1e-05" not in unprotected
-    heuristic = PrivacyPolicy(mechanism={"name": "argmax"})
+    heuristic = PrivacyPolicy(mechanism={"name": "hard-labels"})
     text = describe_guarantee(heuristic)
     assert unprotected in text and heuristic.mechanism.resolve().description in text
     private = PrivacyPolicy(epsilon=3.25, mechanism={"name": "dp-sgd"})
@@ -240,7 +253,8 @@ def test_privacy_disclaimers_depend_on_the_mechanism():
     assert unprotected not in disclaimers(config)
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_mechanism_display_name_flags_non_dp_heuristics():
-    assert mechanism_label("argmax").startswith("none")
+    assert mechanism_label("hard-labels").startswith("none")
     for name in ("none", "dp-sgd", "pate", "not-installed"):
         assert mechanism_label(name) == name

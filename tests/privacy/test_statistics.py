@@ -166,8 +166,9 @@ def test_dropout_between_two_masked_statistics_does_not_waste_the_budget(tmp_pat
     assert sum(bool(entry["event"]) for entry in read_ledger(run.client(1) / "ledger.jsonl")) == 2
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_statistic_is_refused_under_a_mechanism_that_it_does_not_list(monkeypatch, declared):
-    for name in ("argmax", "dp-sgd", "pate"):
+    for name in ("hard-labels", "dp-sgd", "pate"):
         with raises(PolicyError, key="privacy.mechanism", value=name):
             check_statistics(
                 PrivacyPolicy(statistics=LISTED, mechanism={"name": name}), deployed=False

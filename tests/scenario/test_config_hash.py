@@ -59,7 +59,7 @@ def test_settings_that_change_results_change_the_hash():
         {"teacher": {"override": [{"clients": [0], "epochs": 2}]}},
         {"teacher": {"override": [{"clients": [1], "epochs": 2}]}},
         {"method": [{"name": "knot", "weights": "bias"}]},
-        {"privacy": {"mechanism": {"name": "argmax"}}},
+        {"privacy": {"mechanism": {"name": "dp-sgd"}}},
         {"rounds": {"clients_per_round": 1}},
         {"rounds": {"client_fraction": 1.0}},
     ]

@@ -20,6 +20,8 @@ from fedkd.federation.releases.base import ArrayRelease
 from fedkd.methods import METHODS
 from tests.errors import raises
 
+pytestmark = pytest.mark.usefixtures("hard_labels")
+
 MEAN_METHODS = ["knot", "kd", "cross-entropy", "ds-fl"]
 ALL_METHODS = [*MEAN_METHODS, "feddf", "fedmd", "symmetric-kl", "lelp", "embedding-distillation"]
 
@@ -37,7 +39,7 @@ def first_client(**settings):
 
 
 MAIN = {
-    **{name: {"privacy.mechanism.name": name} for name in ("dp-sgd", "pate", "argmax")},
+    **{name: {"privacy.mechanism.name": name} for name in ("dp-sgd", "pate", "hard-labels")},
     "prototypes": {"privacy.mechanism.name": "gaussian"},
     "secure": {"privacy.secure_aggregation": True},
     "rounds": rounds(),
@@ -148,7 +150,7 @@ EXPECTED = {
     "knot-sum secure": [SECURE],
     "knot-sum secure prototypes": [],
     "knot-sum expguard": [],
-    **{f"lelp {name}": [MECHANISM] for name in ("pate", "argmax", "prototypes")},
+    **{f"lelp {name}": [MECHANISM] for name in ("pate", "hard-labels", "prototypes")},
     "lelp secure": [SECURE],
     "lelp rounds": [METHOD, METHOD],
     "lelp labels": ["labels.override"],
@@ -157,7 +159,10 @@ EXPECTED = {
     "lelp-second evaluate": [],
     "lelp one-pate": ["privacy.override.0.mechanism"],
     "lelp one-pate quorum": [],
-    **{f"embedding-distillation {name}": [MECHANISM] for name in ("pate", "argmax", "prototypes")},
+    **{
+        f"embedding-distillation {name}": [MECHANISM]
+        for name in ("pate", "hard-labels", "prototypes")
+    },
     "embedding-distillation secure": [SECURE, SECURE],
     "embedding-distillation rounds": [METHOD],
     "embedding-distillation labels": ["labels.override"],
@@ -265,7 +270,7 @@ EXPECTED = {
     "unlabeled server": [],
     "unlabeled server-split": ["server.source"],
     # Topic models
-    **{f"topics {name}": [MECHANISM] for name in ("dp-sgd", "pate", "argmax", "prototypes")},
+    **{f"topics {name}": [MECHANISM] for name in ("dp-sgd", "pate", "hard-labels", "prototypes")},
     "topics secure": [SECURE],
     "topics lda": ["topics.student.model"],
     "topics synthetic": ["data.transfer.from"],

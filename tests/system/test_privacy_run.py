@@ -108,11 +108,12 @@ def test_resumed_run_spends_same_budget_as_uninterrupted_run(message, budget_run
     check_ledgers_match(compare_ledgers(folder.root))
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_clients_send_only_predictions_and_metrics_under_every_mechanism(tmp_path):
     mechanisms = (
         {"name": "dp-sgd", "noise_multiplier": 2, "steps": 4},
         {"name": "pate", "noise_scale": 3, "num_teachers": 3},
-        {"name": "argmax"},
+        {"name": "hard-labels"},
         {"name": "none"},
     )
     messages: list[tuple[str, str, bytes]] = []

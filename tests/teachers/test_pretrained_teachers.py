@@ -104,6 +104,7 @@ def test_query_teacher_rejects_invalid_probabilities(raw_probs: tuple[float, ...
         query_teacher(Stub(names=LABELS, raw_probs=raw_probs), ["any"], CONTEXT)
 
 
+@pytest.mark.usefixtures("hard_labels")
 def test_pretrained_teacher_is_rejected_as_student_and_for_dp_training() -> None:
     table = ModelSpec(model="predictions", path="a.csv", epochs=3)
     assert parse_teacher(table, "teacher") == PredictionsFileTeacher(path="a.csv")
@@ -113,7 +114,7 @@ def test_pretrained_teacher_is_rejected_as_student_and_for_dp_training() -> None
         policy = PrivacyPolicy(mechanism={"name": mechanism}, epsilon=3)
         with raises(PolicyError, key="mechanism", value=mechanism):
             check_teacher(policy, table)
-    policy = PrivacyPolicy(mechanism={"name": "argmax"})
+    policy = PrivacyPolicy(mechanism={"name": "hard-labels"})
     check_teacher(policy, table)
 
 

@@ -72,7 +72,7 @@ def test_run_fails_if_too_few_teachers_train(tmp_path):
         ),
         ({"clients": {"partition": {"by": "source"}}}, "clients.partition.by"),
         ({"clients": {"count": 2}, "topics": {"centralized": True}}, "clients.count"),
-        ({"privacy": {"mechanism": {"name": "argmax"}}}, "privacy.mechanism"),
+        ({"privacy": {"mechanism": {"name": "dp-sgd"}}}, "privacy.mechanism"),
     ],
 )
 def test_invalid_topic_scenario_is_rejected(tmp_path, changes, key):

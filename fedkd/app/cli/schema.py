@@ -24,8 +24,7 @@ def scenario_lines() -> Iterator[str]:
     yield from format_schema(Scenario)
     for tables, key, classes in (
         ("[[method]]", "name", _methods()),
-        ("a mechanism", "name", _mechanisms(private=True)),
-        ("post-processing (no guarantee)", "name", _mechanisms(private=False)),
+        ("a mechanism", "name", _mechanisms()),
         ("[teacher] and [student]", "model", _models(trainable=True)),
         ("[teacher]", "model", _models(trainable=False)),
     ):

@@ -118,7 +118,7 @@ class PrivacyPolicy(BaseConfig):
     )
     # Only the built-in ones: a plugin must be accepted explicitly.
     allowed_mechanisms: tuple[str, ...] = Field(
-        ("none", "dp-sgd", "pate", "gaussian", "client-gaussian", "argmax"),
+        ("none", "dp-sgd", "pate", "gaussian", "client-gaussian"),
         description="Privacy mechanisms that a scenario may request instead of the client's "
         "default.",
     )
@@ -192,6 +192,8 @@ class PrivacyPolicy(BaseConfig):
     @field_validator("allowed_mechanisms")
     @classmethod
     def _check_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+        # fedkd 0.3 wrote its default list, with 'argmax', into the policy of every approved run.
+        names = tuple(name for name in names if name != "argmax" or MECHANISMS.find(name))
         for name in names:
             check_not_removed(name, "allowed_mechanisms")
             MECHANISMS.require(name, "allowed_mechanisms")

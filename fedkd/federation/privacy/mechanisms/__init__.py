@@ -1,4 +1,4 @@
-"""Registry of privacy mechanisms and of post-processing steps without a privacy guarantee."""
+"""Registry of privacy mechanisms."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ MECHANISMS = Registry(
     "fedkd.privacy.mechanisms",
     Mechanism,
     {
-        "argmax": "fedkd.federation.privacy.mechanisms.heuristics:Argmax",
         "client-gaussian": "fedkd.federation.privacy.mechanisms.gaussian:ClientGaussian",
         "dp-sgd": "fedkd.federation.privacy.mechanisms.dp_sgd:DPSGD",
         "gaussian": "fedkd.federation.privacy.mechanisms.gaussian:Gaussian",
-        "none": "fedkd.federation.privacy.mechanisms.heuristics:Unprotected",
+        "none": "fedkd.federation.privacy.mechanisms.base:Unprotected",
         "pate": "fedkd.federation.privacy.mechanisms.pate:PATE",
     },
 )
@@ -24,6 +23,7 @@ _USE_DP = "It protected nothing. Set `privacy.epsilon` for a guarantee"
 _REMEDIES = {
     "prototypes": "Use 'gaussian', which releases the same noisy class sums.",
     "client-prototypes": "Use 'client-gaussian', which releases the same noisy class sums.",
+    "argmax": "It had no guarantee. Set `privacy.epsilon` for one; 'pate' sends noisy hard labels.",
     "temperature": f"{_USE_DP}, or the method's `temperature` for softer labels.",
     "rounding": f"{_USE_DP}, or `release.encoding = 'uint8'` to send fewer bytes.",
     "top-k": f"{_USE_DP}, or `release.encoding = 'top-k'` to send fewer bytes.",
@@ -31,7 +31,7 @@ _REMEDIES = {
 
 
 def check_not_removed(name: str, key: str) -> None:
-    """Raise :class:`ScenarioError` with a remedy if ``key`` names a mechanism of fedkd 0.2."""
+    """Raise :class:`ScenarioError` with a remedy if ``key`` names a removed mechanism."""
     if name in _REMEDIES and MECHANISMS.find(name) is None:
         message = "$key names the mechanism $value, which no longer exists."
         raise ScenarioError(message, key=key, value=name, code="removed", hint=_REMEDIES[name])

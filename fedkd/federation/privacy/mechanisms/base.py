@@ -256,6 +256,14 @@ class Mechanism(BaseConfig):
         return None
 
 
+class Unprotected(Mechanism):
+    """Release predictions unmodified, without a privacy guarantee."""
+
+    name: Literal["none"] = "none"
+
+    description = "unmodified"
+
+
 class OutputPerturbation(Mechanism):
     """Base class for DP mechanisms that add calibrated noise to every prediction."""
 
