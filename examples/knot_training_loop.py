@@ -10,7 +10,7 @@ stars, inputs = torch.arange(1.0, 6.0), torch.randn(512, 8)
 ratings = 3 + 1.5 * inputs[:, :1]
 # Use your teachers' predictions here, shape (num_samples, num_teachers, num_classes).
 probs = (-2 * ((ratings + 0.3 * torch.randn(512, 3))[:, :, None] - stars) ** 2).softmax(dim=2)
-weights = teacher_weights(probs, "confidence")
+weights = teacher_weights(probs, "norm")
 cost = cost_matrix(stars)  # confusing 1 with 5 stars costs four times as much as 1 with 2
 
 student = torch.nn.Linear(8, 5)

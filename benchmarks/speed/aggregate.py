@@ -42,8 +42,6 @@ SIZES = {
 }
 METHODS = (
     CrossEntropy(),
-    CrossEntropy(weights="confidence"),
-    CrossEntropy(weights="entropy"),
     FedDF(),
     SymmetricKL(),
     KNOT(objective="mixture"),

@@ -61,7 +61,6 @@ SCENARIOS: dict[str, dict[str, Any]] = {
             *({"name": "knot", "objective": o} for o in ("sum", "mixture", "barycenter")),
             {"name": "knot", "objective": "sum", "solver": "geomloss_compat", "weights": "norm"},
             {"name": "knot", "objective": "sum", "weights": "bias"},
-            {"name": "knot", "objective": "sum", "weights": "entropy"},
             *({"name": name} for name in ("cross-entropy", "kd", "symmetric-kl", "feddf", "ds-fl")),
         ],
     },

@@ -154,9 +154,6 @@ def teacher_weights(
     - ``size`` (D): n_k / Σ_j n_j
     - ``norm`` (U): ‖p_k(x) − 1/C‖₂
     - ``bias`` (W): ‖p_k(x) − b_k‖₂, where b_k is teacher k's prediction on random inputs
-    - ``confidence``: max_c p_kc(x)
-    - ``entropy``: 1 − H(p_k(x)) / log C
-    - ``variance``: Var_c log p_kc(x) (Cho et al., IJCAI 2022)
 
     Args:
         probs: Probabilities p_k(x), shape (num_samples, num_teachers, num_classes).
@@ -169,8 +166,8 @@ def teacher_weights(
         ValueError: If ``probs`` are not probabilities, or a shape or an option is invalid.
 
     Example:
-        >>> teacher_weights(torch.tensor([[[0.9, 0.1], [0.4, 0.6]]]), "confidence")
-        tensor([[0.6000, 0.4000]])
+        >>> teacher_weights(torch.tensor([[[0.9, 0.1], [0.4, 0.6]]]), "norm")
+        tensor([[0.8000, 0.2000]])
     """
     ensemble = _ensemble(probs, sizes, weighting, bias)
     weights = [

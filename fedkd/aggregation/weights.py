@@ -1,8 +1,7 @@
-"""Per-sample teacher weighting schemes, including those of KNOT (Bhardwaj et al., 2022)."""
+"""Per-sample teacher weighting schemes of KNOT (Bhardwaj et al., 2022)."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from typing import Literal
 
@@ -11,7 +10,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ScenarioError
 
-WeightingScheme = Literal["uniform", "size", "confidence", "bias", "norm", "entropy", "variance"]
+WeightingScheme = Literal["uniform", "size", "bias", "norm"]
 
 
 def scheme_weights(
@@ -48,7 +47,7 @@ def scheme_weights(
     else:
         vectors = _checked_bias(bias, len(trust)) if weighting == "bias" else [None] * len(trust)
         pairs = zip(predictions, vectors, strict=True)
-        weights = np.stack([_confidence(weighting, probs, b) for probs, b in pairs]) * trust
+        weights = np.stack([_confidence(probs, b) for probs, b in pairs]) * trust
     if not normalize:
         return weights
     all_zero = weights.sum(axis=0) <= 0
@@ -72,23 +71,10 @@ def bias_vector(probs: Float64Array, rule: Literal["mean", "argmax"]) -> Float64
     return np.asarray(counts / counts.sum(), np.float64)
 
 
-def _confidence(
-    weighting: WeightingScheme, probs: FloatArray, bias: FloatArray | None
-) -> FloatArray:
-    """Return one teacher's confidence score for each sample."""
-    num_classes = probs.shape[1]
-    if weighting == "confidence":
-        scores = probs.max(axis=1)
-    elif weighting == "entropy":
-        information = np.einsum("rc,rc->r", probs, np.log(num_classes * probs))
-        scores = np.maximum(information / math.log(max(num_classes, 2)), 0)
-    elif weighting == "variance":
-        logs = np.log(probs)
-        scores = np.mean((logs - logs.mean(axis=1, keepdims=True)) ** 2, axis=1)
-    else:
-        difference = probs - (1 / num_classes if bias is None else bias.astype(probs.dtype))
-        scores = np.sqrt(np.einsum("rc,rc->r", difference, difference))
-    return np.asarray(scores)
+def _confidence(probs: FloatArray, bias: FloatArray | None) -> FloatArray:
+    """Return the distance of each of a teacher's predictions from its bias, or from uniform."""
+    difference = probs - (1 / probs.shape[1] if bias is None else bias.astype(probs.dtype))
+    return np.asarray(np.sqrt(np.einsum("rc,rc->r", difference, difference)))
 
 
 def _checked_bias(bias: Float64Array | None, num_teachers: int) -> Float64Array:

@@ -42,7 +42,7 @@ To add a method, subclass :class:`Method`. For example, save this as ``majority.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
@@ -68,7 +68,8 @@ if TYPE_CHECKING:
 
 WEIGHTS_DESCRIPTION = (
     "Weighting of the teachers' predictions: equal (`uniform`), by training set size (`size`), "
-    "or by a per-sample confidence score (all other values)."
+    "or by a prediction's distance from uniform (`norm`) or from the teacher's prediction on "
+    "random inputs (`bias`)."
 )
 
 
@@ -138,6 +139,11 @@ class Requirements:
 
 class Method(BaseConfig):
     """A distillation method. Its fields are the keys of a scenario's ``[[method]]`` table."""
+
+    removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("weights=confidence", "weights=entropy", "weights=variance"),
+        "Use 'norm', which also favors confident predictions, or the default, 'size'.",
+    )
 
     name: str
     weights: WeightingScheme = Field("size", description=WEIGHTS_DESCRIPTION)

@@ -99,11 +99,8 @@ def test_teacher_weights_and_class_prior_correction_match_formulas(case):
     for scheme, expected in {
         "uniform": np.ones(p.shape[:2]),
         "size": np.tile(sizes, (len(p), 1)),
-        "confidence": p.max(axis=2),
         "bias": np.linalg.norm(p - bias, axis=2),
         "norm": np.linalg.norm(p - 1 / p.shape[2], axis=2),
-        "entropy": 1 - stats.entropy(p, base=p.shape[2], axis=2),
-        "variance": np.log(p).var(axis=2),
     }.items():
         actual = teacher_weights(probs, scheme, sizes=sizes, bias=bias)
         assert_matches(actual, probs, normalized(expected))

@@ -70,10 +70,10 @@ def test_mean_of_teacher_probabilities_is_bitwise_independent_of_chunk_size(
     encoding, num_classes, robust, tmp_path, monkeypatch
 ):
     predictions = replace(write_predictions(tmp_path, encoding, num_classes), robust=robust)
-    full = mixture(predictions, "confidence")
+    full = mixture(predictions, "norm")
     for chunk_size in (1, 7):
         monkeypatch.setattr(chunks, "CPU_CACHE_FLOATS", chunk_size * num_classes)
-        assert mixture(predictions, "confidence").tobytes() == full.tobytes()
+        assert mixture(predictions, "norm").tobytes() == full.tobytes()
 
 
 @pytest.mark.usefixtures("small_chunks")

@@ -33,11 +33,8 @@ def random_inputs(
     [
         ("uniform", lambda p, n, b: 1.0),
         ("size", lambda p, n, b: n),
-        ("confidence", lambda p, n, b: max(p)),
         ("bias", lambda p, n, b: sum((x - y) ** 2 for x, y in zip(p, b, strict=True)) ** 0.5),
         ("norm", lambda p, n, b: sum((x - 1 / len(p)) ** 2 for x in p) ** 0.5),
-        ("entropy", lambda p, n, b: 1 + sum(x * np.log(x) for x in p) / np.log(len(p))),
-        ("variance", lambda p, n, b: np.log(p).var()),
     ],
 )
 def test_weighting_scheme_matches_its_formula(scheme: WeightingScheme, formula: object) -> None:
@@ -79,7 +76,7 @@ def test_teacher_weights_are_invariant_to_class_order(
     )
 
 
-@pytest.mark.parametrize("scheme", ["norm", "bias", "entropy", "variance", "size"])
+@pytest.mark.parametrize("scheme", ["norm", "bias", "size"])
 def test_all_zero_weights_fall_back_to_uniform(scheme: WeightingScheme) -> None:
     uniform = np.full((3, 2, 4), 0.25)
     weights = scheme_weights(scheme, uniform, np.zeros(3), np.full((3, 4), 0.25))
@@ -97,9 +94,8 @@ def test_fully_masked_sample_gets_uniform_weights(scheme: WeightingScheme) -> No
 
 def test_confident_teacher_gets_larger_weight() -> None:
     probs = np.array([[[0.97, 0.01, 0.01, 0.01]], [[0.3, 0.3, 0.2, 0.2]]])
-    for scheme in ("confidence", "norm", "entropy", "variance"):
-        weights = scheme_weights(scheme, probs, np.ones(2))
-        assert weights[0, 0] > weights[1, 0]
+    weights = scheme_weights("norm", probs, np.ones(2))
+    assert weights[0, 0] > weights[1, 0]
 
 
 def test_bias_weighting_requires_one_class_bias_estimate_per_teacher() -> None:

@@ -222,7 +222,7 @@ def test_knot_loss_and_barycenter_commute_with_class_permutation(
 ) -> None:
     order = np.array([3, 0, 4, 2, 1])
     probs, logits = dirichlet(11, 3, 6, 5), np.random.default_rng(12).normal(size=(6, 5))
-    method = KNOT(objective="sum", solver=solver, weights="entropy")  # type: ignore[arg-type]
+    method = KNOT(objective="sum", solver=solver, weights="norm")  # type: ignore[arg-type]
     results = []
     for index in (np.arange(5), order):
         space = build_label_space(

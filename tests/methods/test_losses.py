@@ -31,13 +31,13 @@ SIZES = np.array([100.0, 300.0, 50.0])
 ALL_METHODS: list[Method] = [
     KNOT(objective="sum"),
     KNOT(objective="sum", solver="sinkhorn"),
-    KNOT(objective="mixture", weights="entropy"),
+    KNOT(objective="mixture", weights="norm"),
     KNOT(objective="barycenter"),
     KNOT(objective="sum", solver="geomloss_compat", normalize_weights=False, weights="norm"),
     KNOT(objective="sum", ce_weight=0.5),
     CrossEntropy(),
     CrossEntropy(weights="norm", normalize_weights=False),
-    SymmetricKL(weights="confidence"),
+    SymmetricKL(weights="norm"),
     SymmetricKL(weights="uniform", normalize_weights=False),
     FedDF(temperature=3.0),
     FedMD(),
@@ -272,7 +272,7 @@ def test_memory_mapped_targets_give_identical_loss(
 ) -> None:
     predictions, method = (
         make_predictions(teacher_probs(), SIZES),
-        KNOT(objective="sum", weights="confidence", solver=solver),
+        KNOT(objective="sum", weights="norm", solver=solver),
     )
     in_memory = method.build_targets(predictions, make_space())
     open_file = Mock(wraps=TemporaryFile)

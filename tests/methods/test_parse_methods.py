@@ -80,6 +80,10 @@ def test_parse_methods_preserves_order_and_values() -> None:
         ([{"name": "knot", "relative_reg": 0}], {"key": "method.0.relative_reg"}),
         ([{"name": "knot", "relative_reg": "big"}], {"key": "method.0.relative_reg"}),
         ([{"name": "knot", "weights": "sizes"}], {"key": "method.0.weights", "suggestion": "size"}),
+        *(
+            ([{"name": name, "weights": weights}], {"key": "method.0.weights", "code": "removed"})
+            for name, weights in (("knot", "confidence"), ("kd", "entropy"), ("lelp", "variance"))
+        ),
         ([{"name": "knot", "objective": "max"}], {"key": "method.0.objective"}),
         ([{"name": "cross-entropy", "relative_reg": 1}], {"key": "method.0.relative_reg"}),
         ([{"name": "feddf", "temperature": -1}], {"key": "method.0.temperature"}),

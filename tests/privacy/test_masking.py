@@ -21,7 +21,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import (
 )
 from tests.errors import raises
 
-SCHEMES = ["uniform", "size", "norm", "bias", "confidence", "entropy", "variance"]
+SCHEMES = ["uniform", "size", "norm", "bias"]
 
 
 def test_masks_are_uniform_and_differ_between_chunks():

@@ -39,7 +39,7 @@ from tests.system.small import run, small
 pytestmark = pytest.mark.slow  # Each test compares several runs.
 
 SECURE = {"secure_aggregation": True}
-WEIGHTS = "confidence"
+WEIGHTS = "norm"
 # Calibration estimates the class frequencies from each teacher's predictions, which masking hides.
 METHODS = [
     {"name": "cross-entropy", "weights": WEIGHTS, "calibration": "none"},

@@ -46,16 +46,16 @@ def test_heterogeneous_teachers_distill_into_transformers_compatible_student(ber
         ],
     }
     student = {"model": "transformer", "epochs": 2, **TINY}
-    method = [{"name": "knot", "weights": "confidence"}, {"name": "cross-entropy"}]
+    method = [{"name": "knot", "weights": "norm"}, {"name": "cross-entropy"}]
     scenario = small(tmp_path, teacher=teacher, student=student, method=method)
     folder = run(scenario)
     result = read_json(folder.result)
     kinds = [client["teacher"] for client in result["clients"].values()]
     assert kinds == ["bow", "encoder", "transformer", "transformer"]
     assert set(result["methods"]) == {
-        "knot/mixture/confidence",
+        "knot/mixture/norm",
         "cross-entropy",
-        "entropy-matched/knot/mixture/confidence",
+        "entropy-matched/knot/mixture/norm",
     }
     plain = AutoModelForSequenceClassification.from_pretrained(folder.root / "student")
     assert AutoTokenizer.from_pretrained(folder.root / "student")
@@ -200,7 +200,7 @@ def test_bundled_mixed_teachers_scenario_beats_chance(bert, tmp_path):
     kinds = {client["teacher"] for client in result["clients"].values()}
     assert kinds == {"bow", "encoder", "transformer"}
     chance = 1 / len(result["class_names"])
-    assert result["methods"]["knot/mixture/confidence"]["accuracy"] > chance
+    assert result["methods"]["knot/mixture/norm"]["accuracy"] > chance
 
 
 @pytest.mark.parametrize("name", ["pretrained-knot", "topics-quickstart"])

@@ -9,15 +9,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, UInt32Array
-from fedkd.aggregation.ensemble import PROB_FLOOR, correct_bias, smooth_probs
+from fedkd.aggregation.ensemble import correct_bias, smooth_probs
 from fedkd.aggregation.priors import cap_client_sizes
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 
-# Upper bounds for the weighting schemes that can exceed 1, given ln(PROB_FLOOR) <= ln p <= 0.
-_MAX_WEIGHT: dict[WeightingScheme, float] = {
-    "bias": math.sqrt(2),
-    "variance": math.log(PROB_FLOOR) ** 2 / 4 + 1,
-}
+_MAX_BIAS_WEIGHT = math.sqrt(2)  # the simplex's diameter; no other weight can exceed 1
 MIN_SIZE_WEIGHT = 2.0**-20  # Smaller weights would lose the client's predictions to rounding.
 
 
@@ -102,8 +98,9 @@ def quantize(values: Float64Array, num_clients: int, weighting: WeightingScheme)
 
 def fixed_point_scale(num_clients: int, weighting: WeightingScheme) -> int:
     """Return the integer that encodes a weight of 1: the largest that cannot overflow the sum."""
+    max_weight = _MAX_BIAS_WEIGHT if weighting == "bias" else 1.0
     # Size weights already sum to 1 across clients.
-    max_sum = 1.0 if weighting == "size" else num_clients * _MAX_WEIGHT.get(weighting, 1.0)
+    max_sum = 1.0 if weighting == "size" else num_clients * max_weight
     return math.floor((2**32 - 1 - num_clients) / max_sum)
 
 
