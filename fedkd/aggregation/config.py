@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from collections.abc import Mapping
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
 from fedkd.config import BaseConfig
 
-RobustRule = Literal["none", "median", "trimmed-mean", "geometric-median", "expguard", "agreement"]
+RobustRule = Literal["none", "median", "agreement"]
 
 
 class AggregationConfig(BaseConfig):
@@ -16,6 +17,12 @@ class AggregationConfig(BaseConfig):
 
     A ``[[method]]`` can override these settings in a nested ``aggregation`` table.
     """
+
+    removed: ClassVar[Mapping[str, str]] = {
+        "robust=trimmed-mean": "Use 'agreement' or 'median'.",
+        "robust=geometric-median": "Use 'agreement' or 'median'.",
+        "robust=expguard": "Use 'agreement', which also reweights the teachers.",
+    }
 
     prior_correction: Literal["none", "mean-prediction", "bias"] = Field(
         "mean-prediction",
@@ -34,9 +41,9 @@ class AggregationConfig(BaseConfig):
     )
     robust: RobustRule = Field(
         "none",
-        description="Byzantine-robust aggregation rule. The medians and trimmed-mean replace the "
-        "weighted mean, expguard down-weights teachers far from the others, and agreement excludes "
-        "teachers that agree with no others. All can lower accuracy if clients are non-IID.",
+        description="Byzantine-robust aggregation rule. The median replaces the weighted mean, and "
+        "agreement excludes teachers that agree with no others. Both can lower accuracy if clients "
+        "are non-IID.",
     )
     max_client_weight: Annotated[float, Field(gt=0, le=1)] = Field(
         1.0, description="Cap on a client's size-based weight. The excess goes to other clients."

@@ -94,7 +94,7 @@ class Ensemble(ABC):
     prior_factors: Float64Array | None = None
     prior_strength: float = 0.0
     trust_weights: Float64Array | None = None
-    robust: Literal["none", "median", "trimmed-mean", "geometric-median"] = "none"
+    robust: Literal["none", "median"] = "none"
     num_augmented: int = 0
     class_scales: Float64Array | None = None
     instance_weights: Float32Array | None = None

@@ -26,11 +26,12 @@ from fedkd._utils.array_checks import (
 )
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, iter_chunks, weighted_sum
+from fedkd.aggregation.config import RobustRule
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.means import mixture, weighted_geometric_mean
 from fedkd.aggregation.open_set import MAX_ODDS, MIN_ODDS
 from fedkd.aggregation.priors import fit_ensemble, tune_prior_strength
-from fedkd.aggregation.robust import RobustEstimator, RobustRule, robust_aggregate
+from fedkd.aggregation.robust import weighted_median
 from fedkd.aggregation.weights import WeightingScheme, scheme_weights
 from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.transport.barycenter import MIN_MASS
@@ -39,7 +40,7 @@ from fedkd.transport.kernel import RANGE_FLOAT64
 
 ArrayT = TypeVar("ArrayT", Tensor, AnyArray)
 Solver = Literal["auto", "sinkhorn", "pot"]
-Rule = Literal["mean", "geometric-mean", RobustEstimator, "barycenter"]
+Rule = Literal["mean", "geometric-mean", "median", "barycenter"]
 
 
 def soft_labels(
@@ -64,8 +65,8 @@ def soft_labels(
         sizes: Training set sizes, shape (num_teachers,). Equal by default.
         weighting: Weighting scheme; see :func:`teacher_weights`.
         prior_strength: Strength of :func:`correct_prior`, or 0 to disable it.
-        robust: A robust rule of :func:`aggregate`, ``agreement`` to exclude teachers that agree
-            with no others, or ``expguard`` to down-weight outliers (Roux et al., 2025).
+        robust: ``median`` to replace the mean with the per-class median, or ``agreement`` to
+            exclude teachers that agree with no others.
         max_client_weight: Cap on a teacher's fraction of the total size.
         bias: Mean predictions on random inputs, shape (num_teachers, num_classes).
         odds: Each client's ``fedkd.open_set_odds``, shape (num_samples, num_teachers).
@@ -111,8 +112,8 @@ def prepare_teachers(
 
     Returns:
         Corrected probabilities with the shape of ``probs``, and weights of shape (num_samples,
-        num_teachers). Their weighted mean is always the soft label: a median or trimmed mean
-        cannot be expressed as weights, so it replaces every teacher's prediction.
+        num_teachers). Their weighted mean is always the soft label: a median cannot be
+        expressed as weights, so it replaces every teacher's prediction.
 
     Example:
         >>> prepare_teachers(torch.tensor([[[0.9, 0.1], [0.5, 0.5]]]), sizes=[30, 10])[1]
@@ -227,9 +228,8 @@ def aggregate(
     Args:
         probs: Probabilities, shape (num_samples, num_teachers, num_classes).
         weights: Relative weights, shape (num_samples, num_teachers) or (num_teachers,).
-        rule: ``mean``, ``geometric-mean`` (logit averaging), :func:`barycenter`, or a robust rule:
-            the renormalized per-class ``median`` or 20% ``trimmed-mean`` (Yin et al., 2018), or
-            the ``geometric-median`` (Pillutla et al., 2022).
+        rule: ``mean``, ``geometric-mean`` (logit averaging), :func:`barycenter`, or the robust,
+            renormalized per-class ``median`` (Yin et al., 2018).
         cost: Ground cost for the ``barycenter`` rule, shape (num_classes, num_classes).
 
     Raises:
@@ -249,7 +249,7 @@ def aggregate(
         return _like(probs, np.concatenate([weighted_sum(w, p) for p, w in chunks]))
     if rule == "geometric-mean":
         return _like(probs, np.concatenate([weighted_geometric_mean(w, p) for p, w in chunks]))
-    return _like(probs, np.concatenate([robust_aggregate(rule, w, p) for p, w in chunks]))
+    return _like(probs, np.concatenate([weighted_median(w, p) for p, w in chunks]))
 
 
 def barycenter(
@@ -394,9 +394,9 @@ def _load(ensemble: ArrayEnsemble, scheme: WeightingScheme = "size") -> tuple[An
     probs = np.empty(ensemble.probs.shape, np.float32)
     weights = np.empty(probs.shape[:2], np.float32)
     slices = chunk_slices(ensemble, ensemble.num_teachers)
-    rule = ensemble.robust
+    uses_median = ensemble.robust == "median"
     for rows, (p, w) in zip(slices, iter_chunks(ensemble, scheme), strict=True):
-        probs[rows] = p.swapaxes(0, 1) if rule == "none" else robust_aggregate(rule, w, p)[:, None]
+        probs[rows] = weighted_median(w, p)[:, None] if uses_median else p.swapaxes(0, 1)
         weights[rows] = w.T
     return probs, weights
 

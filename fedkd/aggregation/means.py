@@ -1,6 +1,6 @@
 """Weighted arithmetic and geometric means of teacher predictions.
 
-If ``predictions.robust`` names a robust estimator, it replaces either mean.
+If ``predictions.robust`` is ``median``, the median replaces either mean.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fedkd.aggregation.chunks import (
     weighted_sum,
 )
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.aggregation.robust import robust_aggregate
+from fedkd.aggregation.robust import weighted_median
 from fedkd.aggregation.weights import WeightingScheme
 
 
@@ -53,9 +53,9 @@ def _mean(
     normalize: bool,
     mean: Callable[[Float32Array, Iterable[Float32Array]], Float32Array],
 ) -> Float32Array:
-    if predictions.robust != "none":
+    if predictions.robust == "median":
         chunks = iter_chunks(predictions, weighting)
-        centers = [robust_aggregate(predictions.robust, w, probs) for probs, w in chunks]
+        centers = [weighted_median(w, probs) for probs, w in chunks]
         return np.concatenate(centers).astype(np.float32)
     result = np.empty((predictions.num_samples, predictions.num_classes), np.float32)
     for rows in chunk_slices(predictions):

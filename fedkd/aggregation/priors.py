@@ -15,10 +15,11 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers
+from fedkd.aggregation.config import RobustRule
 from fedkd.aggregation.ensemble import ArrayEnsemble, Ensemble, EnsembleT
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights, reported_priors
-from fedkd.aggregation.robust import AgreementScores, RobustRule, compute_agreement_scores
+from fedkd.aggregation.robust import AgreementScores, compute_agreement_scores
 
 PSEUDO_COUNT = 1.0  # additive smoothing of the prior, per class
 MIN_PSEUDO_COUNT = 0.25  # for classes that a teacher almost never predicts
@@ -50,15 +51,14 @@ def fit_ensemble(
     Returns:
         A view of ``predictions`` that applies the corrections when it is read.
     """
-    match robust:
-        case "agreement" | "expguard" as rule:
-            agreement_scores = agreement_scores or compute_agreement_scores(
-                predictions, mean_predictions(predictions)
-            )
-            trust = agreement_scores.trust_weights(rule)
-            predictions = replace(predictions, trust_weights=trust)
-        case estimator:
-            predictions = replace(predictions, robust=estimator)
+    if robust == "agreement":
+        agreement_scores = agreement_scores or compute_agreement_scores(
+            predictions, mean_predictions(predictions)
+        )
+        trust = np.where(agreement_scores.outliers, 0.0, 1.0)
+        predictions = replace(predictions, trust_weights=trust)
+    else:
+        predictions = replace(predictions, robust=robust)
     sizes = cap_client_sizes(predictions.client_sizes, max_client_weight)
     predictions = replace(predictions, client_sizes=sizes, removes_bias=prior_correction == "bias")
     strength = 0.0 if prior_correction == "none" else prior_strength

@@ -1,19 +1,17 @@
 """Byzantine-robust aggregation of teacher predictions.
 
-Robust estimators (``median``, ``trimmed-mean``, ``geometric-median``) replace the weighted mean.
-They break down if attackers have half of a sample's *weight*, or more than the trimmed fraction.
+The ``median`` replaces the weighted mean. It breaks down if attackers have half of a sample's
+*weight*.
 
-Trust weights (``agreement``, ``expguard``) rescale the teacher weights and work with any method.
-They ignore reported dataset sizes: ``expguard`` needs an honest majority of clients, ``agreement``
-fewer than a third colluding. Two teachers are too few to identify an attacker, so no rule then
-protects better than the mean.
+``agreement`` excludes teachers and works with any method. It ignores reported dataset sizes, and
+needs fewer than a third of the clients to collude. Two teachers are too few to identify an
+attacker, so no rule then protects better than the mean.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, get_args
 
 import numpy as np
 
@@ -23,73 +21,33 @@ from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.weights import WeightingScheme
 from fedkd.errors import Notice
 
-RobustEstimator = Literal["median", "trimmed-mean", "geometric-median"]
-RobustRule = Literal["none", RobustEstimator, "expguard", "agreement"]
-ROBUST_ESTIMATORS: tuple[RobustEstimator, ...] = get_args(RobustEstimator)
 MIN_RANGE = 0.05  # probabilities in a narrower range count as constant
 MIN_RANGE_SAMPLES = 20
-TRIM_FRACTION = 0.2  # fraction of the total weight trimmed from each end
-TOLERANCE = 1e-3  # maximum suboptimality of the geometric median's mean distance
+# Trimming almost half of the weight from each end leaves the middle value, or the mean of two.
+_TRIM = 0.5 - 1e-9
 OUTLIER_THRESHOLD = 5.0  # robust standard deviations below the median agreement
 # Bounds on the outlier cutoff, relative to the median.
 LOW_AGREEMENT = 0.7
 MIN_AGREEMENT = 0.05
-EXPGUARD_RATE = 3.0  # ExpGuard's η, relative to the median distance
-_MIN_DISTANCE = 1e-4  # avoids division by zero if the median coincides with a prediction
 MAX_PEERS = 500
-_MAX_STEPS = 1000
 _MIN_WEIGHT = 1e-6  # a remaining weight below this is float32 rounding error
 
 
-def robust_aggregate(rule: RobustEstimator, weights: FloatArray, probs: FloatArray) -> Float64Array:
-    """Aggregate teacher probabilities robustly into shape (num_samples, num_classes).
+def weighted_median(weights: FloatArray, probs: FloatArray) -> Float64Array:
+    """Return the teachers' renormalized per-class median, shape (num_samples, num_classes).
 
     Args:
-        rule: Estimator. ``median`` and ``trimmed-mean`` are computed per class and renormalized.
         weights: Teacher weights, shape (num_teachers, num_samples). Zero excludes a prediction.
         probs: Strictly positive probabilities, shape (num_teachers, num_samples, num_classes).
     """
-    normalized = np.asarray(weights / weights.sum(axis=0, dtype=np.float64), np.float64)
-    match rule:
-        case "median":
-            # Trimming almost half from each end leaves the middle value, or the mean of two.
-            return _trimmed_mean(normalized, probs, 0.5 - 1e-9)
-        case "trimmed-mean":
-            return _trimmed_mean(normalized, probs, TRIM_FRACTION)
-        case "geometric-median":
-            return _geometric_median(normalized, np.asarray(probs, np.float64))
-
-
-def _trimmed_mean(weights: Float64Array, probs: FloatArray, trim: float) -> Float64Array:
-    """Return the per-class mean after trimming the fraction ``trim`` of weight from each end."""
+    weights = np.asarray(weights / weights.sum(axis=0, dtype=np.float64), np.float64)
     values = np.ascontiguousarray(probs.transpose(1, 2, 0))
     ranked = np.ascontiguousarray(weights.T)[:, None]
     if (weights != weights[0]).any():  # equal weights need no argsort, which dominates the cost
         ranked = np.take_along_axis(ranked, values.argsort(axis=2), axis=2)
-    trimmed = np.diff(ranked.cumsum(axis=2).clip(trim, 1 - trim), axis=2, prepend=trim)
+    trimmed = np.diff(ranked.cumsum(axis=2).clip(_TRIM, 1 - _TRIM), axis=2, prepend=_TRIM)
     means = (trimmed * np.sort(values, axis=2)).sum(axis=2)
     return np.asarray(means / means.sum(axis=1, keepdims=True), np.float64)
-
-
-def _geometric_median(weights: Float64Array, probs: Float64Array) -> Float64Array:
-    """Compute the geometric median by smoothed Weiszfeld iterations (Pillutla et al., 2022).
-
-    A sample has converged once its gradient norm times the simplex diameter is below the tolerance.
-    """
-    center = np.einsum("kn,knc->nc", weights, probs)
-    active = np.arange(len(center))
-    for _ in range(_MAX_STEPS):
-        current = center[active]
-        points = probs[:, active]
-        distances = np.linalg.norm(points - current, axis=2)
-        coefficients = weights[:, active] / np.maximum(distances, _MIN_DISTANCE)
-        total = coefficients.sum(axis=0)[:, None]
-        center[active] = np.einsum("kn,knc->nc", coefficients, points) / total
-        grad_norms = np.linalg.norm(total * (center[active] - current), axis=1)
-        active = active[grad_norms * np.sqrt(2) > TOLERANCE - _MIN_DISTANCE]
-        if not len(active):
-            break
-    return np.asarray(center, np.float64)
 
 
 @dataclass(frozen=True)
@@ -118,20 +76,6 @@ class AgreementScores:
         deviation = 1.4826 * float(np.median(np.abs(self.agreement - median)))
         cutoff = max(median - OUTLIER_THRESHOLD * deviation, MIN_AGREEMENT * median)
         return self.agreement < min(cutoff, LOW_AGREEMENT * median, median - 2.5 * self.null_std)
-
-    def trust_weights(self, rule: Literal["agreement", "expguard"]) -> Float64Array:
-        """Return factors that downweight outlier teachers in aggregation, shape (num_teachers,).
-
-        ``agreement`` gives outliers weight 0. ``expguard`` is exp(−η Σ_x ‖p_k(x) − median(x)‖₁)
-        (Roux, Zimmer and Pokutta, ICLR 2025), with η scaled by the teachers' median distance.
-        """
-        if rule == "agreement":
-            return np.where(self.outliers, 0.0, 1.0)
-        median = float(np.median(self.distance))
-        excess = self.distance - self.distance.min()
-        return np.asarray(
-            np.exp(-EXPGUARD_RATE * excess / median) if median > 0 else np.ones(len(excess))
-        )
 
 
 def leave_one_out_influence(predictions: Ensemble, weighting: WeightingScheme) -> Float64Array:
@@ -175,7 +119,7 @@ def compute_agreement_scores(predictions: Ensemble, means: Float64Array) -> Agre
         squares += norms @ present[peers].T
         peer_squares += present @ norms[peers].T
         votes = np.where(present.any(axis=0), present, 1)  # avoid a total weight of zero
-        center = robust_aggregate("median", votes, probs)
+        center = weighted_median(votes, probs)
         distances += (np.abs(probs - center).sum(axis=2) * present).sum(axis=1)
         counts += present.sum(axis=1)
     scales = np.sqrt(squares * peer_squares)

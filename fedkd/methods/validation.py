@@ -11,7 +11,6 @@ import numpy as np
 
 from fedkd._utils.arrays import FloatArray
 from fedkd.aggregation.ensemble import ArrayEnsemble, Ensemble
-from fedkd.aggregation.robust import ROBUST_ESTIMATORS
 from fedkd.errors import ScenarioError
 from fedkd.methods import METHODS
 from fedkd.methods.base import Method, checked_targets
@@ -38,7 +37,7 @@ def check_custom_method(method: Method, key: str, *, robust: str, is_summed: boo
         ScenarioError: If the targets ignore a robust estimator, or depend on more than the mean
             although only that is available.
     """
-    is_robust = robust in ROBUST_ESTIMATORS
+    is_robust = robust == "median"
     if not (is_robust or is_summed) or type(method).__module__.startswith(METHODS.package):
         return
     probs = np.random.default_rng(0).dirichlet(np.ones(3), (_NUM_SAMPLES, _NUM_TEACHERS))
@@ -63,8 +62,8 @@ def check_custom_method(method: Method, key: str, *, robust: str, is_summed: boo
             key=key,
             value=method.name,
             code="robust_rule_ignored",
-            hint="Average with `fedkd.aggregation.means.mixture`, or set `robust` to 'agreement', "
-            "'expguard' or 'none' for this method.",
+            hint="Average with `fedkd.aggregation.means.mixture`, or set `robust` to 'agreement' "
+            "or 'none' for this method.",
         )
     if is_summed and is_repeatable and not needs_only_mean:
         raise ScenarioError(

@@ -78,12 +78,11 @@ def assert_matches(actual, probs, expected, atol=0.0):
 @given(inputs())
 def test_aggregation_rules_match_unweighted_formulas_on_repeated_teachers(case):
     probs, p, weights = case
-    counts = 5 * np.broadcast_to(weights, p.shape[:2])  # makes 20% a whole number of teachers
+    counts = np.broadcast_to(weights, p.shape[:2])
     for rule, formula in {
         "mean": lambda x: x.mean(axis=0),
         "geometric-mean": stats.gmean,
         "median": lambda x: np.median(x, axis=0),
-        "trimmed-mean": lambda x: stats.trim_mean(x, 0.2),
     }.items():
         expected = np.stack([formula(x.repeat(n, axis=0)) for x, n in zip(p, counts, strict=True)])
         with patch.object(chunks, "CPU_CACHE_FLOATS", 8):
@@ -133,7 +132,7 @@ def test_barycenter_of_one_hot_votes_lies_between_them(solver):
     np.testing.assert_allclose(actual, [[0, 1, 0]], atol=1e-3)
 
 
-@pytest.mark.parametrize("rule", ["geometric-mean", "median", "trimmed-mean", "geometric-median"])
+@pytest.mark.parametrize("rule", ["geometric-mean", "median"])
 def test_aggregating_one_vote_per_class_gives_uniform_soft_labels(rule):
     np.testing.assert_allclose(aggregate(np.eye(3, dtype=int)[None], rule=rule), 1 / 3)
 

@@ -65,7 +65,7 @@ def test_prediction_averages_match_reference_for_every_encoding(
 
 @pytest.mark.parametrize("encoding", ENCODERS)
 @pytest.mark.parametrize("num_classes", [3, 16, 21])
-@pytest.mark.parametrize("robust", ["none", "median", "trimmed-mean"])
+@pytest.mark.parametrize("robust", ["none", "median"])
 def test_mean_of_teacher_probabilities_is_bitwise_independent_of_chunk_size(
     encoding, num_classes, robust, tmp_path, monkeypatch
 ):

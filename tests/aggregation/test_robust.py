@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import get_args
 
 import numpy as np
 import pytest
-from scipy.optimize import minimize
 
 from fedkd._utils.arrays import softmax
+from fedkd._utils.registry import parse_config
 from fedkd.aggregation import robust
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import (
     AgreementScores,
-    RobustEstimator,
     compute_agreement_scores,
     leave_one_out_influence,
-    robust_aggregate,
+    weighted_median,
 )
+from fedkd.errors import ScenarioError
 from fedkd.methods.aggregation import apply_aggregation_config
+from tests.errors import raises
 
-ESTIMATORS = get_args(RobustEstimator)
 RNG = np.random.default_rng(0)
 TRUTH = softmax(RNG.normal(size=(300, 4)) * 2)
 
@@ -54,15 +53,14 @@ def agreement_scores(predictions) -> AgreementScores:
     return compute_agreement_scores(predictions, mean_predictions(predictions))
 
 
-@pytest.mark.parametrize("rule", ESTIMATORS)
-def test_robust_estimators_ignore_zero_weight_teachers(rule):
+def test_median_ignores_zero_weight_teachers():
     probs = np.array([[[0.9, 0.1]], [[0.5, 0.5]], [[0.5, 0.5]]])
     present = np.array([[1.0], [0.0], [0.0]])
-    np.testing.assert_allclose(robust_aggregate(rule, present, probs), [[0.9, 0.1]], atol=1e-6)
+    np.testing.assert_allclose(weighted_median(present, probs), [[0.9, 0.1]], atol=1e-6)
 
 
-@pytest.mark.parametrize(("rule", "max_weight"), [*zip(ESTIMATORS, (0.49, 0.2, 0.49), strict=True)])
-def test_robust_estimators_tolerate_attackers_up_to_breakdown_point(rule, max_weight):
+def test_median_tolerates_attackers_up_to_breakdown_point():
+    max_weight = 0.49
     honest, bad = np.tile(TRUTH[:50], (2, 1, 1)), np.tile(np.eye(4)[[3]], (1, 50, 1)) + 1e-6
     probs, honest_weights = (
         np.concatenate([honest, bad]),
@@ -71,34 +69,23 @@ def test_robust_estimators_tolerate_attackers_up_to_breakdown_point(rule, max_we
 
     def max_error(weight: float) -> float:
         weights = np.tile(np.append(honest_weights, weight)[:, None], (1, 50))
-        return float(np.abs(robust_aggregate(rule, weights, probs) - TRUTH[:50]).max())
+        return float(np.abs(weighted_median(weights, probs) - TRUTH[:50]).max())
 
     assert max_error(max_weight) < 1e-3
     assert max_error(1.2) > 0.1
 
 
-@pytest.mark.parametrize("rule", ESTIMATORS)
-def test_integer_weights_equal_repeated_teachers_in_any_order(rule):
+def test_integer_weights_equal_repeated_teachers_in_any_order():
     probs = teachers(4)[:, :40]
-    once = robust_aggregate(rule, np.tile([[3.0], [1.0], [2.0], [1.0]], (1, 40)), probs)
+    once = weighted_median(np.tile([[3.0], [1.0], [2.0], [1.0]], (1, 40)), probs)
     repeated = probs[[2, 0, 0, 1, 3, 2, 0]]
-    np.testing.assert_allclose(
-        robust_aggregate(rule, np.ones((7, 40)), repeated),
-        once,
-        atol=2e-3 if "geo" in rule else 1e-6,
-    )
+    np.testing.assert_allclose(weighted_median(np.ones((7, 40)), repeated), once, atol=1e-6)
 
 
-def test_geometric_median_minimizes_mean_distance():
-    probs, weights = teachers(5)[:, :12], np.tile([[1.0], [2.0], [1.0], [1.0], [1.5]], (1, 12))
-    center = robust_aggregate("geometric-median", weights, probs)
-    for row in range(12):
-
-        def distance(point, row=row):
-            return weights[:, row] / 6.5 @ np.linalg.norm(probs[:, row] - point, axis=1)
-
-        optimum = minimize(distance, probs[:, row].mean(axis=0), method="Nelder-Mead", tol=1e-9)
-        assert optimum.fun - 1e-6 <= distance(center[row]) <= optimum.fun + 1e-3
+@pytest.mark.parametrize("rule", ["trimmed-mean", "geometric-median", "expguard"])
+def test_removed_rule_names_its_replacement(rule):
+    with raises(ScenarioError, key="aggregation.robust", code="removed", mentions="agreement"):
+        parse_config(AggregationConfig, {"robust": rule}, "aggregation")
 
 
 def test_equally_accurate_teachers_are_not_outliers(make_predictions):
@@ -136,17 +123,12 @@ def test_agreement_scores_ignore_masked_predictions(make_predictions):
     np.testing.assert_allclose(part.distance[1:], full.distance[1:], atol=1e-6)
 
 
-def test_agreement_and_expguard_downweight_adversarial_teacher(make_predictions):
+def test_agreement_excludes_adversarial_teacher(make_predictions):
     probs = teachers(5)
     probs[0] = probs[0, :, ::-1]
     predictions = make_predictions(probs)
     left_out = apply_aggregation_config(predictions, AggregationConfig(robust="agreement"))
     assert (left_out.trust_weights.tolist(), left_out.robust) == ([0, 1, 1, 1, 1], "none")
-    weighed = apply_aggregation_config(
-        predictions, AggregationConfig(robust="expguard")
-    ).trust_weights
-    assert weighed[0] < 0.2
-    assert weighed[1:].min() > 0.7
 
 
 def test_precomputed_agreement_scores_are_reused(make_predictions):
@@ -157,12 +139,11 @@ def test_precomputed_agreement_scores_are_reused(make_predictions):
     assert view.trust_weights.tolist() == [1, 0, 1, 1]
 
 
-@pytest.mark.parametrize("rule", ["agreement", "expguard"])
-def test_no_teacher_is_downweighted_with_only_two_teachers(rule, make_predictions):
+def test_no_teacher_is_downweighted_with_only_two_teachers(make_predictions):
     probs = teachers(2)
     probs[0] = probs[0, :, ::-1]
     trust = apply_aggregation_config(
-        make_predictions(probs), AggregationConfig(robust=rule)
+        make_predictions(probs), AggregationConfig(robust="agreement")
     ).trust_weights
     np.testing.assert_allclose(trust, 1)
 

@@ -73,7 +73,7 @@ OPTIONS = {
         "method": [{"name": "knot"}, {"name": "kd", "aggregation": {"max_client_weight": 0.5}}]
     },
     "own-median": knot(aggregation={"robust": "median"}),
-    "expguard": {"aggregation.robust": "expguard"},
+    "agreement": {"aggregation.robust": "agreement"},
     "bias-prior": {"aggregation.prior_correction": "bias"},
     "fixed-prior": {"aggregation.prior_strength": 0.5},
     "tuned-prior": {"aggregation.prior_strength": "tuned"},
@@ -149,7 +149,7 @@ EXPECTED = {
     "symmetric-kl median": ["aggregation.robust"],
     "knot-sum secure": [SECURE],
     "knot-sum secure prototypes": [],
-    "knot-sum expguard": [],
+    "knot-sum agreement": [],
     **{f"lelp {name}": [MECHANISM] for name in ("pate", "hard-labels", "prototypes")},
     "lelp secure": [SECURE],
     "lelp rounds": [METHOD, METHOD],
@@ -169,7 +169,7 @@ EXPECTED = {
     # Secure aggregation
     "secure labels": ["labels.override"],
     "secure median": ["aggregation.robust"],
-    "secure expguard": ["aggregation.robust"],
+    "secure agreement": ["aggregation.robust"],
     "secure own-median": ["method.0.aggregation.robust"],
     "secure unnormalized": ["method.0.normalize_weights"],
     "secure bias-weights": [],

@@ -15,7 +15,6 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.registry import load_plugins, parse_config
 from fedkd._utils.validation import suggest
 from fedkd.aggregation.config import AggregationConfig
-from fedkd.aggregation.robust import ROBUST_ESTIMATORS
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
@@ -85,9 +84,9 @@ def _method_class(method: Any) -> tuple[type[Method], dict[str, Any]]:
 
 def _check_requirements(method: Method, aggregation: AggregationConfig) -> None:
     needs = method.requirements
-    if needs.predictions == "individual" and aggregation.robust in ROBUST_ESTIMATORS:
+    if needs.predictions == "individual" and aggregation.robust == "median":
         message = f"$key is $value, but {method.key} needs each teacher's own predictions."
-        hint = "Use 'agreement' or 'expguard', which only reweight the teachers."
+        hint = "Use 'agreement', which only reweights the teachers."
         raise ArgumentError(message, key="robust", value=aggregation.robust, hint=hint)
     if needs.statistics:
         message = "$key is $value, which needs statistics that only a scenario's clients release."

@@ -220,10 +220,7 @@ ROBUST = Feature(
     aggregation("robust", lambda value: value != "none"),
     release=Probabilities,
 )
-ROBUST_MEAN = Feature(
-    "a median or trimmed mean",
-    aggregation("robust", lambda value: value in ("median", "trimmed-mean", "geometric-median")),
-)
+ROBUST_MEAN = Feature("the median", aggregation("robust", lambda value: value == "median"))
 WEIGHT_CAP = Feature(
     "a cap on client weights",
     aggregation("max_client_weight", lambda value: value < 1),
