@@ -19,15 +19,16 @@ class AggregationConfig(BaseConfig):
     """
 
     removed: ClassVar[Mapping[str, str]] = {
+        "prior_correction=bias": "Use the default, 'mean-prediction'.",
         "robust=trimmed-mean": "Use 'agreement' or 'median'.",
         "robust=geometric-median": "Use 'agreement' or 'median'.",
         "robust=expguard": "Use 'agreement', which also reweights the teachers.",
     }
 
-    prior_correction: Literal["none", "mean-prediction", "bias"] = Field(
+    prior_correction: Literal["none", "mean-prediction"] = Field(
         "mean-prediction",
-        description="Divide each teacher's predictions by its class prior, estimated on the "
-        "transfer set (mean-prediction) or on random text (bias).",
+        description="Divide each teacher's predictions by its class prior, estimated as its mean "
+        "prediction on the transfer set.",
     )
     prior_strength: Annotated[float, Field(ge=0, le=1)] | Literal["tuned"] = Field(
         "tuned",

@@ -73,7 +73,6 @@ class Ensemble(ABC):
         class_prior: Pooled class counts or frequencies, shape (num_classes,), if they are known
             apart from the teachers. Students are calibrated to them.
         class_prior_variance: Variance of the DP noise in each of these frequencies.
-        removes_bias: Whether the prior correction divides by ``bias`` instead of class priors.
         logit_std: If clipping and DP noise have set the teachers' confidence, the spread that
             calibrated logits typically have; see :mod:`fedkd.calibration.temperature`.
         is_synthetic: Whether teachers of real data predicted samples from a generator, on which
@@ -102,7 +101,6 @@ class Ensemble(ABC):
     label_sets: dict[str, tuple[int, ...]] = field(default_factory=dict)
     class_prior: Float64Array | None = None
     class_prior_variance: float = 0.0
-    removes_bias: bool = False
     logit_std: float | None = None
     is_synthetic: bool = False
     reference_probs: Float64Array | None = None

@@ -2,8 +2,7 @@
 
 Weak teachers and teachers trained on non-IID data are biased toward their local class distribution.
 Prior correction with strength e divides it out: p'_k(c|x) ∝ p_k(c|x) / π_k(c)^e. The prior π_k is
-the teacher's mean prediction on the transfer set, or its prediction on content-free text
-(contextual calibration, Zhao et al., ICML 2021). This only post-processes released values.
+the teacher's mean prediction on the transfer set. This only post-processes released values.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ MIN_STRENGTH_STEP = 1 / 32
 def fit_ensemble(
     predictions: EnsembleT,
     *,
-    prior_correction: Literal["none", "mean-prediction", "bias"] = "mean-prediction",
+    prior_correction: Literal["none", "mean-prediction"] = "mean-prediction",
     prior_strength: float | Literal["tuned"],
     instance_weights: Literal["open-set", "none"] = "open-set",
     robust: RobustRule,
@@ -41,7 +40,7 @@ def fit_ensemble(
 
     Args:
         predictions: The ensemble to fit.
-        prior_correction: How each teacher's class prior is estimated.
+        prior_correction: Whether to remove each teacher's class prior, its mean prediction.
         prior_strength: Exponent of the prior correction, or "tuned" to estimate it.
         instance_weights: Whether to use the teachers' open-set odds, if there are any.
         robust: Robust aggregation rule.
@@ -60,18 +59,13 @@ def fit_ensemble(
     else:
         predictions = replace(predictions, robust=robust)
     sizes = cap_client_sizes(predictions.client_sizes, max_client_weight)
-    predictions = replace(predictions, client_sizes=sizes, removes_bias=prior_correction == "bias")
+    predictions = replace(predictions, client_sizes=sizes)
     strength = 0.0 if prior_correction == "none" else prior_strength
-    priors = predictions.bias
-    if strength and prior_correction == "mean-prediction":
-        priors = mean_predictions(predictions)
     if instance_weights == "open-set" and predictions.odds is not None:
-        if prior_correction == "bias":  # Scaling to the class counts would cancel this correction.
-            predictions = replace(predictions, class_counts=None)
         predictions = fit_instance_weights(predictions)
     if not strength:
         return predictions
-    assert priors is not None
+    priors = mean_predictions(predictions)
     if predictions.class_scales is not None and reported_priors(predictions).any():
         return _correct_pooled_prior(predictions, priors, strength)
     if strength == "tuned":

@@ -37,7 +37,7 @@ from fedkd.flower.statistics import (
 from fedkd.flower.synthetic import DEFAULT_NUM_SAMPLES, RECORD, SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
 from fedkd.generators.base import log_prior
-from fedkd.methods import Method, needs_bias
+from fedkd.methods import Method
 from fedkd.methods.distillation.api import DistillResult, distill
 from fedkd.methods.distillation.augmentation import AugmentedSet, unwrap
 from fedkd.methods.distillation.inputs import default_columns, read_inputs
@@ -370,11 +370,9 @@ def _check_options(options: Mapping[str, Any]) -> Method:
         plugins=options.get("plugins", ()),
         other_names=names,
     )
-    if needs_bias([method], aggregation):
-        key = "weights" if method.weights == "bias" else "prior_correction"
-        raise ArgumentError(
-            "$key cannot be $value, since clients send no bias.", key=key, value="bias"
-        )
+    if method.weights == "bias":
+        message = "$key cannot be $value, since clients send no bias."
+        raise ArgumentError(message, key="weights", value="bias")
     for _, split in method.requirements.follow_ups:
         check_num_subclasses(split.subclasses)
     given = {*settings, *(method.aggregation.model_fields_set if method.aggregation else ())}

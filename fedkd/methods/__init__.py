@@ -56,10 +56,6 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
     return tuple(methods)
 
 
-def needs_bias(methods: Sequence[Method], settings: AggregationConfig) -> bool:
+def needs_bias(methods: Sequence[Method]) -> bool:
     """Return whether any method needs bias vectors (teacher predictions on random text)."""
-    return any(
-        method.weights == "bias"
-        or settings.for_method(method.aggregation).prior_correction == "bias"
-        for method in methods
-    )
+    return any(method.weights == "bias" for method in methods)

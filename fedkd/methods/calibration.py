@@ -89,8 +89,6 @@ class Population:
         if predictions.class_prior is not None:
             noise = predictions.class_prior_variance
             return PooledPrior(predictions.class_prior, "class-counts", noise)
-        if predictions.removes_bias:  # The uncorrected predictions are known to have a wrong prior.
-            return self._mean_soft_label(predictions)
         # Averaged counts would bypass a robust estimator, and coarse labels count no fine classes.
         if predictions.robust != "none" or predictions.groups is not None:
             return self._mean_soft_label(self._uncorrected)

@@ -295,7 +295,7 @@ class ClassificationServer:
 def protocol_settings(context: RunContext, methods: Sequence[Method]) -> ProtocolSettings:
     """Determine the data to request from clients so that every distillation method can run."""
     scenario = context.scenario
-    biased = needs_bias(methods, scenario.aggregation)
+    biased = needs_bias(methods)
     return ProtocolSettings(
         clients=context.clients,
         quorum=context.quorum,

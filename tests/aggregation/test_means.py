@@ -138,7 +138,6 @@ def test_teacher_weight_is_zero_if_prediction_equals_class_bias_estimate(tmp_pat
     for config in (
         AggregationConfig(prior_correction="none"),
         AggregationConfig(),
-        AggregationConfig(prior_correction="bias"),
     ):
         view = apply_aggregation_config(predictions, config)
         (_, weights), *_ = iter_chunks(view, "bias")

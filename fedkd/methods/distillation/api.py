@@ -29,7 +29,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
-from fedkd.methods import Method, needs_bias
+from fedkd.methods import Method
 from fedkd.methods.aggregation import apply_aggregation_config
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.distillation.augmentation import (
@@ -383,10 +383,8 @@ def _check_arguments(
         message = f"`method={method.name!r}` requires either $key or `follow_up`."
         hint = "Pass each teacher's hidden features of `transfer`, or use 'knot' or 'kd'."
         raise ArgumentError(message, key="embeddings", hint=hint)
-    if "bias" not in given and needs_bias([method], aggregation):
-        raise ArgumentError(
-            "$key is required for the 'bias' weights or prior correction.", key="bias"
-        )
+    if "bias" not in given and method.weights == "bias":
+        raise ArgumentError("$key is required for `weights='bias'`.", key="bias")
 
 
 def _check_before_queries(

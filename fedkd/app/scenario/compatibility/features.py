@@ -196,12 +196,6 @@ ORACLE_SPLITTER = Feature(
 )
 
 # Aggregation
-BIAS_CORRECTION = Feature(
-    "prior correction from bias vectors",
-    aggregation("prior_correction", lambda value: value == "bias"),
-    release=Bias,
-    remedy="Use 'mean-prediction'.",
-)
 PRIOR_CORRECTION = Feature(
     "prior correction",
     lambda settings: (

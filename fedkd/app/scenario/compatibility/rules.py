@@ -124,7 +124,6 @@ _SAME_CLASSES = "that needs the same classes on all clients"
 _DATA = (
     Rule(f.LABEL_SETS, f.FOLLOW_UPS, _SAME_CLASSES),
     Rule(f.LABEL_SETS, f.BIAS_WEIGHTS, _SAME_CLASSES),
-    Rule(f.LABEL_SETS, f.BIAS_CORRECTION, _SAME_CLASSES),
     Rule(f.LABEL_SETS, f.GEOMLOSS_SOLVER, _SAME_CLASSES),
     Rule(f.AUGMENTATION, f.SAMPLES_PER_ROUND, "the rounds only divide the original samples"),
     Rule(f.AUGMENTATION, f.PREDICTIONS_FILE, "the file has no predictions for new samples"),
@@ -138,7 +137,6 @@ _DATA = (
 )
 
 _NEEDS_REAL_SAMPLES = "that needs real samples"
-_BIAS_UNKNOWN = "its bias vector is not estimated"
 _SAMPLED = (
     Rule(
         f.SAMPLED,
@@ -163,8 +161,7 @@ _SAMPLED = (
     Rule(f.BACKDOOR, f.NO_WORDS, "its trigger is a word", "Choose another kind of attack."),
     Rule(f.GENERATOR_OPTIONS, f.NOT_SYNTHETIC, "no generator is fitted"),
     Rule(f.GENERATOR_TEACHER, f.SECURE_PREDICTIONS, "it has no weight in the sum"),
-    Rule(f.GENERATOR_TEACHER, f.BIAS_WEIGHTS, _BIAS_UNKNOWN),
-    Rule(f.GENERATOR_TEACHER, f.BIAS_CORRECTION, _BIAS_UNKNOWN),
+    Rule(f.GENERATOR_TEACHER, f.BIAS_WEIGHTS, "its bias vector is not estimated"),
     Rule(
         f.NO_SOURCE,
         f.SIMULATION,

@@ -88,7 +88,7 @@ def plan(scenario: Scenario) -> Plan:
             ("for the test set", num_test if predicts_test else 0),
         )
     }
-    if secagg is None and needs_bias(methods, scenario.aggregation):
+    if secagg is None and needs_bias(methods):
         byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
     weighted = [
         client.name

@@ -298,8 +298,8 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
         kinds["statistic"] = "privacy.statistics"
     if not prototypes:
         kinds["predict_transfer"] = "every scenario"
-    if needs_bias(methods, scenario.aggregation):
-        kinds["bias"] = "weights = 'bias' or prior_correction = 'bias'"
+    if needs_bias(methods):
+        kinds["bias"] = "weights = 'bias'"
     for method in methods:
         if method.requirements.follow_ups:
             kinds |= {"send_consensus": repr(method.key), "follow_up": repr(method.key)}
@@ -320,7 +320,7 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
         scenario.release, per_round, num_classes, chunk_size, masked=masked
     )
     num_samples = rounds.count * per_round * (1 + len(distinct_follow_ups(scenario)))
-    if not masked and needs_bias(methods, scenario.aggregation):
+    if not masked and needs_bias(methods):
         num_samples += rounds.count * scenario.release.num_bias_inputs
     if not masked and scenario.needs_instance_weights and policy.permits_instance_weights:
         size += rounds.count * instance_weight_bytes(per_round, num_classes, chunk_size)

@@ -351,14 +351,12 @@ def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario:
     methods = parse_methods(scenario.method)
     count = scenario.clients.count
     num_capable = count - sum(not teacher.accepts_any_text for teacher in pretrained)
-    if needs_bias(methods, scenario.aggregation) and num_capable < (
-        scenario.clients.quorum or count
-    ):
+    if needs_bias(methods) and num_capable < (scenario.clients.quorum or count):
         raise ModelError(
             "Estimating class bias needs predictions on random texts, which $key = $value lacks.",
             key="teacher.model",
             value="predictions",
-            hint="Use `weights = 'norm'` or `prior_correction = 'mean-prediction'` instead.",
+            hint="Use `weights = 'norm'` instead.",
         )
     secagg = scenario.secure_plan
     by_size = secagg is not None and secagg.weighting.weights == "size"
