@@ -59,7 +59,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "teacher": BOW | {"override": [{"clients": [1], "hidden_size": 8}]},
         "method": [
             *({"name": "knot", "objective": o} for o in ("sum", "mixture", "barycenter")),
-            {"name": "knot", "objective": "sum", "solver": "geomloss_compat", "weights": "norm"},
+            {"name": "knot", "objective": "sum", "weights": "norm"},
             {"name": "knot", "objective": "sum", "weights": "bias"},
             *({"name": name} for name in ("cross-entropy", "kd", "symmetric-kl", "feddf", "ds-fl")),
         ],

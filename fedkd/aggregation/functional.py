@@ -37,9 +37,9 @@ from fedkd.errors import ArgumentError, ArgumentTypeError
 from fedkd.transport.barycenter import MIN_MASS
 from fedkd.transport.barycenter import barycenter as solve_barycenter
 from fedkd.transport.kernel import RANGE_FLOAT64
+from fedkd.transport.solver import Solver
 
 ArrayT = TypeVar("ArrayT", Tensor, AnyArray)
-Solver = Literal["auto", "sinkhorn", "pot"]
 Rule = Literal["mean", "geometric-mean", "median", "barycenter"]
 
 

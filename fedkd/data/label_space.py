@@ -54,23 +54,21 @@ def build_label_space(
     coords = None if coordinates is None else _parse_coordinates(coordinates, names)
     semantic = ordinal if ordinal is not None else coords
     if geometry == "matrix":
-        points = None
         cost = _read_matrix(labels_config, names)
     else:
         points = _points(geometry, names, ordinal, coords, embed)
         with np.errstate(over="ignore"):  # _check_cost reports overflows with the class names
             cost = cost_matrix(points, power=labels_config.power)
+        if geometry in ("coordinates", "embedding"):
+            semantic = points
     _check_cost(cost, names)
     scale = float(cost.max()) if labels_config.normalize and len(names) > 1 else 1.0
-    if geometry in ("coordinates", "embedding"):
-        semantic = points
     return LabelSpace(
         names=names,
         geometry=geometry,
         cost=cost / scale,
         coordinates=semantic,
         warnings=_warnings(cost, geometry, names),
-        points=points / scale if points is not None and labels_config.power == 1 else None,
     )
 
 

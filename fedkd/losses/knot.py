@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from fedkd._utils.array_checks import as_array, as_cost, check_literal
 from fedkd._utils.arrays import AnyArray, check_shape
-from fedkd.aggregation.functional import Solver, barycenter
+from fedkd.aggregation.functional import barycenter
 from fedkd.errors import ArgumentError
 from fedkd.losses._inputs import (
     Reduction,
@@ -35,6 +35,7 @@ from fedkd.transport.solver import (
     ClosedFormTransport,
     ConvergenceStats,
     EntropicTransport,
+    Solver,
     build_transport,
 )
 
@@ -52,7 +53,6 @@ def knot_loss(
     ce_weight: float | None = None,
     solver: Solver = "auto",
     relative_reg: float = 0.05,
-    debias: bool = False,
     max_iter: int = 200,
     tolerance: float = 1e-3,
     reduction: Reduction = "mean",
@@ -82,7 +82,6 @@ def knot_loss(
         solver: ``sinkhorn``, ``pot`` for exact transport with POT, or ``auto``, which uses an exact
             closed form for ordinal and uniform costs and Sinkhorn otherwise.
         relative_reg: Sinkhorn's regularization ε, as a fraction of the largest cost.
-        debias: Whether to use the Sinkhorn divergence (Feydy et al., 2019), which is 0 for s = p.
         max_iter: Maximum number of Sinkhorn iterations. Not used for barycenters.
         tolerance: Threshold on Sinkhorn's L1 marginal error. Not used for barycenters.
         reduction: ``mean`` or ``sum`` over samples, or ``none`` for losses of shape (...).
@@ -103,7 +102,6 @@ def knot_loss(
         ce_weight=ce_weight,
         solver=solver,
         relative_reg=relative_reg,
-        debias=debias,
         max_iter=max_iter,
         tolerance=tolerance,
         reduction=reduction,
@@ -126,7 +124,6 @@ class KnotLoss(nn.Module):
         ce_weight: Weight of an added cross-entropy, by default 1 for ``mixture`` and 0 otherwise.
         solver: ``auto``, ``sinkhorn`` or ``pot``.
         relative_reg: Sinkhorn's regularization ε, as a fraction of the largest cost.
-        debias: Whether to use the Sinkhorn divergence.
         max_iter: Maximum number of Sinkhorn iterations.
         tolerance: Threshold on Sinkhorn's L1 marginal error.
         reduction: ``mean`` or ``sum`` over samples, or ``none``.
@@ -151,7 +148,6 @@ class KnotLoss(nn.Module):
         ce_weight: float | None = None,
         solver: Solver = "auto",
         relative_reg: float = 0.05,
-        debias: bool = False,
         max_iter: int = 200,
         tolerance: float = 1e-3,
         reduction: Reduction = "mean",
@@ -184,7 +180,6 @@ class KnotLoss(nn.Module):
                     epsilon=relative_reg,
                     iterations=max_iter,
                     tolerance=tolerance,
-                    debias=debias,
                 )
             if isinstance(self._transport, ClosedFormTransport):
                 self.register_buffer("_matrix", self._transport.matrix.float(), persistent=False)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from tempfile import TemporaryFile
 from typing import Annotated, ClassVar, Literal, Self
@@ -86,6 +86,12 @@ class KNOT(Method, TunableMixin):
     """
 
     quick_tuning: ClassVar[bool] = True
+    removed: ClassVar[Mapping[str, str]] = {
+        **Method.removed,
+        "solver=geomloss_compat": "It did not converge. Use the default, 'auto'.",
+        "debias": "Delete the key. For a loss without entropic bias, set `solver = 'pot'`.",
+        "reach": "Delete the key. To limit the cost of distant classes, lower `labels.power`.",
+    }
 
     name: Literal["knot"] = "knot"
     objective: Literal["sum", "mixture", "barycenter"] = Field(
@@ -106,14 +112,6 @@ class KNOT(Method, TunableMixin):
         description="Transport solver. `auto` uses a closed form if any, else Sinkhorn. `pot` "
         "solves the unregularized problem exactly with POT, which is slower.",
     )
-    debias: bool = Field(
-        False, description="Use the Sinkhorn divergence, which removes the entropic bias."
-    )
-    reach: PositiveFloat | None = Field(
-        None,
-        description="Use unbalanced optimal transport with this marginal penalty, as a fraction of "
-        "the largest ground cost. Mass that would move farther is discarded.",
-    )
     ce_weight: Annotated[float, Field(ge=0)] | None = Field(
         None,
         description="Weight of a cross-entropy term added to the transport loss. The default is 1 "
@@ -131,9 +129,6 @@ class KNOT(Method, TunableMixin):
         if self.objective != "sum" and not self.normalize_weights:
             message = "$key can only be false with `objective = 'sum'`."
             raise ScenarioError(message, key="normalize_weights", value=False)
-        if self.objective == "barycenter" and self.solver == "geomloss_compat":
-            message = "$key cannot be $value with `objective = 'barycenter'`."
-            raise ScenarioError(message, key="solver", value=self.solver)
         if self.temperature not in (None, 1) and not self._ce_weight:
             raise ScenarioError(
                 "$key is $value, but this loss has no cross-entropy term to apply it to.",
@@ -141,14 +136,6 @@ class KNOT(Method, TunableMixin):
                 value=self.temperature,
                 hint="Remove it, or set a positive `ce_weight` with `mixture` or `sum`.",
             )
-        key = None
-        if self.debias:
-            key = "debias"
-        elif self.reach is not None:
-            key = "reach"
-        if key and (self.objective == "barycenter" or self.solver not in ("auto", "sinkhorn")):
-            message = "$key needs the `auto` or `sinkhorn` solver and a non-barycenter objective."
-            raise ScenarioError(message, key=key, value=getattr(self, key), hint="Remove it.")
         return self
 
     @property
@@ -175,10 +162,7 @@ class KNOT(Method, TunableMixin):
         """Default result name: ``knot/<objective>/<weights>`` and any transport options."""
         extras = (
             self.geometry,
-            "geomloss" if self.solver == "geomloss_compat" else None,
             "pot" if self.solver == "pot" else None,
-            "debiased" if self.debias else None,
-            None if self.reach is None else f"reach-{self.reach:g}",
             None if self.temperature is None else f"temperature-{self.temperature:g}",
         )
         return "/".join(("knot", self.objective, self.weights, *(e for e in extras if e)))
@@ -210,13 +194,10 @@ class KNOT(Method, TunableMixin):
             return self._barycenters(predictions, space)
         transport = build_transport(
             space.cost,
-            points=space.points,
             solver=self.solver,
             epsilon=self.relative_reg,
             iterations=self.max_iter,
             tolerance=self.tolerance,
-            debias=self.debias,
-            reach=self.reach,
         )
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
         if self.objective == "mixture":

@@ -25,8 +25,6 @@ class LabelSpace:
         cost: Symmetric, non-negative matrix with a zero diagonal, shape (num_classes, num_classes).
         coordinates: Class positions for the Semantic Distance metric, shape (num_classes, dim).
         warnings: Warnings about a degenerate cost.
-        points: Points whose Euclidean distances equal ``cost``, shape (num_classes, dim). None for
-            a cost matrix file or a power other than 1.
     """
 
     names: tuple[str, ...]
@@ -34,7 +32,6 @@ class LabelSpace:
     cost: Float64Array
     coordinates: Float64Array | None
     warnings: tuple[str, ...] = ()
-    points: Float64Array | None = None
 
 
 def cost_matrix(positions: ArrayLike, *, power: float = 1.0) -> Float64Array:

@@ -9,15 +9,12 @@ import torch
 from torch import Tensor
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.errors import ScenarioError
 from fedkd.transport.base import Transport
-from fedkd.transport.divergence import SinkhornDivergence
 from fedkd.transport.exact import ExactTransport
-from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
 from fedkd.transport.kernel import GibbsKernel, gibbs_kernel
 from fedkd.transport.sinkhorn import attach_gradient, solve, weighted_costs
 
-Solver = Literal["auto", "sinkhorn", "pot", "geomloss_compat"]
+Solver = Literal["auto", "sinkhorn", "pot"]
 CLOSED_FORM_TOLERANCE = 1e-6  # for detecting costs with a closed form, relative to the largest cost
 
 
@@ -180,82 +177,31 @@ class EntropicTransport(Transport):
         self.stats.unconverged += solved - converged
 
 
-@dataclass(frozen=True)
-class GeomlossCompat(Transport):
-    """The unconverged GeomLoss Sinkhorn loss used by KNOT's reference implementation."""
-
-    cost: Tensor
-    schedule: tuple[float, ...]
-
-    def sample_costs(
-        self, student: Tensor, prepared: Tensor, weights: Tensor, indices: Tensor
-    ) -> Tensor:
-        """Return the weighted sum of transport costs, matching GeomLoss's value and gradient.
-
-        Args:
-            student: Student probabilities, shape (batch_size, num_classes).
-            prepared: Output of :meth:`prepare`, shape (num_samples, num_teachers, num_classes).
-            weights: Float32 teacher weights, shape (num_samples, num_teachers).
-            indices: Sample indices of the batch, int64, shape (batch_size,).
-
-        Returns:
-            Costs of shape (batch_size,), differentiable in ``student``.
-        """
-        targets = prepared[indices].to(student)
-        b = targets.reshape(-1, student.shape[1])
-        a = student.detach().repeat_interleave(targets.shape[1], dim=0)
-        f, value = geomloss_solve(a, b, self.cost.to(a), self.schedule)
-        return weighted_costs(student, f, value, weights[indices])
-
-
 def build_transport(
     ground_cost: Tensor | Float64Array,
     *,
-    points: Float64Array | None = None,
     solver: Solver = "auto",
     epsilon: float = 0.05,
     iterations: int = 200,
     tolerance: float = 1e-3,
-    debias: bool = False,
-    reach: float | None = None,
 ) -> Transport:
     """Build the transport loss for a ground cost.
 
     Args:
         ground_cost: Non-negative matrix with a zero diagonal, shape (num_classes, num_classes).
-        points: Points whose Euclidean distances are the cost, shape (num_classes, dim). Only
-            ``geomloss_compat`` needs them.
         solver: ``auto`` uses a closed form if :func:`l1_embedding` finds one, else Sinkhorn.
         epsilon: Entropic regularization, as a fraction of the largest cost.
         iterations: Maximum number of Sinkhorn iterations.
         tolerance: Convergence threshold on the L1 marginal error.
-        debias: Whether to use the Sinkhorn divergence. Closed forms are already unbiased.
-        reach: If set, the marginal penalty of unbalanced transport, relative to the largest cost.
-
-    Raises:
-        ScenarioError: If ``geomloss_compat`` is used and the cost is not a Euclidean distance.
     """
     cost = torch.as_tensor(ground_cost, dtype=torch.float64)
     if solver == "pot":
         return ExactTransport(cost)
-    if solver == "geomloss_compat" and len(cost) > 1:
-        if points is None:
-            raise ScenarioError(
-                "$key is $value, which needs `labels.power = 1` and a non-matrix geometry.",
-                key="solver",
-                value=solver,
-                hint="Set `solver = 'sinkhorn'`.",
-            )
-        support = torch.as_tensor(points, dtype=torch.float64)
-        return GeomlossCompat(geomloss_cost(support), geomloss_schedule(support))
-    matrix = None if solver == "sinkhorn" or reach is not None else l1_embedding(cost)
+    matrix = None if solver == "sinkhorn" else l1_embedding(cost)
     if matrix is not None:
         return ClosedFormTransport(matrix)
     max_cost = float(cost.max()) or 1.0
     gibbs = gibbs_kernel(cost, epsilon * max_cost)
-    if debias or reach is not None:
-        limit = None if reach is None else reach * max_cost
-        return SinkhornDivergence(gibbs, iterations, tolerance, debias, limit)
     return EntropicTransport(gibbs, iterations, tolerance)
 
 

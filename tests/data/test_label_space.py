@@ -86,15 +86,13 @@ def test_cost_matrix_is_read_relative_to_the_current_directory(
     result = space(geometry="matrix", matrix=f"cost.{suffix}", values=(0, 1, 2))
     np.testing.assert_allclose(result.cost, cost / 4)
     np.testing.assert_array_equal(result.coordinates, [[0], [1], [2]])
-    assert result.points is None
 
 
 @pytest.mark.parametrize("geometry", ["onehot", "ordinal", "coordinates", "hybrid"])
-def test_normalization_rescales_cost_and_points_to_unit_maximum(geometry: str) -> None:
+def test_normalization_rescales_cost_to_unit_maximum(geometry: str) -> None:
     given = {"values": (5, 9, 1), "coordinates": COORDINATES}
     result = space(geometry=geometry, given=given)
     assert result.cost.max() == pytest.approx(1)
-    np.testing.assert_allclose(result.cost, distances(result.points), atol=1e-12)
 
 
 def test_scenario_class_coordinates_override_dataset_defaults() -> None:

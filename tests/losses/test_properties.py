@@ -92,7 +92,7 @@ def soften(probs, temperature):
 @property_settings
 @given(cases, batches, st.tuples(sizes, st.sampled_from([5, 2, 17])), st.data())
 def test_knot_loss_matches_pot(solver, case, batch, shape, data):
-    objective, debias = data.draw(st.sampled_from(["sum", "mixture"])), data.draw(st.booleans())
+    objective = data.draw(st.sampled_from(["sum", "mixture"]))
     batch = batch or (1,) * (case.layout == "broadcast")  # teachers are not broadcast
     logits, (targets, probs) = case.leaf(*batch, shape[1]), case.probs(*batch, *shape)
     cost = torch.tensor(cost_matrix(case.rng.random(shape[1])))
@@ -100,7 +100,7 @@ def test_knot_loss_matches_pot(solver, case, batch, shape, data):
         cost = case.strided(cost * torch.tensor(case.rng.uniform(0.5, 1, cost.shape)))
     weight_shape = data.draw(st.sampled_from([(*batch, shape[0]), shape[:1], (*batch, 1), ()]))
     weights = case.rng.uniform(0.1, 1, weight_shape)
-    options = {"objective": objective, "solver": solver, "debias": debias, "tolerance": 1e-5}
+    options = {"objective": objective, "solver": solver, "tolerance": 1e-5}
     loss = knot_loss(
         logits,
         targets,
@@ -120,8 +120,6 @@ def test_knot_loss_matches_pot(solver, case, batch, shape, data):
     for index in np.ndindex(w.shape):
         a, b = student[index[:-1]], probs[index]
         expected[index] = pot_cost(a, b, *args)
-        if debias and solver == "sinkhorn":
-            expected[index] -= (pot_cost(a, a, *args) + pot_cost(b, b, *args)) / 2
     case.check(loss, (w * expected).sum(-1), logits)
 
 

@@ -70,7 +70,6 @@ ALL_METHODS: dict[str, Method] = {name: kind() for name, kind in METHODS.built_i
     "knot, mixture": KNOT(objective="mixture", ce_weight=0.5),
     "knot, barycenter": KNOT(objective="barycenter"),
     SMALL_EPSILON: KNOT(objective="sum", relative_reg=8e-4),
-    "knot, debiased and unbalanced": KNOT(objective="sum", debias=True, reach=0.5, max_iter=5),
     "knot, closed form": KNOT(objective="sum", geometry="onehot"),
     "lelp, joint": LELP(objective="joint"),
     "lelp, separate label head": LELP(label_head="separate"),

@@ -21,15 +21,20 @@ from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import compute_scores
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.base import Transport
-from fedkd.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
 from fedkd.transport.ground_cost import Geometry, LabelSpace
 from fedkd.transport.kernel import gibbs_kernel
 from fedkd.transport.sinkhorn import solve
-from fedkd.transport.solver import GeomlossCompat, build_transport
+from fedkd.transport.solver import build_transport
 from tests.oracles import linear_program, sinkhorn, transport_cost
+from tests.transport.geomloss_compat import geomloss_cost, geomloss_schedule, geomloss_solve
 
 STARS = ("1", "2", "3", "4", "5")
 SCORES = (-2.0, -1.0, 0.0, 1.0, 2.0)
+POINTS = {  # the class coordinates in the published code
+    "ordinal": np.array(SCORES)[:, None],
+    "onehot": np.eye(5),
+    "hybrid": np.column_stack([np.eye(5), SCORES]),
+}
 
 
 def stars(geometry: Geometry, *, normalize: bool = True) -> LabelSpace:
@@ -131,7 +136,6 @@ def test_logit_gradient_matches_dual_formula_and_finite_differences() -> None:
         ),
         (KNOT(objective="mixture"), "hybrid"),
         (KNOT(objective="barycenter"), "hybrid"),
-        (KNOT(objective="sum", solver="geomloss_compat"), "hybrid"),
         (KNOT(objective="sum", ce_weight=0.1), "hybrid"),
         (CrossEntropy(), "onehot"),
         (SymmetricKL(), "onehot"),
@@ -177,7 +181,7 @@ def test_dataset_size_teacher_weights_match_published_knot_code() -> None:
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid", "onehot"])
 def test_geomloss_compat_matches_geomloss(geometry: Geometry) -> None:
     geomloss = pytest.importorskip("geomloss")
-    points = torch.as_tensor(stars(geometry, normalize=False).points, dtype=torch.float32)
+    points = torch.as_tensor(POINTS[geometry], dtype=torch.float32)
     a = torch.as_tensor(dirichlet(7, 256, 5), dtype=torch.float32).requires_grad_()
     b = torch.as_tensor(dirichlet(8, 256, 5), dtype=torch.float32)
     oracle = geomloss.SamplesLoss(
@@ -191,14 +195,14 @@ def test_geomloss_compat_matches_geomloss(geometry: Geometry) -> None:
     torch.testing.assert_close(f, gradient, atol=1e-5, rtol=1e-5)
 
 
-def test_geomloss_compat_solver_underestimates_exact_transport_cost_by_a_quarter() -> None:
-    space = stars("hybrid", normalize=False)
-    a, b = dirichlet(9, 2000, 5), dirichlet(10, 2000, 5)
-    transport = build_transport(space.cost, points=space.points, solver="geomloss_compat")
-    assert isinstance(transport, GeomlossCompat)
-    pairs = torch.as_tensor(a), torch.as_tensor(b)
-    _, values = geomloss_solve(*pairs, transport.cost, transport.schedule)
-    shortfall = 1 - values.numpy() / linear_program(a, b, space.cost)
+def test_published_solver_underestimates_our_exact_transport_cost_by_a_quarter() -> None:
+    a = torch.as_tensor(dirichlet(9, 2000, 5))
+    b = torch.as_tensor(dirichlet(10, 2000, 5))
+    points = torch.as_tensor(POINTS["hybrid"])
+    _, values = geomloss_solve(a, b, geomloss_cost(points), geomloss_schedule(points))
+    transport = build_transport(stars("hybrid", normalize=False).cost, solver="pot")
+    exact = transport.sample_costs(a, b[:, None], torch.ones(2000, 1), torch.arange(2000))
+    shortfall = 1 - (values / exact).numpy()
     assert shortfall.mean() == pytest.approx(0.24, abs=0.02)
 
 
@@ -216,7 +220,7 @@ def test_ordinal_plus_one_hot_ground_cost_matches_published_knot_code() -> None:
 
 
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid"])
-@pytest.mark.parametrize("solver", ["auto", "sinkhorn", "geomloss_compat"])
+@pytest.mark.parametrize("solver", ["auto", "sinkhorn"])
 def test_knot_loss_and_barycenter_commute_with_class_permutation(
     geometry: Geometry, solver: str, make_predictions: Callable[..., TeacherPredictions]
 ) -> None:

@@ -33,7 +33,7 @@ ALL_METHODS: list[Method] = [
     KNOT(objective="sum", solver="sinkhorn"),
     KNOT(objective="mixture", weights="norm"),
     KNOT(objective="barycenter"),
-    KNOT(objective="sum", solver="geomloss_compat", normalize_weights=False, weights="norm"),
+    KNOT(objective="sum", normalize_weights=False, weights="norm"),
     KNOT(objective="sum", ce_weight=0.5),
     CrossEntropy(),
     CrossEntropy(weights="norm", normalize_weights=False),
@@ -190,11 +190,7 @@ def test_tempered_cross_entropy_is_scaled_by_the_temperature_squared(
     assert loss_value(method, predictions, indices) == pytest.approx(float(expected), rel=1e-5)
 
 
-# The potentials equal the gradient only at convergence, which geomloss_compat does not reach.
-CONVERGED = [method for method in ALL_METHODS if "geomloss" not in method.key]
-
-
-@pytest.mark.parametrize("method", CONVERGED, ids=lambda method: method.key)
+@pytest.mark.parametrize("method", ALL_METHODS, ids=lambda method: method.key)
 @pytest.mark.parametrize("geometry", ["ordinal", "hybrid"])
 def test_loss_gradient_matches_finite_differences(
     method: Method, geometry: str, make_predictions: MakePredictions

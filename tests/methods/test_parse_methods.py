@@ -46,8 +46,8 @@ def test_rejects_display_name_reserved_for_baselines(name: str) -> None:
         ({"name": "knot", "objective": "sum", "weights": "bias"}, "knot/sum/bias"),
         ({"name": "knot", "geometry": "onehot"}, "knot/mixture/size/onehot"),
         (
-            {"name": "knot", "geometry": "hybrid", "solver": "geomloss_compat"},
-            "knot/mixture/size/hybrid/geomloss",
+            {"name": "knot", "geometry": "hybrid", "solver": "pot"},
+            "knot/mixture/size/hybrid/pot",
         ),
         ({"name": "cross-entropy"}, "cross-entropy"),
         ({"name": "cross-entropy", "weights": "uniform"}, "cross-entropy/uniform"),
@@ -91,9 +91,9 @@ def test_parse_methods_preserves_order_and_values() -> None:
             [{"name": "knot", "objective": "mixture", "normalize_weights": False}],
             {"key": "method.0.normalize_weights"},
         ),
-        (
-            [{"name": "knot", "objective": "barycenter", "solver": "geomloss_compat"}],
-            {"key": "method.0.solver"},
+        *(
+            ([{"name": "knot", key: value}], {"key": f"method.0.{key}", "code": "removed"})
+            for key, value in (("solver", "geomloss_compat"), ("debias", True), ("reach", 0.5))
         ),
         (
             [{"name": "ds-fl", "normalize_weights": False}],

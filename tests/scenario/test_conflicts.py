@@ -65,7 +65,6 @@ OPTIONS = {
     "knot-sum": knot(objective="sum"),
     "unnormalized": {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
     "bias-weights": knot(weights="bias"),
-    "geomloss": knot(solver="geomloss_compat"),
     "oracle": {"method": [{"name": "lelp", "splitter": "oracle"}]},
     "lelp-second": {"method": [{"name": "knot"}, {"name": "lelp"}]},
     "two-weights": {"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]},
@@ -249,7 +248,6 @@ EXPECTED = {
     "sklearn baseline": ["baseline.0.name"],
     # Data
     "labels bias-weights": ["labels.override"],
-    "labels geomloss": ["labels.override"],
     **{
         f"augmented {name}": ["data.transfer.num_augmented"]
         for name in ("slices", "file-teacher", "oracle")

@@ -7,9 +7,22 @@ import math
 import torch
 from torch import Tensor
 
-from fedkd.transport.log_domain import STEPS_PER_EPSILON, epsilon_schedule, softmin
+from fedkd.transport.log_domain import STEPS_PER_EPSILON, epsilon_schedule
 
 MAX_CHUNK_ELEMENTS = 2**22
+
+
+def softmin(scores: Tensor, cost: Tensor, epsilon: float) -> Tensor:
+    """Compute the soft minimum −ε log Σ_j exp(scores_j − C_ij/ε), shape (num_pairs, num_classes).
+
+    With scores = log b + g/ε, this is the update of f (Peyré and Cuturi, 2019, section 4.4).
+
+    Args:
+        scores: Log-domain scores, shape (num_pairs, num_classes).
+        cost: Ground cost C, shape (num_classes, num_classes).
+        epsilon: Entropic regularization ε, in units of the cost.
+    """
+    return -epsilon * torch.logsumexp(scores[:, None, :] - cost / epsilon, dim=2)
 
 
 def solve_log_domain(

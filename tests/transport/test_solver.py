@@ -10,15 +10,12 @@ import torch
 
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
-from fedkd.errors import ScenarioError
 from fedkd.transport.ground_cost import LabelSpace
 from fedkd.transport.solver import (
     ClosedFormTransport,
     EntropicTransport,
-    GeomlossCompat,
     build_transport,
 )
-from tests.errors import raises
 from tests.oracles import linear_program
 
 
@@ -77,13 +74,6 @@ def test_sinkhorn_is_selected_for_general_costs(labels: LabelSpace) -> None:
 def test_explicit_solver_overrides_automatic_selection() -> None:
     line = CLOSED["unsorted line"]
     assert isinstance(build_transport(line.cost, solver="sinkhorn"), EntropicTransport)
-    assert isinstance(
-        build_transport(line.cost, points=line.points, solver="geomloss_compat"), GeomlossCompat
-    )
-    with raises(ScenarioError, key="solver", value="geomloss_compat"):
-        build_transport(
-            space(3, geometry="ordinal", values=(0, 1, 2), power=2).cost, solver="geomloss_compat"
-        )
 
 
 @pytest.mark.parametrize("normalize", [True, False])

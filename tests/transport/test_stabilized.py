@@ -7,8 +7,7 @@ import pytest
 import torch
 
 from fedkd.transport._kernels.stabilized import solve_stabilized
-from fedkd.transport.log_domain import softmin
-from tests.transport.log_domain import solve_log_domain
+from tests.transport.log_domain import softmin, solve_log_domain
 
 NUM_CLASSES = 12
 

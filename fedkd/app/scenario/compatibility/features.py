@@ -187,10 +187,6 @@ BIAS_WEIGHTS = Feature(
     works_locally=True,
 )
 MIXED_WEIGHTING = Feature("different weights for different methods", finders.mixed_weighting)
-GEOMLOSS_SOLVER = Feature(
-    "the 'geomloss_compat' solver",
-    methods(lambda method: method.model_dump().get("solver") == "geomloss_compat", "solver"),
-)
 ORACLE_SPLITTER = Feature(
     "the 'oracle' splitter", keys("method.*.splitter", where=lambda value: value == "oracle")
 )

@@ -124,7 +124,6 @@ _SAME_CLASSES = "that needs the same classes on all clients"
 _DATA = (
     Rule(f.LABEL_SETS, f.FOLLOW_UPS, _SAME_CLASSES),
     Rule(f.LABEL_SETS, f.BIAS_WEIGHTS, _SAME_CLASSES),
-    Rule(f.LABEL_SETS, f.GEOMLOSS_SOLVER, _SAME_CLASSES),
     Rule(f.AUGMENTATION, f.SAMPLES_PER_ROUND, "the rounds only divide the original samples"),
     Rule(f.AUGMENTATION, f.PREDICTIONS_FILE, "the file has no predictions for new samples"),
     Rule(f.AUGMENTATION, f.ORACLE_SPLITTER, "augmented samples have no true subclass"),

@@ -3,7 +3,7 @@
 Matches ``geomloss.SamplesLoss("sinkhorn", p=1, blur=1e-3, scaling=0.5, debias=False)``: one
 symmetric averaged update per ε, halving from the diameter to the blur, then one extrapolation
 (Feydy, PhD thesis, 2020, algorithm 3.5). It does not converge and underestimates the transport
-cost, so only use it to reproduce published results.
+cost, so it only serves as an oracle for the published results.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd.transport.log_domain import softmin
 from fedkd.transport.sinkhorn import dual_value
+from tests.transport.log_domain import softmin
 
 BLUR = 1e-3
 LOG_OF_ZERO = -100_000.0
