@@ -61,11 +61,12 @@ def fit_ensemble(
     sizes = cap_client_sizes(predictions.client_sizes, max_client_weight)
     predictions = replace(predictions, client_sizes=sizes)
     strength = 0.0 if prior_correction == "none" else prior_strength
+    unweighted = predictions  # Instance weights also rescale the teachers' classes.
     if instance_weights == "open-set" and predictions.odds is not None:
         predictions = fit_instance_weights(predictions)
     if not strength:
         return predictions
-    priors = mean_predictions(predictions)
+    priors = mean_predictions(unweighted)
     if predictions.class_scales is not None and reported_priors(predictions).any():
         return _correct_pooled_prior(predictions, priors, strength)
     if strength == "tuned":

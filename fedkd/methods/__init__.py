@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import get_args
 
 from fedkd._utils.registry import Registry
-from fedkd.aggregation.config import AggregationConfig
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method, Requirements, Targets
 from fedkd.methods.spec import BaselineName, MethodSpec, check_student_names

@@ -24,7 +24,7 @@ def scenario_lines() -> Iterator[str]:
     yield from format_schema(Scenario)
     for tables, key, classes in (
         ("[[method]]", "name", _methods()),
-        ("a mechanism", "name", _mechanisms()),
+        ("a mechanism", "name", MECHANISMS.built_in()),
         ("[teacher] and [student]", "model", _models(trainable=True)),
         ("[teacher]", "model", _models(trainable=False)),
     ):
@@ -73,7 +73,7 @@ def _entries() -> dict[str, list[tuple[str, tuple[str, ...]]]]:
         add(path, path, lines)
     for table, key, kinds in (
         ("method", "name", _methods()),
-        ("privacy.mechanism", "name", _mechanisms()),
+        ("privacy.mechanism", "name", MECHANISMS.built_in()),
         ("student", "model", _models(trainable=True)),
         ("teacher", "model", _models(trainable=True) | _models(trainable=False)),
     ):
@@ -103,7 +103,9 @@ def json_schema() -> dict[str, Any]:
     tables = schema["$defs"]
     models = _models(trainable=True)
     tables["MethodSpec"] = _tagged_union(schema, tables["MethodSpec"], "name", _methods())
-    tables["MechanismSpec"] = _tagged_union(schema, tables["MechanismSpec"], "name", _mechanisms())
+    tables["MechanismSpec"] = _tagged_union(
+        schema, tables["MechanismSpec"], "name", MECHANISMS.built_in()
+    )
     tables["ModelSpec"] = _tagged_union(schema, tables["ModelSpec"], "model", models)
     teachers = models | _models(trainable=False)
     tables["TeacherSpec"] = _tagged_union(schema, tables["TeacherSpec"], "model", teachers)
@@ -143,11 +145,6 @@ def _tagged_union(
 
 def _methods() -> dict[str, type[BaseModel]]:
     return {**METHODS.built_in(), "topics": TopicMethod}
-
-
-def _mechanisms(*, private: bool | None = None) -> dict[str, type[BaseModel]]:
-    kinds = MECHANISMS.built_in().items()
-    return {name: kind for name, kind in kinds if private in (None, kind.unit is not None)}
 
 
 def _models(*, trainable: bool) -> dict[str, type[BaseModel]]:

@@ -18,7 +18,6 @@ from torch import Tensor
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.progress import disable_progress, track
-from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
@@ -230,7 +229,7 @@ def distill(
         method, options, plugins=plugins, other_names=getfullargspec(distill).kwonlyargs
     )
     follow_ups = {"embeddings": embeddings, "head_weights": head_weights, "follow_up": follow_up}
-    _check_arguments(method, aggregation, {"cost": cost, "bias": bias, **follow_ups})
+    _check_arguments(method, {"cost": cost, "bias": bias, **follow_ups})
     teachers = by_teacher(teachers, "teachers")
     transfer, num_given = _unwrap_transfer(transfer)
     schema = DataSchema.read(schema) if isinstance(schema, str | Path) else schema
@@ -370,9 +369,7 @@ def _unwrap_transfer(transfer: Any) -> tuple[Any, int]:
     return unwrap(transfer)
 
 
-def _check_arguments(
-    method: Method, aggregation: AggregationConfig, values: Mapping[str, Any]
-) -> None:
+def _check_arguments(method: Method, values: Mapping[str, Any]) -> None:
     """Refuse the arguments that the method would ignore, and require those that it needs."""
     needs = method.requirements
     given = [key for key, value in values.items() if value is not None]
