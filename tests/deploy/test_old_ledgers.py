@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from fedkd.app.deploy.approval.decisions import receive_job, start_new_budget
 from fedkd.errors import BudgetError
 from fedkd.federation.privacy.guarantee import compose_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
@@ -61,3 +62,16 @@ def test_old_unprotected_release_still_voids_the_guarantee(tmp_path):
     assert compose_guarantee(read_ledger(client / "state/ledger.jsonl")).unit is None
     with raises(BudgetError, code="unprotected_releases"):
         approve(client, submit(root, "privacy.mechanism.name='dp-sgd'"))
+
+
+def test_new_budget_reads_the_data_of_a_job_with_removed_settings(tmp_path):
+    client = upgraded_client(root := tmp_path / "d", "temperature", "epsilon = 3")
+    job = submit(root)
+    removed = {
+        "method": [{"name": "knot", "weights": "entropy", "debias": True}, {"name": "knot"}],
+        "aggregation": {"robust": "expguard"},
+        "privacy": {"mechanism": {"name": "argmax"}},
+    }
+    old_job = job.model_copy(update={"scenario": job.scenario | removed})
+    assert not receive_job(client, old_job.to_bytes())
+    assert start_new_budget(client, "new records")

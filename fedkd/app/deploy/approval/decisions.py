@@ -27,7 +27,7 @@ from fedkd.app.deploy.approval.ledger_entries import (
     record_job_refusal,
     record_revocation,
 )
-from fedkd.app.deploy.approval.plan import JobPlan, parse_job
+from fedkd.app.deploy.approval.plan import JobPlan, parse_old_job
 from fedkd.app.deploy.approval.review import describe_changes, describe_plan
 from fedkd.app.deploy.approval.schema import check_routine_schema, drop_bad_rows, job_schema
 from fedkd.app.deploy.reply_times import coarse_approval_time
@@ -210,7 +210,7 @@ def start_new_budget(folder: Path, reason: str) -> str:
         if not jobs:
             raise DeployError("This client has not received a job yet.", code="no_jobs")
         job = _read_job(folder, jobs[-1])
-        scenario = parse_job(job, folder)
+        scenario = parse_old_job(job, folder)
         settings = settings if scenario.topics else drop_bad_rows(settings)  # as a job with DP does
         setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
         for key, path in (("data.path", settings.data.path), ("data.test", settings.data.test)):
