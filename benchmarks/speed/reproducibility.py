@@ -52,7 +52,6 @@ SMALL_TRANSFORMER = {
 }
 POLICIES: list[dict[str, Any]] = [
     {"mechanism": {"name": "none"}},
-    {"mechanism": {"name": "argmax"}},
     *({"epsilon": 8, "mechanism": {"name": name}} for name in ("dp-sgd", "pate")),
 ]
 SCENARIOS: dict[str, dict[str, Any]] = {
@@ -60,9 +59,8 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "teacher": BOW | {"override": [{"clients": [1], "hidden_size": 8}]},
         "method": [
             *({"name": "knot", "objective": o} for o in ("sum", "mixture", "barycenter")),
-            {"name": "knot", "objective": "sum", "solver": "geomloss_compat", "weights": "norm"},
+            {"name": "knot", "objective": "sum", "weights": "norm"},
             {"name": "knot", "objective": "sum", "weights": "bias"},
-            {"name": "knot", "objective": "sum", "weights": "entropy"},
             *({"name": name} for name in ("cross-entropy", "kd", "symmetric-kl", "feddf", "ds-fl")),
         ],
     },

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import get_args
 
 from fedkd._utils.registry import Registry
-from fedkd.aggregation.config import AggregationConfig
 from fedkd.errors import ScenarioError
 from fedkd.methods.base import Method, Requirements, Targets
 from fedkd.methods.spec import BaselineName, MethodSpec, check_student_names
@@ -56,10 +55,6 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
     return tuple(methods)
 
 
-def needs_bias(methods: Sequence[Method], settings: AggregationConfig) -> bool:
+def needs_bias(methods: Sequence[Method]) -> bool:
     """Return whether any method needs bias vectors (teacher predictions on random text)."""
-    return any(
-        method.weights == "bias"
-        or settings.for_method(method.aggregation).prior_correction == "bias"
-        for method in methods
-    )
+    return any(method.weights == "bias" for method in methods)

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from tempfile import TemporaryFile
 from typing import Annotated, ClassVar, Literal, Self
 
@@ -27,7 +26,6 @@ from fedkd.methods.base import Method, Requirements, Targets, TunableMixin, cros
 from fedkd.methods.kd import KD
 from fedkd.transport.base import Transport
 from fedkd.transport.ground_cost import Geometry, LabelSpace
-from fedkd.transport.rectangular import RectangularTransport
 from fedkd.transport.solver import EntropicTransport, Solver, build_transport
 
 MAX_IN_MEMORY_FLOATS = 2**26  # 256 MiB of float32; larger targets are memory-mapped
@@ -63,8 +61,7 @@ class TransportTargets(Targets):
     @property
     def warnings(self) -> tuple[str, ...]:
         """Warnings from building the targets, plus one if over 0.1% of solves did not converge."""
-        solver = getattr(self.transport, "square", self.transport)
-        stats = solver.stats if isinstance(solver, EntropicTransport) else None
+        stats = self.transport.stats if isinstance(self.transport, EntropicTransport) else None
         if stats is None or stats.unconverged <= 1e-3 * stats.solved:
             return self.notes
         text = (
@@ -89,6 +86,12 @@ class KNOT(Method, TunableMixin):
     """
 
     quick_tuning: ClassVar[bool] = True
+    removed: ClassVar[Mapping[str, str]] = {
+        **Method.removed,
+        "solver=geomloss_compat": "It did not converge. Use the default, 'auto'.",
+        "debias": "Delete the key. For a loss without entropic bias, set `solver = 'pot'`.",
+        "reach": "Delete the key. To limit the cost of distant classes, lower `labels.power`.",
+    }
 
     name: Literal["knot"] = "knot"
     objective: Literal["sum", "mixture", "barycenter"] = Field(
@@ -109,14 +112,6 @@ class KNOT(Method, TunableMixin):
         description="Transport solver. `auto` uses a closed form if any, else Sinkhorn. `pot` "
         "solves the unregularized problem exactly with POT, which is slower.",
     )
-    debias: bool = Field(
-        False, description="Use the Sinkhorn divergence, which removes the entropic bias."
-    )
-    reach: PositiveFloat | None = Field(
-        None,
-        description="Use unbalanced optimal transport with this marginal penalty, as a fraction of "
-        "the largest ground cost. Mass that would move farther is discarded.",
-    )
     ce_weight: Annotated[float, Field(ge=0)] | None = Field(
         None,
         description="Weight of a cross-entropy term added to the transport loss. The default is 1 "
@@ -134,9 +129,6 @@ class KNOT(Method, TunableMixin):
         if self.objective != "sum" and not self.normalize_weights:
             message = "$key can only be false with `objective = 'sum'`."
             raise ScenarioError(message, key="normalize_weights", value=False)
-        if self.objective == "barycenter" and self.solver == "geomloss_compat":
-            message = "$key cannot be $value with `objective = 'barycenter'`."
-            raise ScenarioError(message, key="solver", value=self.solver)
         if self.temperature not in (None, 1) and not self._ce_weight:
             raise ScenarioError(
                 "$key is $value, but this loss has no cross-entropy term to apply it to.",
@@ -144,14 +136,6 @@ class KNOT(Method, TunableMixin):
                 value=self.temperature,
                 hint="Remove it, or set a positive `ce_weight` with `mixture` or `sum`.",
             )
-        key = None
-        if self.debias:
-            key = "debias"
-        elif self.reach is not None:
-            key = "reach"
-        if key and (self.objective == "barycenter" or self.solver not in ("auto", "sinkhorn")):
-            message = "$key needs the `auto` or `sinkhorn` solver and a non-barycenter objective."
-            raise ScenarioError(message, key=key, value=getattr(self, key), hint="Remove it.")
         return self
 
     @property
@@ -178,10 +162,7 @@ class KNOT(Method, TunableMixin):
         """Default result name: ``knot/<objective>/<weights>`` and any transport options."""
         extras = (
             self.geometry,
-            "geomloss" if self.solver == "geomloss_compat" else None,
             "pot" if self.solver == "pot" else None,
-            "debiased" if self.debias else None,
-            None if self.reach is None else f"reach-{self.reach:g}",
             None if self.temperature is None else f"temperature-{self.temperature:g}",
         )
         return "/".join(("knot", self.objective, self.weights, *(e for e in extras if e)))
@@ -211,27 +192,15 @@ class KNOT(Method, TunableMixin):
         """Build optimal transport targets: the teachers' predictions or their barycenters."""
         if self.objective == "barycenter":
             return self._barycenters(predictions, space)
-        build = partial(
-            build_transport,
-            points=space.points,
+        transport = build_transport(
+            space.cost,
             solver=self.solver,
             epsilon=self.relative_reg,
             iterations=self.max_iter,
             tolerance=self.tolerance,
-            debias=self.debias,
-            reach=self.reach,
         )
         probs = mixture(predictions, self.weights, normalize=self.normalize_weights)
-        groups = predictions.groups
-        transport = build(space.cost)
-        if groups is not None and space.geometry != "onehot" and predictions.robust == "none":
-            pools = None
-            if self.objective == "mixture":  # Only teachers with the same classes can be mixed.
-                groups, inverse = np.unique(groups, axis=0, return_inverse=True)
-                pools = np.eye(len(groups), dtype=np.float32)[inverse]
-            transport = RectangularTransport(space.cost, groups, build)
-            prepared, weights = self._prepare_teachers(predictions, transport, pools)
-        elif self.objective == "mixture":
+        if self.objective == "mixture":
             prepared = transport.prepare(torch.from_numpy(probs)[:, None])
             weights = torch.ones(predictions.num_samples, 1)
         else:
@@ -272,25 +241,13 @@ class KNOT(Method, TunableMixin):
         return loss
 
     def _prepare_teachers(
-        self,
-        predictions: Ensemble,
-        transport: Transport,
-        pools: Float32Array | None = None,
+        self, predictions: Ensemble, transport: Transport
     ) -> tuple[Tensor, Tensor]:
-        """Return solver-format teacher probabilities and weights, indexed [sample, teacher].
-
-        The 0/1 matrix ``pools``, shape (num_teachers, num_pools), selects teachers to mix first.
-        """
+        """Return solver-format teacher probabilities and weights, indexed [sample, teacher]."""
         prepared: Float32Array | None = None
-        count = predictions.num_teachers if pools is None else pools.shape[1]
-        weights = np.empty((predictions.num_samples, count), np.float32)
+        weights = np.empty((predictions.num_samples, predictions.num_teachers), np.float32)
         start = 0
-        for teachers in self.iter_chunks(predictions):
-            probs, chunk_weights = teachers
-            if pools is not None:
-                shares = pools.T * chunk_weights[:, None].clip(min=1e-12)
-                chunk_weights = shares.sum(axis=2)
-                probs = (shares / chunk_weights[..., None]) @ probs
+        for probs, chunk_weights in self.iter_chunks(predictions):
             chunk = transport.prepare(torch.from_numpy(probs)).numpy()
             if prepared is None:
                 prepared = _allocate(predictions, chunk.shape[1:])

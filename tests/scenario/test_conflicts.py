@@ -20,6 +20,8 @@ from fedkd.federation.releases.base import ArrayRelease
 from fedkd.methods import METHODS
 from tests.errors import raises
 
+pytestmark = pytest.mark.usefixtures("hard_labels")
+
 MEAN_METHODS = ["knot", "kd", "cross-entropy", "ds-fl"]
 ALL_METHODS = [*MEAN_METHODS, "feddf", "fedmd", "symmetric-kl", "lelp", "embedding-distillation"]
 
@@ -37,7 +39,7 @@ def first_client(**settings):
 
 
 MAIN = {
-    **{name: {"privacy.mechanism.name": name} for name in ("dp-sgd", "pate", "argmax")},
+    **{name: {"privacy.mechanism.name": name} for name in ("dp-sgd", "pate", "hard-labels")},
     "prototypes": {"privacy.mechanism.name": "gaussian"},
     "secure": {"privacy.secure_aggregation": True},
     "rounds": rounds(),
@@ -63,7 +65,6 @@ OPTIONS = {
     "knot-sum": knot(objective="sum"),
     "unnormalized": {"method": [{"name": "cross-entropy", "normalize_weights": False}]},
     "bias-weights": knot(weights="bias"),
-    "geomloss": knot(solver="geomloss_compat"),
     "oracle": {"method": [{"name": "lelp", "splitter": "oracle"}]},
     "lelp-second": {"method": [{"name": "knot"}, {"name": "lelp"}]},
     "two-weights": {"method": [{"name": "knot"}, {"name": "kd", "weights": "uniform"}]},
@@ -71,8 +72,8 @@ OPTIONS = {
         "method": [{"name": "knot"}, {"name": "kd", "aggregation": {"max_client_weight": 0.5}}]
     },
     "own-median": knot(aggregation={"robust": "median"}),
-    "expguard": {"aggregation.robust": "expguard"},
-    "bias-prior": {"aggregation.prior_correction": "bias"},
+    "agreement": {"aggregation.robust": "agreement"},
+    "mean-prior": {"aggregation.prior_correction": "mean-prediction"},
     "fixed-prior": {"aggregation.prior_strength": 0.5},
     "tuned-prior": {"aggregation.prior_strength": "tuned"},
     "open-set": {"aggregation.instance_weights": "open-set"},
@@ -147,8 +148,8 @@ EXPECTED = {
     "symmetric-kl median": ["aggregation.robust"],
     "knot-sum secure": [SECURE],
     "knot-sum secure prototypes": [],
-    "knot-sum expguard": [],
-    **{f"lelp {name}": [MECHANISM] for name in ("pate", "argmax", "prototypes")},
+    "knot-sum agreement": [],
+    **{f"lelp {name}": [MECHANISM] for name in ("pate", "hard-labels", "prototypes")},
     "lelp secure": [SECURE],
     "lelp rounds": [METHOD, METHOD],
     "lelp labels": ["labels.override"],
@@ -157,18 +158,20 @@ EXPECTED = {
     "lelp-second evaluate": [],
     "lelp one-pate": ["privacy.override.0.mechanism"],
     "lelp one-pate quorum": [],
-    **{f"embedding-distillation {name}": [MECHANISM] for name in ("pate", "argmax", "prototypes")},
+    **{
+        f"embedding-distillation {name}": [MECHANISM]
+        for name in ("pate", "hard-labels", "prototypes")
+    },
     "embedding-distillation secure": [SECURE, SECURE],
     "embedding-distillation rounds": [METHOD],
     "embedding-distillation labels": ["labels.override"],
     # Secure aggregation
     "secure labels": ["labels.override"],
     "secure median": ["aggregation.robust"],
-    "secure expguard": ["aggregation.robust"],
+    "secure agreement": ["aggregation.robust"],
     "secure own-median": ["method.0.aggregation.robust"],
     "secure unnormalized": ["method.0.normalize_weights"],
     "secure bias-weights": [],
-    "secure bias-prior": ["aggregation.prior_correction"],
     "secure two-weights": ["method.1.weights"],
     "secure two-caps": ["aggregation.max_client_weight"],
     "secure two-clients": ["clients.count"],
@@ -201,8 +204,7 @@ EXPECTED = {
     "one-pate rounds quorum": ["privacy.override.0.mechanism"],
     "pate pretraining": [MECHANISM],
     "pate bias-weights": [MECHANISM],
-    "pate bias-prior": ["aggregation.prior_correction"],
-    "dp-sgd bias-prior": [],
+    "dp-sgd bias-weights": [],
     "dp-sgd file-teacher": [MECHANISM],
     "prototypes rounds": ["rounds.count"],
     "prototypes personalized": ["rounds.count", "rounds.consensus"],
@@ -211,7 +213,6 @@ EXPECTED = {
     "prototypes median": ["aggregation.robust"],
     "prototypes cap": ["aggregation.max_client_weight"],
     "prototypes bias-weights": [MECHANISM],
-    "prototypes bias-prior": ["aggregation.prior_correction"],
     "prototypes own-teacher": ["teacher.override"],
     "prototypes adversary": ["adversary"],
     "prototypes pretraining": ["server.pretrain_teachers"],
@@ -247,8 +248,6 @@ EXPECTED = {
     "sklearn baseline": ["baseline.0.name"],
     # Data
     "labels bias-weights": ["labels.override"],
-    "labels bias-prior": ["labels.override"],
-    "labels geomloss": ["labels.override"],
     **{
         f"augmented {name}": ["data.transfer.num_augmented"]
         for name in ("slices", "file-teacher", "oracle")
@@ -265,7 +264,7 @@ EXPECTED = {
     "unlabeled server": [],
     "unlabeled server-split": ["server.source"],
     # Topic models
-    **{f"topics {name}": [MECHANISM] for name in ("dp-sgd", "pate", "argmax", "prototypes")},
+    **{f"topics {name}": [MECHANISM] for name in ("dp-sgd", "pate", "hard-labels", "prototypes")},
     "topics secure": [SECURE],
     "topics lda": ["topics.student.model"],
     "topics synthetic": ["data.transfer.from"],
@@ -282,7 +281,7 @@ EXPECTED = {
     "topics labels": ["labels.override"],
     "topics median": ["aggregation.robust"],
     "topics tuned-prior": ["aggregation.prior_strength"],
-    "topics bias-prior": ["aggregation.prior_correction"],
+    "topics mean-prior": ["aggregation.prior_correction"],
     "topics open-set": ["aggregation.instance_weights"],
     "topics adversary": ["adversary"],
     "topics augmented": ["data.transfer.num_augmented"],
@@ -326,7 +325,6 @@ EXPECTED = {
     "statistics-only": ["privacy.statistics_only"],
     "synthetic generator-teacher secure": ["data.transfer.use_as_teacher"],
     "synthetic generator-teacher bias-weights": ["data.transfer.use_as_teacher"],
-    "synthetic generator-teacher bias-prior": ["data.transfer.use_as_teacher"],
     "no-source": ["data.source"],
     "no-source deployed": [],
     "no-source deployed transfer-split": ["data.source"],

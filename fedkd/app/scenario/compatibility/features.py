@@ -187,21 +187,11 @@ BIAS_WEIGHTS = Feature(
     works_locally=True,
 )
 MIXED_WEIGHTING = Feature("different weights for different methods", finders.mixed_weighting)
-GEOMLOSS_SOLVER = Feature(
-    "the 'geomloss_compat' solver",
-    methods(lambda method: method.model_dump().get("solver") == "geomloss_compat", "solver"),
-)
 ORACLE_SPLITTER = Feature(
     "the 'oracle' splitter", keys("method.*.splitter", where=lambda value: value == "oracle")
 )
 
 # Aggregation
-BIAS_CORRECTION = Feature(
-    "prior correction from bias vectors",
-    aggregation("prior_correction", lambda value: value == "bias"),
-    release=Bias,
-    remedy="Use 'mean-prediction'.",
-)
 PRIOR_CORRECTION = Feature(
     "prior correction",
     lambda settings: (
@@ -220,10 +210,7 @@ ROBUST = Feature(
     aggregation("robust", lambda value: value != "none"),
     release=Probabilities,
 )
-ROBUST_MEAN = Feature(
-    "a median or trimmed mean",
-    aggregation("robust", lambda value: value in ("median", "trimmed-mean", "geometric-median")),
-)
+ROBUST_MEAN = Feature("the median", aggregation("robust", lambda value: value == "median"))
 WEIGHT_CAP = Feature(
     "a cap on client weights",
     aggregation("max_client_weight", lambda value: value < 1),
