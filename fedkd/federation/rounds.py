@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Annotated, Literal, Self
+from collections.abc import Mapping, Sequence
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
 from fedkd._utils.seeds import make_rng
-from fedkd.config import BaseConfig, PositiveFloat, PositiveInt
+from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ScenarioError
 
 
 class EarlyStoppingConfig(BaseConfig):
     """The criterion for stopping co-distillation before the last round. It uses no test data."""
 
-    metric: Literal["agreement", "server", "coherence"] = Field(
-        "agreement",
-        description="Metric to maximize: the teachers' agreement with their mean on the transfer "
-        "set, the first student's log-likelihood on the server's validation set (server), or its "
-        "topic coherence on the public documents.",
+    removed: ClassVar[Mapping[str, str]] = {
+        "metric=agreement": "Use 'server' with labeled data in [server], or remove "
+        "`rounds.early_stopping` and set `rounds.count`.",
+    }
+
+    metric: Literal["server", "coherence"] = Field(
+        description="Metric to maximize: the first student's log-likelihood on the server's "
+        "validation set (server), or its topic coherence on the public documents.",
     )
     patience: PositiveInt = Field(1, description="Rounds without improvement before stopping.")
 
@@ -38,6 +41,12 @@ class RoundsConfig(BaseConfig):
     ``early_stopping``.
     """
 
+    removed: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("consensus", "uniformity_weight"),
+        "Delete the key: all clients train on the same consensus. To adapt the student to one "
+        "client, run `fedkd personalize`.",
+    )
+
     count: PositiveInt = Field(3, description="Communication rounds; 1 is one-shot.")
     samples_per_round: PositiveInt | None = Field(
         None,
@@ -50,11 +59,6 @@ class RoundsConfig(BaseConfig):
     )
     client_fraction: Annotated[float, Field(gt=0, le=1)] | None = Field(
         None, description="Fraction of clients sampled per round. By default, all participate."
-    )
-    consensus: Literal["shared", "personalized"] = Field(
-        "shared",
-        description="Soft labels that clients train on: the first method's aggregate of all "
-        "predictions (shared), or a learned per-client mixture as in KT-pFL (personalized).",
     )
     private_training: Literal["every-round", "first-round"] = Field(
         "every-round",
@@ -71,10 +75,6 @@ class RoundsConfig(BaseConfig):
     revisit_epochs: PositiveInt = Field(
         5,
         description="Maximum epochs of training on private data per round (FedMD's revisit phase).",
-    )
-    uniformity_weight: PositiveFloat = Field(
-        0.7,
-        description="Regularization ρ that pulls personalized aggregation weights toward uniform.",
     )
 
     @model_validator(mode="after")

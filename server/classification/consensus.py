@@ -1,4 +1,4 @@
-"""Build and send the consensus: the soft labels that teachers train on between rounds."""
+"""Send the consensus: the soft labels that teachers train on between rounds."""
 
 from __future__ import annotations
 
@@ -9,12 +9,9 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array
 from fedkd.aggregation.label_sets import merge_groups
-from fedkd.aggregation.personalized import knowledge_coefficients, mix_predictions, read_predictions
 from fedkd.federation.protocol.fields import Scalar
 from fedkd.federation.protocol.messages import parse_metrics
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.protocol.release import RowRange
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods.subclass.query import encode_membership
 
 from ..protocol import offer_consensus
@@ -28,48 +25,21 @@ class Consensus:
 
     Attributes:
         row_range: Range of transfer set indices that the soft labels cover.
-        shared: Ensemble probabilities, shape (num_samples, num_classes).
-        personalized: Probabilities that replace ``shared`` for individual clients, by client name.
+        probs: Ensemble probabilities, shape (num_samples, num_classes).
         label_sets: The ``groups`` of each client that has its own label set.
     """
 
     row_range: RowRange
-    shared: Float32Array
-    personalized: Mapping[str, Float32Array] = field(default_factory=dict)
+    probs: Float32Array
     label_sets: Mapping[str, tuple[int, ...]] = field(default_factory=dict)
 
     def for_client(self, client: str, start: int, stop: int) -> Float32Array:
         """Return a client's soft labels for a range of the transfer set, in its own label set."""
         first = self.row_range[0]
-        probs = self.personalized.get(client, self.shared)[start - first : stop - first]
+        probs = self.probs[start - first : stop - first]
         if client in self.label_sets:
             return merge_groups(probs, np.array(self.label_sets[client]))
         return probs
-
-
-def build_consensus(
-    rounds: RoundsConfig,
-    predictions: TeacherPredictions,
-    consensus: Float32Array,
-    row_range: RowRange,
-) -> Consensus:
-    """Build the soft labels to send to clients: one shared set, or a teacher mixture per client.
-
-    Args:
-        rounds: Selects the shared or the personalized consensus.
-        predictions: The clients' predictions in the previous round.
-        consensus: Their aggregate, shape (num_samples, num_classes).
-        row_range: Transfer set indices to send, from the first predicted sample on. Any later
-            samples are held out and have no influence.
-    """
-    num_sent = row_range[1] - row_range[0]
-    personalized = {}
-    if rounds.consensus == "personalized":
-        probs = read_predictions(predictions)[:, :num_sent]
-        weights = knowledge_coefficients(probs, rounds.uniformity_weight)
-        for client, row in zip(predictions.clients, weights, strict=True):
-            personalized[client] = mix_predictions(predictions, row)[:num_sent]
-    return Consensus(row_range, consensus[:num_sent], personalized, predictions.label_sets)
 
 
 def send_consensus(

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Literal
 
 from fedkd._utils.files import read_json_or_none
-from fedkd.aggregation.personalized import mean_agreement
 from fedkd.aggregation.priors import mean_predictions
 from fedkd.aggregation.robust import AgreementScores, check_variation, compute_agreement_scores
 from fedkd.app.report.results import SeedResult
@@ -38,7 +37,7 @@ from .agreement import evaluate_agreement
 from .calibration import with_calibration_facts
 from .checkpoint import read_checkpoint, write_checkpoint
 from .client_evaluation import evaluate_on_clients
-from .consensus import build_consensus
+from .consensus import Consensus
 from .distill import StudentTrainer
 from .follow_up import request_follow_ups
 from .protocol import ClientReplies, ProtocolSettings, run_protocol
@@ -147,12 +146,9 @@ class ClassificationServer:
         return RoundOutcome(folder, self.methods, replies, views, agreement, students, ensembles)
 
     def score(self, outcome: RoundOutcome) -> float:
-        """Return the early-stopping metric: teacher agreement or validation log-likelihood."""
-        stopping = self.context.rounds.early_stopping
-        if stopping is not None and stopping.metric == "server":
-            assert self.teacher is not None, "ensured by scenario validation"
-            return self.teacher.score_student(outcome.folder.student(self.methods[0].key))
-        return mean_agreement(outcome.replies.transfer, self.held_out)
+        """Return the first student's log-likelihood on the server's validation set."""
+        assert self.teacher is not None, "ensured by scenario validation"
+        return self.teacher.score_student(outcome.folder.student(self.methods[0].key))
 
     def evaluate(self, history: Sequence[RoundOutcome]) -> SeedResult:
         """Evaluate all models on the test set and, if configured, the main student on clients."""
@@ -217,7 +213,8 @@ class ClassificationServer:
             start, stop = rounds.get_row_range(sample.round_index - 1, size)
             if self.held_out:  # Teachers must not train on the samples that evaluate the students.
                 stop = start + self.held_out.start
-            consensus = build_consensus(rounds, last.replies.transfer, probs, (start, stop))
+            label_sets = last.replies.transfer.label_sets
+            consensus = Consensus((start, stop), probs[: stop - start], label_sets)
         rows = rounds.get_row_range(sample.round_index, size) if rounds.samples_per_round else None
         return replace(
             self.settings,

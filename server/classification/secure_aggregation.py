@@ -207,7 +207,7 @@ def _consensus_history(folder: RunDirectory, transfer_id: str, consensus: Consen
     index = folder.round or 0
     last = folder.root / "secure" / session_name("transfer", transfer_id, index - 1)
     previous = read_json(last / "terms.json")["settings"].get("consensus", "")
-    return consensus_digest(previous, index, consensus.row_range[0], consensus.shared)
+    return consensus_digest(previous, index, consensus.row_range[0], consensus.probs)
 
 
 def store_aggregate(store: PredictionStore, probs: Float32Array) -> None:

@@ -67,7 +67,8 @@ CONTEXTS: dict[str, dict[str, Any]] = {
     "privacy.override.*": {"privacy.override": [{"clients": [0], "max_queries": 999}]},
     "faults.*": {"faults": {"rate": 0.1, "kinds": ["crash-after"]}, "run.max_retries": 9},
     "*.positions": {"labels.override": [{"clients": [0], "positions": {"low": 0, "high": 3}}]},
-    "*.early_stopping.metric": {"server": {"max_samples": 24, "use_as_teacher": False}},
+    "*.early_stopping.*": {"server": {"max_samples": 24, "use_as_teacher": False}},
+    "*.early_stopping.patience": {"rounds.early_stopping.metric": "server"},
     "topics.centralized": {"clients.count": 1},
     "topics.queries": {"topics.upload": None},
     "privacy.mechanism.name": {"privacy.mechanism": None, "privacy.epsilon": None},
@@ -166,7 +167,7 @@ FIELDS = {
 IGNORED = {*stages._UNRELATED, *stages._AFTER_TRAINING}
 ALWAYS = {key for key in FIELDS if key.rpartition(".")[2] in IGNORED} | {
     *("seeds", "teacher.epochs", "student.epochs", "labels.power", "adversary.0.kind"),
-    *("aggregation.robust", "rounds.consensus", "server.max_samples", "privacy.epsilon"),
+    *("aggregation.robust", "rounds.private_training", "server.max_samples", "privacy.epsilon"),
     *("topics.teacher.epochs", "topics:method.0.alpha"),
 }
 

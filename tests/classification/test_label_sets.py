@@ -139,11 +139,9 @@ def test_consensus_is_conditioned_on_the_classes_that_a_client_knows() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("consensus", ["shared", "personalized"])
-def test_clients_codistill_in_their_own_label_sets(tmp_path: Path, consensus: str) -> None:
+def test_clients_codistill_in_their_own_label_sets(tmp_path: Path) -> None:
     maps = [SIGN, {"low": 1, "middle": [2, 3]}]
-    rounds = {"count": 2, "consensus": consensus}
-    folder = run(scenario(tmp_path, maps, rounds=rounds, clients={"count": 3}))
+    folder = run(scenario(tmp_path, maps, rounds={"count": 2}, clients={"count": 3}))
     for index, classes in enumerate([[0, 2], [0, 1], [0, 1, 2, 3]]):
         files = list(folder.client(index).glob("rounds/1/digest/*.npy"))
         received = np.concatenate([np.load(file) for file in files])

@@ -153,7 +153,7 @@ def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tm
     scenario = small(
         tmp_path,
         method=[{"name": "cross-entropy"}],
-        rounds={"count": 3, "consensus": "personalized"},
+        rounds={"count": 3},
         clients=CLIENTS | {"evaluate_student": True},
         server=server | {"max_samples": 100},
         privacy={"override": [{"clients": [NAMES[2]], "allow_codistillation": False}]},

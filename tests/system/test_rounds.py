@@ -111,17 +111,8 @@ def test_run_resumes_identically_after_crash_in_any_round(index, offset, three_r
 
 
 def test_rounds_use_different_samples_and_clients(tmp_path):
-    folder = run(
-        rounds_scenario(
-            tmp_path,
-            {
-                "count": 2,
-                "samples_per_round": 70,
-                "clients_per_round": 3,
-                "consensus": "personalized",
-            },
-        )
-    )
+    rounds = {"count": 2, "samples_per_round": 70, "clients_per_round": 3}
+    folder = run(rounds_scenario(tmp_path, rounds))
     rows = {
         (entry["request"].endswith("/round-1"), *entry["row_range"])
         for entry in folder.records("ledger")
@@ -257,16 +248,20 @@ def test_late_client_joins_next_round(tmp_path):
     [([1], 1, False), ([1, 1], 1, True), ([1, 3, 2], 2, False), ([1, 3, 2, 2.5], 2, True)],
 )
 def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
-    assert EarlyStoppingConfig(patience=patience).should_stop(scores) == stops
+    assert EarlyStoppingConfig(metric="server", patience=patience).should_stop(scores) == stops
 
 
-@pytest.mark.slow
-def test_early_stopping_ends_rounds_when_agreement_plateaus(tmp_path):
-    stopping = {"metric": "agreement", "patience": 1}
-    folder = run(rounds_scenario(tmp_path, {"count": 9, "early_stopping": stopping}))
-    rounds = read_json(folder.result)["rounds"]
-    assert 1 < len(rounds) < 9
-    assert events(folder, code="early_stopping", num_rounds=len(rounds))
+@pytest.mark.parametrize(
+    ("rounds", "key", "replacement"),
+    [
+        ({"consensus": "personalized"}, "rounds.consensus", "fedkd personalize"),
+        ({"uniformity_weight": 0.7}, "rounds.uniformity_weight", "fedkd personalize"),
+        ({"early_stopping": {"metric": "agreement"}}, "rounds.early_stopping.metric", "'server'"),
+    ],
+)
+def test_removed_settings_name_their_replacement(rounds, key, replacement, tmp_path):
+    with raises(ScenarioError, key=key, code="removed", mentions=replacement):
+        rounds_scenario(tmp_path, rounds)
 
 
 @pytest.mark.slow
@@ -280,22 +275,18 @@ def test_early_stopping_follows_the_likelihood_of_the_server_validation_set(tmp_
         probs = predict_proba(student, validation.inputs)
         losses.append(-np.log(probs[np.arange(len(probs)), validation.label]).mean())
     assert (np.diff(losses[:-1]) < 0).all() and losses[-1] >= losses[-2]
+    assert events(folder, code="early_stopping", num_rounds=len(losses))
 
 
 @pytest.mark.parametrize(
     ("changes", "error", "key"),
     [
-        (
-            {"rounds": {"early_stopping": {}}, "privacy": {"secure_aggregation": True}},
-            ScenarioError,
-            "rounds.early_stopping.metric",
-        ),
         *(
             ({"rounds": rounds}, ScenarioError, "rounds.early_stopping.metric")
             for rounds in (
                 {"early_stopping": {"metric": "server"}},
                 {"early_stopping": {"metric": "coherence"}},
-                {"early_stopping": {"metric": "agreement"}, "clients_per_round": 1},
+                {"early_stopping": {}},
             )
         ),
         ({"rounds": {"samples_per_round": 60}}, DataError, "rounds.samples_per_round"),

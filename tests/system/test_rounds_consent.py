@@ -23,7 +23,7 @@ def three_rounds(out: Path) -> Scenario:
     return small(
         out,
         method=[{"name": "cross-entropy"}],
-        rounds={"count": 3, "consensus": "personalized"},
+        rounds={"count": 3},
         clients={"count": 4, "partition": {"by": "domain"}, "evaluate_student": True},
         server={
             "max_samples": 100,

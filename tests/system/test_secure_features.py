@@ -164,8 +164,9 @@ def test_server_cannot_treat_one_teacher_differently(attack, key, tmp_path, monk
     def hostile(dispatcher, consensus, public, clients):
         if attack == "skip":
             return [clients[0], *honest(dispatcher, consensus, public, clients[1:])]
-        crafted = {clients[0]: np.full_like(consensus.shared, 1 / 7)}
-        return honest(dispatcher, replace(consensus, personalized=crafted), public, clients)
+        crafted = replace(consensus, probs=np.full_like(consensus.probs, 1 / 7))
+        victims = honest(dispatcher, crafted, public, clients[:1])
+        return [*victims, *honest(dispatcher, consensus, public, clients[1:])]
 
     monkeypatch.setattr(protocol, "send_consensus", hostile)
     scenario = five_clients(tmp_path, rounds=rounds(), privacy=SECURE)

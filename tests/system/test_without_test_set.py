@@ -50,7 +50,7 @@ def expected_scores(folder: RunDirectory, model: Path, inputs: Any) -> dict[str,
     ("rounds", "held_out", "num_sent"),
     [
         ({}, [(120, 150), (120, 150)], 120),
-        ({"samples_per_round": 70, "consensus": "personalized"}, [(56, 70), (126, 140)], 56),
+        ({"samples_per_round": 70}, [(56, 70), (126, 140)], 56),
     ],
 )
 def test_every_round_is_scored_on_samples_that_the_consensus_omits(
@@ -80,8 +80,9 @@ def test_plan_ignores_the_test_split_and_counts_the_held_out_samples_of_a_round(
 
 
 def test_interrupted_rounds_resume_to_the_same_result(tmp_path):
-    rounds = {"count": 3, "early_stopping": {"patience": 1}}
-    whole, cut = (scenario(tmp_path / name, rounds=rounds) for name in ("whole", "cut"))
+    rounds = {"count": 3, "early_stopping": {"metric": "server"}}
+    tables = {"rounds": rounds, "server": {"max_samples": 100}}
+    whole, cut = (scenario(tmp_path / name, **tables) for name in ("whole", "cut"))
     with pytest.raises(PowerCutError):
         run(cut, tap=power_cut(20))
     assert same_result(run(whole), run(cut))

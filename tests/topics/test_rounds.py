@@ -260,10 +260,9 @@ def test_planned_upload_scales_with_rounds_per_client(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "key"),
     [
-        ({"rounds": {"consensus": "personalized"}}, "rounds.consensus"),
         ({"rounds": {"samples_per_round": 9}}, "rounds.samples_per_round"),
         ({"rounds": {"private_training": "first-round"}}, "rounds.private_training"),
-        ({"rounds": {"early_stopping": {}}}, "rounds.early_stopping.metric"),
+        ({"rounds": {"early_stopping": {"metric": "server"}}}, "rounds.early_stopping.metric"),
         (
             {
                 "rounds": {"early_stopping": {"metric": "coherence"}},

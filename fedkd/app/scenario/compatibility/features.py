@@ -86,8 +86,7 @@ def _stopping_by(metric: str) -> Feature:
     return Feature(
         f"early stopping by {metric!r}",
         find,
-        release=Probabilities if metric == "agreement" else None,
-        remedy="Choose another metric, or remove `rounds.early_stopping`.",
+        remedy="Remove `rounds.early_stopping`.",
     )
 
 
@@ -252,14 +251,6 @@ LARGE_QUORUM = Feature(
     "a quorum above the number of sampled clients",
     keys("clients.quorum", given=lambda s: (s.scenario.clients.quorum or 0) > _num_sampled(s)),
 )
-SINGLE_TEACHER = Feature(
-    "one client per round", keys("clients.count", given=lambda s: _num_sampled(s) < 2)
-)
-PERSONALIZED_CONSENSUS = Feature(
-    "a personalized consensus",
-    keys("rounds.consensus", where=lambda value: value == "personalized", given=_has_rounds),
-    release=Probabilities,
-)
 DECLINED_CODISTILLATION = Feature(
     "clients that decline co-distillation",
     keys(
@@ -268,7 +259,6 @@ DECLINED_CODISTILLATION = Feature(
         where=lambda value: value is False,
     ),
 )
-STOP_BY_AGREEMENT = _stopping_by("agreement")
 STOP_BY_SERVER = _stopping_by("server")
 STOP_BY_COHERENCE = _stopping_by("coherence")
 

@@ -98,7 +98,6 @@ _TRAINING = (
         "that teacher predicts the whole transfer set",
         "Set `server.use_as_teacher = false`.",
     ),
-    Rule(f.STOP_BY_AGREEMENT, f.SINGLE_TEACHER, "agreement needs two teachers"),
     Rule(f.STOP_BY_SERVER, f.NO_SERVER_DATA, "the metric needs a [server] table"),
     Rule(f.STOP_BY_COHERENCE, f.CLASSIFICATION, "only topics have a coherence"),
     Rule(f.WARM_START, f.EXTRA_OUTPUTS, "the server model has another output layer"),
@@ -194,7 +193,6 @@ _TOPICS = (
         )
     ),
     Rule(f.INSTANCE_WEIGHTS, f.TOPICS, _NO_CLASSES),
-    Rule(f.STOP_BY_AGREEMENT, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
     Rule(f.STOP_BY_SERVER, f.TOPICS, _NO_CLASSES, "Use 'coherence'."),
     Rule(f.STOP_BY_COHERENCE, f.CENTRALIZED_TOPICS, "it would see the test documents"),
     Rule(f.DOCUMENT_OPTIONS, f.WORD_QUERIES, "clients reply once, and only the sum is kept"),
