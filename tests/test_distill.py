@@ -57,7 +57,6 @@ def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_pat
 
     monkeypatch.setattr(KNOT, "build_targets", record)
     small = {"data.max_samples": 400, "data.transfer.max_samples": 100, "method": "knot"}
-    small["data.transfer.num_augmented"] = 0
     small |= {"student.epochs": 1, "baseline": None, "run.baselines": False}
     fedkd.run("quickstart", {**small, "aggregation": aggregation, "run.output_dir": str(tmp_path)})
     stored, targets = next(pair for pair in seen if pair[0].num_samples == 100)
@@ -278,11 +277,18 @@ def test_coarse_teacher_only_moves_the_totals_of_its_classes(cost):
     assert labels == pytest.approx(np.tile([0.45, 0.15, 0.4], (120, 1)), abs=1e-4)  # iterative
 
 
-@pytest.mark.parametrize(("count", "is_augmented"), [(None, True), (0, False), (200, True)])
-def test_scikit_learn_teachers_are_queried_on_augmented_samples(count, is_augmented):
-    result = fedkd.distill(LogisticRegression().fit(X, Y), X, num_augmented=count, epochs=1)
+@pytest.mark.parametrize(("options", "is_augmented"), [({}, False), ({"num_augmented": 200}, True)])
+def test_teachers_are_queried_on_augmented_samples_only_on_request(options, is_augmented):
+    result = fedkd.distill(LogisticRegression().fit(X, Y), X, epochs=1, **options)
     assert (result.history.num_train > 250) == is_augmented
     assert result.soft_labels.shape == (120, 3)
+
+
+def test_augmentation_is_refused_if_a_teacher_reads_more_than_the_input_columns():
+    table = pd.DataFrame(X[:, :3], columns=["a", "b", "c"])
+    teacher = LogisticRegression().fit(table, Y)
+    with raises(ValueError, key="num_augmented", value=50, mentions="'c'"):
+        fedkd.distill(teacher, table, input_column=["a", "b"], num_augmented=50)
 
 
 def test_augmented_texts_stay_a_dataframe():

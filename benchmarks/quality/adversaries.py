@@ -45,7 +45,10 @@ RESULTS = Path(__file__).parents[1] / "results" / "adversaries.json"
 PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "adversaries.md"
 DATASETS = {"ag_news": "AG News", "banking77": "Banking77"}
 PARTITIONS = {"Dirichlet(0.1)": {"by": "dirichlet", "alpha": 0.1}, "IID": {"by": "iid"}}
-TRANSFER = {"public": {"from": "train", "max_samples": 1500}, "synthetic": {"from": "synthetic"}}
+TRANSFER = {
+    "public": {"from": "train", "max_samples": 1500, "num_augmented": 6000},
+    "synthetic": {"from": "synthetic"},
+}
 TRIGGER_FREQUENCY = 0.02
 NUM_CLIENTS = 10
 NUM_COLLUDING = 3

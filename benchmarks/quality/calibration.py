@@ -46,7 +46,7 @@ def run(name: str, seed: int, *, calibrate: bool) -> dict[str, float]:
                 "data": {
                     "source": name,
                     "max_samples": 6000,
-                    "transfer": {"from": "train", "max_samples": 2000, "num_augmented": 0},
+                    "transfer": {"from": "train", "max_samples": 2000},
                 },
                 "clients": {"count": 5, "partition": {"by": "dirichlet", "alpha": 0.5}},
                 "server": {

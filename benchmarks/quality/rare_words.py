@@ -41,7 +41,10 @@ def accuracies(dataset: str, frequency: int, seed: int, corpus: Corpus) -> dict[
     scenario = {
         "name": "rare-words",
         "seeds": [seed],
-        "data": {"source": dataset, "transfer": {"from": "train", "max_samples": 1500}},
+        "data": {
+            "source": dataset,
+            "transfer": {"from": "train", "max_samples": 1500, "num_augmented": 6000},
+        },
         "clients": {"count": 10, "partition": {"by": "dirichlet", "alpha": 0.1}},
         "privacy": {"min_document_frequency": frequency},
     }

@@ -25,10 +25,10 @@ PARTITIONS = {"dirichlet": {"by": "dirichlet", "alpha": 0.1}, "shards": {"by": "
 POOL_SOURCES = ("ag_news", "amazon_domains", "dailydialog", "meld", "snips", "sst2")
 CASES: dict[str, tuple[dict[str, str], dict[str, Any]]] = {
     "minilm-sst2": (MINILM, {"source": "sst2", "max_samples": 1500}),
-    "pool-random": (BOW, {"source": "pool", "max_samples": 8000, "num_augmented": 0}),
-    "pool-all": (BOW, {"source": "pool"}),
-    "augmented": (BOW, {"from": "train", "max_samples": 1500}),
-    "not-augmented": (BOW, {"from": "train", "max_samples": 1500, "num_augmented": 0}),
+    "pool-random": (BOW, {"source": "pool", "max_samples": 8000}),
+    "pool-all": (BOW, {"source": "pool", "num_augmented": 8000}),
+    "augmented": (BOW, {"from": "train", "max_samples": 1500, "num_augmented": 6000}),
+    "not-augmented": (BOW, {"from": "train", "max_samples": 1500}),
 }
 
 

@@ -30,7 +30,7 @@ def scenario(out: str, clients: int, backend: str = "inline") -> Any:
             "name": "light",
             "data": {
                 "source": "generated:moods",
-                "transfer": {"from": "train", "max_samples": 200, "num_augmented": 0},
+                "transfer": {"from": "train", "max_samples": 200},
             },
             "clients": {"count": clients, "partition": {"by": "iid"}},
             "teacher": {"epochs": 2, "num_features": 1024},

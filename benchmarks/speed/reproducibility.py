@@ -32,7 +32,7 @@ MOODS = {
         "source": "generated:moods",
         "domain_column": "domain",
         "max_samples": 800,
-        "transfer": {"from": "train", "max_samples": 150, "num_augmented": 0},
+        "transfer": {"from": "train", "max_samples": 150},
     },
     "labels": {"geometry": "coordinates"},
     "clients": {"count": 4, "partition": {"by": "domain"}},
@@ -70,7 +70,7 @@ SCENARIOS: dict[str, dict[str, Any]] = {
         "data": {
             "source": "generated:clusters",
             "domain_column": "domain",
-            "transfer": {"from": "transfer", "max_samples": 150, "num_augmented": 0},
+            "transfer": {"from": "transfer", "max_samples": 150},
         },
         "labels": {},
         "clients": {"count": 3},
@@ -96,7 +96,6 @@ SCENARIOS: dict[str, dict[str, Any]] = {
             "transfer": {
                 "from": "train",
                 "max_samples": 150,
-                "num_augmented": 0,
             }
         },
         "clients": {"count": 4, "quorum": 2, "partition": {"by": "domain"}},

@@ -89,7 +89,7 @@ def scenario(folder: Path, size: Size, workers: int) -> Metrics:
         "seeds": [0],
         "data": {
             "source": write_corpus(folder, size),
-            "transfer": {"from": "train", "max_samples": size.transfer, "num_augmented": 0},
+            "transfer": {"from": "train", "max_samples": size.transfer},
         },
         "clients": {"count": size.clients},
         "teacher": {"model": "bow"},

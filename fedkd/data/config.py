@@ -49,11 +49,10 @@ class TransferConfig(BaseConfig):
         description="Maximum number of samples to distill on. By default, all public samples or "
         "8,000 synthetic ones, or for topic models 150 per topic and at least 3,000.",
     )
-    num_augmented: Annotated[int, Field(ge=0, strict=True)] | None = Field(
-        None,
-        description="Maximum number of augmented samples, or 0 for none. Defaults to four per "
-        "sample, up to 8,000, in one-shot runs with at most 100 bow, mlp or sklearn teachers "
-        "and no DP or quotas.",
+    num_augmented: Annotated[int, Field(ge=0, strict=True)] = Field(
+        0,
+        description="Maximum number of samples to derive from the public ones and add to them. "
+        "Teachers predict these too, so they count toward uploads, quotas and PATE's budget.",
     )
     use_as_teacher: bool | None = Field(
         None,

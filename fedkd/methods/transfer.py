@@ -17,9 +17,6 @@ from fedkd.aggregation.open_set import known_samples
 from fedkd.data.types.base import Inputs
 from fedkd.models.training.trainer import MIN_VALIDATION_SAMPLES
 
-AUGMENTATION_RATIO = 4
-MAX_AUGMENTED = 8000
-MAX_AUGMENTED_TEACHERS = 100  # every teacher predicts, and its client uploads, the extra samples
 MAX_VALIDATION_SAMPLES = 500
 
 
@@ -63,11 +60,6 @@ class StudentSamples:
         indices = np.sort(np.concatenate(self.split(predictions)))
         originals = indices[indices < predictions.num_samples - predictions.num_augmented]
         return originals if len(originals) else indices
-
-
-def default_num_augmented(num_samples: int) -> int:
-    """Return the number of samples to add to a transfer set if its teachers are cheap to query."""
-    return min(AUGMENTATION_RATIO * num_samples, MAX_AUGMENTED)
 
 
 def augmented_samples(

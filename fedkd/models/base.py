@@ -163,14 +163,12 @@ class ModelConfig(BaseConfig):
         relative_cost: Rank by compute cost. Ray schedules the most expensive teachers first.
         input_types: Names of the input types that the model accepts, or None for any.
         cpu_only: Whether the model is too small to benefit from a GPU.
-        cheap_queries: Whether it predicts fast enough to augment the transfer set by default.
         cheap_training: Whether it trains fast enough for trial runs that are only a refinement.
     """
 
     relative_cost: ClassVar[int] = 0
     input_types: ClassVar[tuple[str, ...] | None] = ("text",)
     cpu_only: ClassVar[bool] = False
-    cheap_queries: ClassVar[bool] = False
     cheap_training: ClassVar[bool] = False
 
     model: str

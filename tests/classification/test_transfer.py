@@ -26,7 +26,7 @@ from tests.system.small import run, small, write_server_csv
 
 def scenario(out=Path("unused"), transfer=(), test_size=0.2, **tables):
     data = {"source": "generated:moods", "max_samples": 400, "test_size": test_size}
-    data["transfer"] = {"from": "train", "max_samples": 100, **dict(transfer)}
+    data["transfer"] = {"from": "train", "max_samples": 100, "num_augmented": 400, **dict(transfer)}
     return small(out, data=data, clients={"count": 2}, method=[{"name": "cross-entropy"}], **tables)
 
 
@@ -56,21 +56,12 @@ def test_only_training_samples_are_augmented(test_size, stop):
     assert augment(config, test=texts[-1:]).transfer.text == texts[:-1]
 
 
-@pytest.mark.parametrize(
-    ("tables", "size", "expected"),
-    [
-        ({}, 10, 40),
-        ({}, 2500, 8000),
-        ({"student": {"model": "encoder", "name": "org/model"}}, 10, 40),
-        ({"teacher": {"model": "encoder"}}, 10, 0),
-        ({"teacher": {"model": "encoder"}, "transfer": {"num_augmented": 7}}, 10, 7),
-        ({"privacy": {"epsilon": 8, "mechanism": {"name": "pate", "num_teachers": 2}}}, 10, 0),
-        ({"privacy": {"override": [{"clients": [0], "max_queries": 10}]}}, 10, 0),
-        ({"rounds": {"count": 2}}, 10, 0),
-    ],
-)
-def test_default_augmentation_needs_cheap_queries(tables, size, expected):
-    assert augment(scenario(**tables), size).num_augmented == expected
+@pytest.mark.parametrize("model", ["bow", "encoder"])
+@pytest.mark.parametrize(("transfer", "expected"), [({}, 0), ({"num_augmented": 7}, 7)])
+def test_transfer_set_is_augmented_only_on_request(model, transfer, expected):
+    data = {"source": "generated:moods", "transfer": {"from": "train", **transfer}}
+    config = small(Path("unused"), data=data, teacher={"model": model})
+    assert augment(config, 10).num_augmented == expected
 
 
 def test_removed_pool_selection_is_refused():

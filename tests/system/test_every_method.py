@@ -56,7 +56,10 @@ def scenario(tmp_path_factory) -> Run:
 
     config = small(
         tmp_path_factory.mktemp("every-method"),
-        data={"source": "generated:moods", "transfer": {"from": "train", "max_samples": 150}},
+        data={
+            "source": "generated:moods",
+            "transfer": {"from": "train", "max_samples": 150, "num_augmented": 600},
+        },
         labels={},
         clients={"count": 3, "partition": {"by": "dirichlet", "alpha": 0.3}},
         teacher=MODEL,

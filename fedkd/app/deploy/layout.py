@@ -33,7 +33,7 @@ def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
         ("seeds", len(scenario.seeds), MAX_SEEDS),
         ("rounds.count", scenario.rounds.count if scenario.rounds else 1, 1000),
         ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
-        ("data.transfer.num_augmented", scenario.data.transfer.num_augmented or 0, MAX_SAMPLED),
+        ("data.transfer.num_augmented", scenario.data.transfer.num_augmented, MAX_SAMPLED),
         ("release.num_bias_inputs", scenario.release.num_bias_inputs, 100_000),
         ("topics.upload.num_posterior_samples", draws, 1000),
     ):

@@ -35,8 +35,6 @@ from fedkd.methods.base import follow_up_queries
 from fedkd.methods.distillation.augmentation import (
     AugmentedSet,
     augment,
-    has_cheap_queries,
-    try_augment,
     unwrap,
 )
 from fedkd.methods.distillation.classifier import TrainedClassifier
@@ -146,7 +144,7 @@ def distill(
     embeddings: Any = None,
     head_weights: Any = None,
     follow_up: FollowUp | None = None,
-    num_augmented: int | None = None,
+    num_augmented: int = 0,
     epochs: int | None = None,
     learning_rate: float | None = None,
     batch_size: int | None = None,
@@ -200,8 +198,7 @@ def distill(
             shape (num_classes, dim).
         follow_up: Instead of ``embeddings``, a function that maps a ``FollowUpQuery`` to a list of
             the teachers' responses. The Flower strategy uses it to leave embeddings on the clients.
-        num_augmented: Number of samples that ``augment`` adds, or 0 for none. By default, it adds
-            its usual number if all teachers are scikit-learn models.
+        num_augmented: Number of samples that ``augment`` adds before the teachers predict.
         epochs: Maximum number of epochs. Training stops early based on held-out soft labels.
         learning_rate: Initial learning rate. Training defaults depend on the student.
         batch_size: Number of samples per optimizer step.
@@ -447,7 +444,7 @@ def _check_device(device: str | torch.device | None, config: TrainableModel) -> 
 
 def _augment(
     transfer: Any,
-    count: int | None,
+    count: int,
     teachers: Mapping[Any, Any],
     columns: list[str],
     *,
@@ -455,19 +452,24 @@ def _augment(
     is_fixed: bool,
 ) -> AugmentedSet:
     """Augment the transfer set as requested, unless other arguments already describe its rows."""
+    if not count:
+        return AugmentedSet(transfer, 0)
     tables = np.ndarray | Tensor | pd.DataFrame | list | tuple
     is_fixed = is_fixed or any(isinstance(teacher, tables) for teacher in teachers.values())
-    if count and is_fixed:
+    if is_fixed:
         message = (
             "$key cannot add samples to given predictions, odds, embeddings or augmented data."
         )
         hint = "Call `fedkd.augment` first, compute these for its `samples`, and pass its result."
         raise ArgumentError(message, key="num_augmented", value=count, hint=hint)
-    if count is not None:
-        return augment(transfer, count, input_column=columns, seed=seed)
-    is_cheap = not is_fixed and has_cheap_queries(teachers.values(), columns)
-    augmented = try_augment(transfer, None, columns, seed) if is_cheap else None
-    return augmented or AugmentedSet(transfer, 0)
+    for teacher in teachers.values():
+        features = getattr(teacher, "feature_names_in_", ())
+        missing = [name for name in features if name not in columns]
+        if missing and isinstance(transfer, pd.DataFrame):
+            message = f"$key only generates the input columns, but a teacher also reads {missing}."
+            hint = "Add them to `input_column`, or remove `num_augmented`."
+            raise ArgumentError(message, key="num_augmented", value=count, hint=hint)
+    return augment(transfer, count, input_column=columns, seed=seed)
 
 
 def _query(

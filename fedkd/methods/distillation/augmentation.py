@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from numbers import Integral
 from typing import Any
@@ -10,14 +10,16 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import torch
-from sklearn.base import BaseEstimator
 
 from fedkd._utils.frames import to_pandas
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentError
 from fedkd.methods.distillation.inputs import default_columns, read_inputs
-from fedkd.methods.transfer import MAX_AUGMENTED_TEACHERS, augmented_samples, default_num_augmented
+from fedkd.methods.transfer import augmented_samples
+
+DEFAULT_RATIO = 4  # new samples per original one
+MAX_DEFAULT_SAMPLES = 8000
 
 
 @dataclass(frozen=True, eq=False)
@@ -40,7 +42,7 @@ def augment(
     input_column: str | Sequence[str] = "text",
     seed: int = 0,
 ) -> AugmentedSet:
-    """Append generated samples to a transfer set, as a scenario does.
+    """Append generated samples to a transfer set, like ``data.transfer.num_augmented``.
 
     Pass the result as ``transfer`` to ``distill``, ``open_set_odds`` or the Flower strategy and its
     clients. They then estimate priors and stop early on original samples only. The result depends
@@ -72,7 +74,7 @@ def augment(
     if num_augmented == 0:
         return AugmentedSet(transfer, 0)
     transfer = to_pandas(transfer)
-    result = try_augment(transfer, num_augmented, default_columns(transfer, input_column), seed)
+    result = _try_augment(transfer, num_augmented, default_columns(transfer, input_column), seed)
     if result is None:
         hint = "Use texts, table rows or PIL images."
         raise ArgumentError("$key cannot be augmented.", key="transfer", hint=hint)
@@ -86,17 +88,7 @@ def unwrap(transfer: Any) -> tuple[Any, int]:
     return to_pandas(transfer), 0
 
 
-def has_cheap_queries(teachers: Iterable[Any], columns: Sequence[str]) -> bool:
-    """Return whether the teachers are a few scikit-learn models that only read ``columns``."""
-    teachers = list(teachers)
-    return len(teachers) <= MAX_AUGMENTED_TEACHERS and all(
-        isinstance(teacher, BaseEstimator)
-        and set(getattr(teacher, "feature_names_in_", ())) <= set(columns)
-        for teacher in teachers
-    )
-
-
-def try_augment(
+def _try_augment(
     transfer: Any, count: int | None, columns: list[str], seed: int
 ) -> AugmentedSet | None:
     """Run :func:`augment`, but return None if the inputs cannot be augmented.
@@ -112,7 +104,8 @@ def try_augment(
     )
     if not len(samples) or (isinstance(samples, np.ndarray) and samples.ndim > 2):
         return None
-    count = default_num_augmented(len(samples)) if count is None else count
+    if count is None:
+        count = min(DEFAULT_RATIO * len(samples), MAX_DEFAULT_SAMPLES)
     inputs = to_inputs(samples)
     is_frame = isinstance(transfer, pd.DataFrame)
     result: Any

@@ -64,7 +64,7 @@ class BagOfWords(ShallowModel):
     """
 
     input_types = ("text", "pair")
-    cpu_only = cheap_queries = cheap_training = True
+    cpu_only = cheap_training = True
     cosine_decay: ClassVar[bool] = True
     needs_smoke_test: ClassVar[bool] = False
     is_portable: ClassVar[bool] = True

@@ -70,7 +70,7 @@ class SklearnModel(EstimatorModel):
     """
 
     input_types = ("table",)
-    cpu_only = cheap_queries = True
+    cpu_only = True
 
     model: Literal["sklearn"] = "sklearn"
     estimator: str = Field(

@@ -39,7 +39,7 @@ class MLP(TrainableModel):
     """A multilayer perceptron with ReLU activations, for tables and feature vectors."""
 
     input_types = ("table",)
-    cpu_only = cheap_queries = cheap_training = is_portable = cosine_decay = True
+    cpu_only = cheap_training = is_portable = cosine_decay = True
     max_small_samples = 500
 
     model: Literal["mlp"] = "mlp"

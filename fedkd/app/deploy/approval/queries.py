@@ -43,6 +43,6 @@ def check_augmented(scenario: Scenario, job: Job) -> None:
                 "from its transfer set.",
                 value=public.num_augmented,
                 code="forged_augmentation",
-                hint="Check that the server runs the same version of fedkd, or ask for a job with "
-                "`data.transfer.num_augmented = 0`.",
+                hint="Check that the server runs the same version of fedkd, or ask for a job "
+                "without `data.transfer.num_augmented`.",
             )

@@ -192,7 +192,7 @@ def _describe_queries(data: Federation, num_bytes: int) -> Iterator[PlanItem]:
     count = data.num_augmented
     if count:
         cost = f"{count} more queries and {format_bytes(num_bytes * count // total)} per client"
-        yield "augmented", f"{cost}; disable with `data.transfer.num_augmented = 0`"
+        yield "augmented", cost
 
 
 def _describe_server(server: ServerConfig | None, data: ServerDataset | None) -> Iterator[PlanItem]:

@@ -1,4 +1,4 @@
-"""Decide whether to augment a scenario's transfer set, and which of its samples to hold out."""
+"""Augment a scenario's transfer set on request, and decide which of its samples to hold out."""
 
 from __future__ import annotations
 
@@ -6,21 +6,13 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TypeVar
 
-from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.transfer import held_out_start
 from fedkd.data.types.base import Inputs
 from fedkd.errors import Notice, ScenarioError
-from fedkd.federation.privacy.config import PrivacyOverride, PrivacyPolicy
-from fedkd.methods.transfer import (
-    MAX_AUGMENTED_TEACHERS,
-    StudentSamples,
-    augmented_samples,
-    default_num_augmented,
-)
-from fedkd.models import MODELS
+from fedkd.methods.transfer import StudentSamples, augmented_samples
 
 OFF_DOMAIN_AUC = 0.9
 
@@ -75,14 +67,11 @@ def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) 
         ScenarioError: If the scenario asks to augment inputs that cannot be augmented.
     """
     count = scenario.data.transfer.num_augmented
-    is_possible = not keys_ruling_out(features.AUGMENTATION, scenario)
-    if count is None and is_possible and _has_cheap_queries(scenario):
-        count = default_num_augmented(len(inputs))
     if not count:
         return None
     held_out = student_samples(scenario, len(inputs), 0).held_out
     augmented = augmented_samples(inputs, count, seed, num_held_out=len(held_out), exclude=test)
-    if augmented is None and scenario.data.transfer.num_augmented:
+    if augmented is None:
         message = f"$key is $value, but {inputs.name!r} inputs cannot be augmented. Remove it."
         raise ScenarioError(message, key="data.transfer.num_augmented", value=count)
     return augmented
@@ -106,27 +95,6 @@ def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:
     return replace(data, transfer=data.transfer.select(kept), warnings=(*data.warnings, notice))
 
 
-def _teacher_models(scenario: Scenario) -> set[str]:
-    return {table.model for table in (scenario.teacher, *scenario.teacher.override) if table.model}
-
-
-def _has_cheap_queries(scenario: Scenario) -> bool:
-    """Whether more queries cost little time and no money, privacy budget or quota."""
-    if scenario.clients.count > MAX_AUGMENTED_TEACHERS:
-        return False
-    privacy = scenario.privacy
-    if privacy:
-        policies: list[PrivacyPolicy | PrivacyOverride] = [privacy, *privacy.override]
-        for policy in policies:
-            if policy.max_queries or (policy.mechanism and policy.mechanism.resolve().unit):
-                return False
-        if privacy.max_bytes:
-            return False
-    one_shot = scenario.rounds is None or scenario.rounds.count == 1
-    kinds = map(MODELS.find, _teacher_models(scenario))
-    return one_shot and all(kind and kind.cheap_queries for kind in kinds)
-
-
 def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterator[str]:
     """Warn if a separate transfer set is unlike the test texts. Both are public."""
     if not scenario.data.transfer.source:
@@ -136,7 +104,8 @@ def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterato
     auc = domain_auc(transfer.as_text(), test.as_text())
     if auc > OFF_DOMAIN_AUC:
         advice = "Add in-domain or more varied texts to `data.transfer.source`"
-        if "bow" in {scenario.student.model, *_teacher_models(scenario)}:
+        tables = scenario.student, scenario.teacher, *scenario.teacher.override
+        if any(table.model == "bow" for table in tables):
             advice += ", or give teachers and student `model = 'encoder'` with the same `name`"
         text = (
             f"The transfer set is off-domain: a classifier tells it from the test texts with AUC "
