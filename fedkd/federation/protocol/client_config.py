@@ -129,6 +129,10 @@ def read_client_config(folder: Path) -> ClientConfig:
     """Read ``client.json`` from a client's directory and import its plugins."""
     values = read_json(folder / CLIENT_CONFIG_FILE)
     values["plugins"] = load_plugins(values["plugins"])
+    if values.get("rounds"):
+        # Only the server uses these, and a job from an earlier version may have removed values.
+        for key in ("early_stopping", *RoundsConfig.removed):
+            values["rounds"].pop(key, None)
     return _ADAPTER.validate_python(values)
 
 

@@ -210,7 +210,9 @@ def start_new_budget(folder: Path, reason: str) -> str:
         if not jobs:
             raise DeployError("This client has not received a job yet.", code="no_jobs")
         job = _read_job(folder, jobs[-1])
-        scenario = parse_job(job, folder)
+        # Rounds do not affect how the data is read, and an old job may set removed keys in them.
+        tables = {name: table for name, table in job.scenario.items() if name != "rounds"}
+        scenario = parse_job(job.model_copy(update={"scenario": tables}), folder)
         settings = settings if scenario.topics else drop_bad_rows(settings)  # as a job with DP does
         setup = get_task(scenario).client_setup(scenario, settings, job.public[scenario.seeds[0]])
         for key, path in (("data.path", settings.data.path), ("data.test", settings.data.test)):
