@@ -123,9 +123,11 @@ def test_common_columns_are_learned_without_a_schema(tmp_path, change, warning):
 
 
 @pytest.mark.slow
-def test_student_learns_declared_columns_that_are_empty_or_constant_in_public_rows(tmp_path):
+def test_augmentation_teaches_declared_columns_that_are_constant_in_public_rows(tmp_path):
     private, public = patients(600, 0), patients(200, 1).assign(glucose=np.nan, smoker=0)
-    run = fedkd.run(scenario(tmp_path, private, public, draft_schema([private])))
+    settings = scenario(tmp_path, private, public, draft_schema([private]))
+    assert ("ignored_column", None) in codes(fedkd.plan(settings).warnings)
+    run = fedkd.run(settings, {"data.transfer.num_augmented": 800})
     assert accuracy(run.student, patients(1000, 2)) > USES_ALL_COLUMNS
 
 

@@ -62,7 +62,8 @@ MOSTLY_MISSING = Problem(
 IGNORED = Problem(
     "ignored_column",
     f"Varying, but constant or empty in {REFERENCE}",
-    "The student cannot learn from such a column, unless the transfer set has its other values.",
+    "The student cannot learn from such a column, unless the transfer set has its other values. "
+    "With a schema, `data.transfer.num_augmented` adds rows that have them.",
 )
 UNKNOWN = Problem(
     "unknown_categories",
