@@ -330,7 +330,7 @@ def signal_fraction(sums: Float64Array, counts: Float64Array, stddev: float) -> 
     noise = stddev**2 * degrees_of_freedom / max(float(np.square(residual).sum()), 1e-100)
     error = math.sqrt(2 / degrees_of_freedom)
     # Two standard errors keep pure noise from passing as signal.
-    return max(0.0, 1 - (1 + 2 * error) * noise)
+    return max(0.0, float(1 - (1 + 2 * error) * noise))
 
 
 def _checked(

@@ -59,7 +59,7 @@ def clipping_weights(
 
 
 def _clip(kind: GeneratorKind, arrays: Totals, size: float | None, dp_stddev: float) -> float:
-    """Return the largest factor that brings one client's arrays within all limits."""
+    """Return a factor that brings one client's arrays within all limits."""
     stddev = dp_stddev or kind.perturbation_stddev
     size_noise = math.hypot(stddev * np.linalg.norm(kind.size_weights), COUNT_NOISE)
     margin = _max_deviation(kind.num_classes) * size_noise
@@ -84,7 +84,8 @@ def _clip(kind: GeneratorKind, arrays: Totals, size: float | None, dp_stddev: fl
         limits = np.hypot(signal, stddev * math.sqrt(rows.shape[1]))
         limits += _max_deviation(len(rows)) * stddev
         factors.append(_shrink(np.linalg.norm(rows, axis=1), limits).min())
-    return float(np.min(factors))
+    # The noise margins are for honest clients. One that exceeds them should not get their use.
+    return float(np.min(factors)) ** 2
 
 
 def _max_deviation(num_values: int) -> float:

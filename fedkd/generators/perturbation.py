@@ -46,7 +46,7 @@ class SampleWeights:
     @property
     def total(self) -> Float64Array:
         """Each sample's weight over all classes, shape (num_samples,)."""
-        return self.own + self.imputed.sum() * self.shares
+        return self.own + float(self.imputed.sum()) * self.shares
 
     def sum_by_class(self, features: Any) -> Float64Array:
         """Sum a dense or sparse matrix from shape (num_samples, width) to (num_classes, width).
@@ -55,8 +55,9 @@ class SampleWeights:
         """
         shape = len(self.imputed), len(self.labels)
         members = scipy.sparse.csr_array((self.own, (self.labels, np.arange(shape[1]))), shape)
-        sums = members @ features
-        sums = sums.toarray() if scipy.sparse.issparse(sums) else sums
+        sums: Any = members @ features
+        if not isinstance(sums, np.ndarray):
+            sums = sums.toarray()
         return np.asarray(sums + np.outer(self.imputed, self.shares @ features))
 
 
@@ -114,7 +115,7 @@ class Perturbation:
             num_classes: Number of classes.
         """
         rows = np.bincount(people)
-        weights = np.full(len(people), len(people) / max(rows @ rows, 1))  # Kish (1965)
+        weights = np.full(len(people), len(people) / max(int(rows @ rows), 1))  # Kish (1965)
         by_person = scipy.sparse.coo_array(
             (weights, (labels, people)), (num_classes, len(rows) + 1)
         ).tocsr()

@@ -23,7 +23,7 @@ from fedkd.data.label_space import build_label_space
 from fedkd.errors import ScenarioError
 from fedkd.losses import cost_matrix, knot_loss
 from server.classification.consensus import Consensus
-from tests.deploy.federation import init_deployment
+from tests.deploy.federation import init_deployment, share_noise
 from tests.deploy.jobs import run_job, submit
 from tests.deploy.topic_deployment import set_data
 from tests.errors import codes, raises
@@ -169,6 +169,7 @@ def test_deployment_with_own_class_names_matches_simulation(tmp_path: Path, coun
         rows, file = read_rows(inline.client(index) / "private.jsonl"), tmp_path / f"{client}.jsonl"
         write_rows(file, rows | {"label": [classes[label] for label in rows["label"]]})
         set_data(root / "clients" / client, str(file))
+        share_noise(root / "clients" / client, inline.client(index))
         with (root / "clients" / client / "policy.toml").open("a") as policy:
             policy.write("\nallow_codistillation = true\n")
     assert read_result(run_job(root, submit(root))).hashes == read_result(inline).hashes

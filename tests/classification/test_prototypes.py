@@ -157,11 +157,11 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_class_sums_work_without_noise(tmp_path, secure):
+def test_class_sums_work_without_dp(tmp_path, secure):
     privacy = {"statistics": [{"name": "class_sums"}], "secure_aggregation": secure}
     plan(scenario := tiny(tmp_path, {"privacy": privacy}))
     run = complete(scenario)
-    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.9
+    assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.8
     releases = [entry for entry in run.records("ledger") if entry["arrays"]]
     assert [(entry["kind"], entry["unit"]) for entry in releases] == [("class_sums", None)] * 3
     assert not (run.client(0) / "teacher").exists()

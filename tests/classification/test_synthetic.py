@@ -115,7 +115,7 @@ def test_saved_statistics_describe_the_private_data(finished):
     generator = load_generator(result.folder.generator.read_bytes())
     counts = np.sum([client["label_counts"] for client in result.clients.values()], axis=0)
     assert isinstance(generator, TableGenerator)
-    assert generator.class_counts == pytest.approx(counts)
+    assert generator.class_counts == pytest.approx(counts, abs=10)  # four times the noise
     assert read_arrays(result.folder.statistic("table_statistics"))["_stddev"] == 0
 
 
@@ -365,7 +365,7 @@ def test_rare_classes_constant_columns_and_one_class_sites_give_a_valid_run(tmp_
     rows.loc[:1, "outcome"] = "rare"
     shards = {"clients.partition": {"by": "dirichlet", "alpha": 0.05}, "data.schema": None}
     result = run(hospitals(tmp_path, rows, **shards))
-    assert "absent_classes" in codes(result)
+    assert codes(result) & {"absent_classes", "scattered_classes"}
     assert np.isfinite(next(iter(result.methods.values()))["nll"])
 
 

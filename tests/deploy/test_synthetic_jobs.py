@@ -157,8 +157,8 @@ def test_no_seed_gets_exact_histograms_with_other_bins(tmp_path):
     approve(client, job := submit(root, "seeds=[0, 1]"))
     request = {"statistic": "table_statistics", "moments": 2}
     request["transfer_id"] = Template.of(job.public[0].transfer).id
-    assert not read_refusal(ask(client, job.runs[0], "query.statistic", num_bins=48, **request))
-    reply = ask(client, job.runs[1], "query.statistic", num_bins=47, **request)
+    assert not read_refusal(ask(client, job.runs[0], "query.statistic", num_bins=12, **request))
+    reply = ask(client, job.runs[1], "query.statistic", num_bins=11, **request)
     assert_refused(reply, PolicyError, key="num_bins", code="unplanned_query")
 
 

@@ -24,7 +24,7 @@ from fedkd.flower import (
     reply_with_statistics,
     sample_transfer_set,
 )
-from fedkd.generators import EmbeddingKind, TableKind, TextKind, schema_generator
+from fedkd.generators import EmbeddingKind, Perturbation, TableKind, TextKind, schema_generator
 from tests.errors import assert_error, raises
 from tests.flower.grids import make_grid
 from tests.patients import patients
@@ -38,6 +38,7 @@ FIELDS = [
     {"name": "ward", "type": "string", "constraints": {"enum": ["north", "south", "east", "west"]}},
 ]
 SCHEMA = DataSchema.from_dict({"fields": FIELDS})
+KEY = Perturbation(b"key")
 KIND = TableKind(2, SCHEMA)
 SITES = [
     (site.drop(columns="outcome"), site.outcome) for site in map(patients, [150] * 3, range(3))
@@ -53,7 +54,7 @@ def federation(kind=KIND, sites=SITES, teacher=table_teacher, edit=list, **chang
     """Return a grid of one client per site. ``changes`` alter the last one's statistics."""
     predict = partial(reply_with_predictions, transfer=kind, class_names=CLASSES)
     clients = [partial(predict, model=teacher().fit(x, y), num_examples=len(y)) for x, y in sites]
-    describe = partial(reply_with_statistics, kind=kind, class_names=CLASSES)
+    describe = partial(reply_with_statistics, kind=kind, class_names=CLASSES, perturbation=KEY)
     statistics = [partial(describe, inputs=x, labels=y) for x, y in sites]
     statistics[-1] = partial(statistics[-1], **changes)
     return make_grid(clients, edit, statistics=statistics)
@@ -116,7 +117,7 @@ def test_clients_regenerate_the_samples_for_follow_ups():
         seen.append(sample_transfer_set(message, kind))
         return reply_to_follow_up(message, np.tile(seen[-1], 2), kind, class_names=CLASSES)
 
-    task = {"kind": kind, "class_names": CLASSES}
+    task = {"kind": kind, "class_names": CLASSES, "perturbation": KEY}
     statistics = [partial(reply_with_statistics, inputs=x, labels=y, **task) for x, y in sites]
     model = LogisticRegression().fit(*sites[0])
     train = partial(
@@ -148,7 +149,7 @@ def tamper(change):
         (tamper(lambda values: values * 1000), {"code": "extreme_statistics"}),
         ({"labels": ["unknown"] * 150}, {"code": "client_error"}),
         ({"class_names": CLASSES[::-1]}, {"code": "client_error"}),
-        ({"suppression": None}, {"code": "client_error"}),
+        ({"perturbation": None}, {"code": "client_error"}),
     ],
 )
 def test_client_without_valid_statistics_still_contributes_predictions(changes, fields):
@@ -157,7 +158,7 @@ def test_client_without_valid_statistics_still_contributes_predictions(changes, 
     metrics = strategy.start(grid).train_metrics_clientapp[1]
     assert dict(metrics) == {"num-teachers": 3, "num-failures": 1}
     assert_error(strategy.failures[max(grid.get_node_ids())], **fields)
-    np.testing.assert_allclose(strategy.generator.class_counts, class_sizes(SITES[:2]), rtol=1e-5)
+    np.testing.assert_allclose(strategy.generator.class_counts, class_sizes(SITES[:2]), atol=10)
 
 
 def test_clients_refuse_more_detail_than_their_own_kind():
@@ -165,9 +166,9 @@ def test_clients_refuse_more_detail_than_their_own_kind():
         run(federation(TableKind(2, SCHEMA, num_bins=4)))
 
 
-def test_suppression_counts_people():
+def test_statistics_count_people():
     strategy = run(federation(groups=np.arange(150) % 4))
-    np.testing.assert_allclose(strategy.generator.class_counts, class_sizes(SITES[:2]), rtol=1e-5)
+    np.testing.assert_allclose(strategy.generator.class_counts, class_sizes(SITES[:2]), atol=10)
 
 
 @pytest.mark.parametrize(

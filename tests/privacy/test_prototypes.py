@@ -74,5 +74,5 @@ def test_class_sums_estimate_the_same_means_as_embedding_statistics():
     features = normalize(rng.normal(size=(300, 8)) + 3 * np.eye(8)[labels])
     expected = [features[labels == label].mean(axis=0) for label in range(3)]
     for kind in (ClassSumKind(3, 8), EmbeddingKind(3, 8, 8)):
-        classes = kind.estimate_means(kind.compute(features, labels)["sums"], 0)
+        classes = kind.estimate_means(kind.compute(features, labels, None)["sums"], 0)
         np.testing.assert_allclose(classes.means, expected, atol=2e-3)

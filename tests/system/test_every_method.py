@@ -116,7 +116,9 @@ def test_distill_matches_a_scenario_on_non_iid_clients(name, scenario):
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.slow
-def test_strategy_matches_a_scenario_on_non_iid_clients(name, scenario):
+def test_strategy_matches_a_scenario_on_non_iid_clients(name, scenario, monkeypatch):
+    # The scenario's counts already have their noise.
+    monkeypatch.setattr("fedkd.flower.replies._hide_counts", lambda counts, _: counts)
     train, query = [], []
     for client in scenario.clients.values():
         sent = {

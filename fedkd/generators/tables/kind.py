@@ -321,7 +321,7 @@ class TableKind(TableLayout):
                 weighted - full,
                 full - weighted - FULL_WEIGHT_SIZE * self.unit,
             ]
-        return max(super().mismatch(arrays), *(error.max(initial=0) for error in errors))
+        return max(super().mismatch(arrays), *(float(error.max(initial=0)) for error in errors))
 
     def build(self, parameters: Totals) -> TableGenerator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""

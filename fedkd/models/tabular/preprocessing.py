@@ -28,6 +28,7 @@ from fedkd.errors import ModelError
 
 MAX_Z_SCORE = 1e6  # keeps extreme values finite in float32
 MIN_WORD_COUNT = 3  # in distinct public texts
+_MIN_SCALING_ROWS = 100  # to overrule a declared range
 _MIN_TYPICAL_SHARE = 1 / 3  # of a declared range. A smaller one says little about the scale.
 # Widths in standard deviations of a normal distribution.
 _INTERQUARTILE_WIDTH = 1.3489795
@@ -270,7 +271,7 @@ def _declared_scaling(column: Column) -> tuple[float, float] | None:
 def _is_concentrated(column: Column, values: Float64Array) -> bool:
     """Return whether nearly all values lie in a small part of the range, and nothing says so."""
     values = values[np.isfinite(values)]
-    if column.typical_range or not len(values):
+    if column.typical_range or len(values) < _MIN_SCALING_ROWS:
         return False
     low, high = column.bounds
     width = np.ptp(np.quantile(values, [0.05, 0.95])) or np.ptp(values)
@@ -289,8 +290,14 @@ def _robust_scaling(values: Float64Array) -> tuple[float, float]:
 
 
 def _declared_codes(column: Column) -> list[float]:
-    """Return all values of an integer column whose range has three to eight, and else nothing."""
+    """Return all values of an integer column whose range has three to eight, and else nothing.
+
+    A skewed amount gets zero. None at all often differs in kind from a little, and on the column's
+    scale the two are nearly equal.
+    """
     low, high = column.bounds
+    if column.skewed and low == 0:
+        return [0.0]
     if column.type != "integer" or not 2 <= high - low < MAX_INTEGER_CODES:
         return []
     return list(map(float, range(math.ceil(low), math.floor(high) + 1)))
