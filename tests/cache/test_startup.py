@@ -72,7 +72,7 @@ def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformer
         tmp_path, {"teacher": None, "student": None}, {"teacher": model, "student": model}
     )
     (file := tmp_path / "tiny.toml").write_text(dump_scenario(scenario))
-    run_scenario(fedkd.load_scenario(file))
+    imported_by("run", file)  # Plugins of earlier tests would change this process's cache keys.
     changes = ["student.epochs=5", "teacher.epochs=3"]
     modules = imported_by("run", file, *(f"--set={change}" for change in changes))
     assert not modules & {"transformers", "sentence_transformers"}
