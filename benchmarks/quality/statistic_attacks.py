@@ -56,7 +56,7 @@ ENCODER = ModelSpec(model="encoder", name="sentence-transformers/all-MiniLM-L6-v
 NOISE_MULTIPLIER = 3.73  # epsilon 1 at delta 1e-5
 RIDGE = 0.1  # relative to the mean variance
 PRECISIONS = (0, 0.1, 0.3, 1, 100)  # inverse noise variances that an attacker may assume
-NUM_CANDIDATES = 900  # members per setting, over all trials
+NUM_CANDIDATES = 600  # members per setting, over all trials
 
 
 class Dataset(NamedTuple):
