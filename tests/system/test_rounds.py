@@ -261,11 +261,12 @@ def test_patience_counts_rounds_since_the_best_score(scores, patience, stops):
 
 
 @pytest.mark.slow
-def test_early_stopping_ends_rounds_when_agreement_plateaus(tmp_path):
+def test_early_stopping_ends_rounds_when_agreement_plateaus(tmp_path, monkeypatch):
+    monkeypatch.setattr("server.classification.run.mean_agreement", lambda *_: 0.5)
     stopping = {"metric": "agreement", "patience": 1}
     folder = run(rounds_scenario(tmp_path, {"count": 9, "early_stopping": stopping}))
     rounds = read_json(folder.result)["rounds"]
-    assert 1 < len(rounds) < 9
+    assert len(rounds) == 2
     assert events(folder, code="early_stopping", num_rounds=len(rounds))
 
 
