@@ -98,6 +98,6 @@ def _counts_every_client(context: RunContext, methods: Sequence[Method]) -> bool
 
 def _generator_prior(predictions: TeacherPredictions, generator: FittedGenerator) -> Float64Array:
     priors = reported_priors(predictions)
-    if priors.any(axis=1).all():  # Unlike the statistics, these withhold no rare class.
+    if priors.any(axis=1).all():  # Unlike the statistics, these count all rows equally.
         return predictions.client_sizes @ priors
     return np.exp(log_prior(generator.generator.class_counts))
