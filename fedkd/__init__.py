@@ -14,19 +14,21 @@ import lazy_loader
 if TYPE_CHECKING:
     from fedkd.app.api import load_student, plan, redistill, run
     from fedkd.app.experiment.results import RunResults
-    from fedkd.app.report.terminal.plan import Plan
+    from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import Scenario
     from fedkd.app.scenario.load import load_scenario
+    from fedkd.distillation.api import DistillResult, distill, open_set_odds
+    from fedkd.distillation.augmentation import augment
+    from fedkd.distillation.classifier import TrainedClassifier
+    from fedkd.federation.plan import Plan
     from fedkd.federation.privacy.mechanisms.base import Mechanism
     from fedkd.methods.base import Method, Requirements
-    from fedkd.methods.distillation.api import DistillResult, distill, open_set_odds
-    from fedkd.methods.distillation.augmentation import augment
-    from fedkd.methods.distillation.classifier import TrainedClassifier
     from fedkd.models.student import Student
 
 __version__ = "0.3.0"
 __all__ = [
     "DistillResult",
+    "DryRun",
     "Mechanism",
     "Method",
     "Plan",
@@ -51,16 +53,17 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "app.api": ["load_student", "plan", "redistill", "run"],
-        "methods.distillation.api": ["DistillResult", "distill", "open_set_odds"],
-        "methods.distillation.augmentation": ["augment"],
-        "methods.distillation.personalize": ["personalize"],
+        "distillation.api": ["DistillResult", "distill", "open_set_odds"],
+        "distillation.augmentation": ["augment"],
+        "distillation.personalize": ["personalize"],
         "app.experiment.results": ["RunResults"],
         "methods.base": ["Method", "Requirements"],
         "federation.privacy.mechanisms.base": ["Mechanism"],
-        "app.report.terminal.plan": ["Plan"],
+        "app.report.terminal.dry_run": ["DryRun"],
+        "federation.plan": ["Plan"],
         "app.scenario.load": ["load_scenario"],
         "app.scenario.config": ["Scenario"],
-        "methods.distillation.classifier": ["TrainedClassifier"],
+        "distillation.classifier": ["TrainedClassifier"],
         "models.student": ["Student"],
     },
 )

@@ -48,7 +48,7 @@ def main(grid: Grid, context: Context) -> None:
             return
         num_old_events = sum(1 for _ in folder.records("events"))
         try:
-            run_seed(grid, scenario, seed, folder)
+            run_seed(grid, scenario.plan, seed, folder)
         except QuorumError as error:
             for reason in failure_reasons(folder, num_old_events):
                 error.add_hint(reason)

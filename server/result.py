@@ -9,7 +9,6 @@ from pathlib import Path
 from fedkd._utils.cache.stages import read_stamps
 from fedkd._utils.files import read_json_or_none, slugify
 from fedkd.app.report.results import SeedResult
-from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.run_directory import RunDirectory
 
 from .requests import parse_round_index
@@ -29,13 +28,13 @@ def write_result(result: SeedResult, context: RunContext) -> None:
     num_original = manifest.num_transfer - manifest.num_augmented
     replace(
         result,
-        scenario=context.scenario.name,
-        mechanism_selection=context.scenario.privacy.selection if context.scenario.privacy else "",
+        scenario=context.plan.name,
+        choices=[str(choice) for choice in context.plan.choices],
         class_names=manifest.class_names,
         num_transfer=manifest.num_transfer,
         num_augmented=manifest.num_augmented,
-        num_disclosed=num_original if context.scenario.data.discloses_samples else 0,
-        has_teachers=not sends_only_statistics(context.scenario.privacy),
+        num_disclosed=num_original if context.plan.data.discloses_samples else 0,
+        has_teachers=context.plan.has_teachers,
         clients={
             name: {**info, **result.clients.get(name, {}), **pretrained.get(name, {})}
             for name, info in manifest.clients.items()

@@ -7,28 +7,27 @@ from typing import Any
 from flwr.serverapp import Grid
 
 from fedkd._utils.files import write_text
-from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import Notice, QuorumError
+from fedkd.federation.plan import Plan
 from fedkd.federation.run_directory import RunDirectory
 
 from .result import link_main_student, write_result
 from .task import ClientSample, OutcomeT, RunContext, ServerTask
 
 
-def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
+def run_seed(grid: Grid, plan: Plan, seed: int, folder: RunDirectory) -> None:
     """Run one seed in a prepared run directory, resuming if it was interrupted.
 
     Args:
         grid: Flower's connection to the clients.
-        scenario: The scenario to run.
+        plan: The settings of the run.
         seed: Seed of the run.
         folder: Run directory of this seed.
 
     Raises:
         QuorumError: If too few clients reply.
     """
-    context = RunContext(grid, scenario, seed, folder)
+    context = RunContext(grid, plan, seed, folder)
     task = _create_task(context)
     result = task.evaluate(_run_rounds(task, context))
     write_result(result, context)
@@ -39,11 +38,11 @@ def run_seed(grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) ->
 
 def _create_task(context: RunContext) -> ServerTask[Any]:
     """Create the scenario's task without importing the other task's models."""
-    if not context.scenario.queries_transfer_set:
+    if not context.plan.queries_transfer_set:
         from .topics.words import WordQueryServer  # noqa: PLC0415
 
         return WordQueryServer(context)
-    if get_task(context.scenario).name == "topics":
+    if context.plan.topics is not None:
         from .topics.run import TopicServer  # noqa: PLC0415
 
         return TopicServer(context)
@@ -60,9 +59,7 @@ def _run_rounds(task: ServerTask[OutcomeT], context: RunContext) -> list[Outcome
     scores: list[float] = []
     for index in range(rounds.count):
         clients = rounds.sample_clients(context.clients, context.seed, index)
-        quorum = context.scenario.clients.required_replies(
-            len(clients), deployed=context.is_deployed
-        )
+        quorum = context.plan.clients.required_replies(len(clients), deployed=context.is_deployed)
         folder = context.folder.at_round(index) if rounds.count > 1 else context.folder
         dispatcher.folder = folder
         try:

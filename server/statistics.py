@@ -13,7 +13,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.errors import Notice, PolicyError, ReleaseError
-from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
+from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
 from fedkd.federation.protocol.fields import Scalar
@@ -72,7 +72,7 @@ def discover_contributors(context: RunContext) -> dict[str, int]:
             key="data.num_samples",
             hint="Set it in each client.toml and submit a new job.",
         )
-    privacy = context.scenario.privacy or PrivacyConfig()
+    privacy = context.plan.privacy
     return pin_clients(context.dispatcher, sizes) if privacy.secure_aggregation else sizes
 
 
@@ -177,7 +177,7 @@ def planned_noise(context: RunContext, clients: Iterable[str]) -> float:
 
 def _privacy_unit(context: RunContext, client: str) -> str | None:
     """Return the unit of the DP that the job requires of a client, or None if it requires none."""
-    privacy = context.scenario.privacy or PrivacyConfig()
+    privacy = context.plan.privacy
     return get_mechanism(privacy.for_client(context.clients.index(client), client)).unit
 
 
@@ -215,7 +215,7 @@ def _collect_masked(
     fields: Mapping[str, Scalar],
 ) -> Total:
     dispatcher = context.dispatcher
-    privacy = context.scenario.privacy or PrivacyConfig()
+    privacy = context.plan.privacy
     demands = {client: dispatcher.noise_multipliers[client] for client in sizes}
     members = _drop_high_noise_clients(context, statistic.name, demands)
     num_dropped = len(sizes) - len(members)
@@ -268,7 +268,7 @@ def _drop_high_noise_clients(
 
 def _num_spare(context: RunContext) -> int:
     """Return ``privacy.spare_clients``, or in a simulation as many as its clients allow."""
-    privacy = context.scenario.privacy or PrivacyConfig()
+    privacy = context.plan.privacy
     if context.is_deployed:
         return privacy.spare_clients
     return min(privacy.spare_clients, max_spare_clients(privacy, len(context.clients)))

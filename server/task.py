@@ -9,10 +9,9 @@ from typing import Protocol, TypeVar
 from flwr.serverapp import Grid
 
 from fedkd.app.report.results import SeedResult
-from fedkd.app.scenario.config import Scenario
 from fedkd.data.types.storage import fingerprint
+from fedkd.federation.plan import Plan
 from fedkd.federation.protocol.sampling import Template
-from fedkd.federation.rounds import RoundsConfig
 from fedkd.federation.run_directory import RunDirectory
 
 from .requests import RequestDispatcher
@@ -26,35 +25,31 @@ class RunContext:
 
     Args:
         grid: Flower's connection to the clients.
-        scenario: The scenario to run.
+        plan: The settings of the run.
         seed: Seed of the run.
         folder: Run directory of this seed.
     """
 
-    def __init__(self, grid: Grid, scenario: Scenario, seed: int, folder: RunDirectory) -> None:
-        run = scenario.run
-        rounds = scenario.rounds
-        self.scenario = scenario
+    def __init__(self, grid: Grid, plan: Plan, seed: int, folder: RunDirectory) -> None:
+        run = plan.requests
+        self.plan = plan
         self.seed = seed
         self.folder = folder
         self.manifest = folder.read_manifest()
         self.clients = tuple(self.manifest.clients)
         self.label_id = fingerprint(self.manifest.class_names)
         self.is_deployed = folder.deployment.is_file()
-        clients = scenario.clients
+        clients = plan.clients
         self.quorum = clients.required_replies(clients.count, deployed=self.is_deployed)
-        # A single round always uses every client and the whole transfer set.
-        self.rounds = rounds if rounds and rounds.count > 1 else RoundsConfig(count=1)
-        if scenario.sampling:  # The task replaces it once there is a generator.
+        self.rounds = plan.rounds
+        if plan.sampling:  # The task replaces it once there is a generator.
             template = Template.read(folder.public)
             self.transfer = PublicSet(
                 "transfer", template.inputs, run.chunk_size, None, template.id
             )
         else:
             self.transfer = PublicSet("transfer", folder.public_inputs("transfer"), run.chunk_size)
-        test = (
-            folder.public_inputs("test") if scenario.data.has_test_set else self.transfer.inputs[:0]
-        )
+        test = folder.public_inputs("test") if plan.data.has_test_set else self.transfer.inputs[:0]
         self.test = PublicSet("test", test, run.chunk_size)
         self.dispatcher = RequestDispatcher(grid, folder, run.max_retries, run.timeout, run.backoff)
 

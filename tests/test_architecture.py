@@ -61,7 +61,7 @@ def imported_names(node: ast.AST, parent: str, *, plugins: bool) -> Iterator[str
         yield from (name if name in MODULES else origin for name in names)
     elif isinstance(node, ast.Constant) and str(node.value).startswith("fedkd."):
         yield node.value.partition(":")[0]
-    elif isinstance(node, ast.Call) and ast.unparse(node.func) == "Registry":
+    elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("Registry"):
         children = node.args[1:] if plugins else []  # the first names an entry point group
     for child in children:
         yield from imported_names(child, parent, plugins=plugins)

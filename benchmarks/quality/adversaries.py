@@ -35,11 +35,11 @@ from fedkd.data.types import to_inputs
 from fedkd.federation.adversaries import AttackConfig
 from fedkd.methods import parse_methods
 from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.methods.training import StudentSetup, train_student
 from fedkd.methods.transfer import StudentSamples
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import parse_model
 from fedkd.models.training.trainer import predict_proba
+from fedkd.pipeline.student import StudentSetup, train_student
 
 RESULTS = Path(__file__).parents[1] / "results" / "adversaries.json"
 PAGE = Path(__file__).parents[2] / "docs" / "evidence" / "adversaries.md"

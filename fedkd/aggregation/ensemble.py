@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 import numpy as np
 
@@ -46,6 +46,27 @@ def correct_bias(
         prior_factors: Correction factors of the same shape, or None for no correction.
     """
     return bias if bias is None or prior_factors is None else smooth_probs(bias, prior_factors)
+
+
+@dataclass(frozen=True)
+class Teacher:
+    """The predictions of a model on the server, which joins the clients' teachers.
+
+    Attributes:
+        name: A name that no client has.
+        probs: Class probabilities, shape (num_samples, num_classes).
+        num_samples: Size of its training set.
+        bias: Its mean prediction on random inputs, shape (num_classes,), if that is needed.
+        weights: Its instance weights, shape (num_samples,), if the others have some already.
+        prior_factors: The same for its prior correction, shape (num_classes,).
+    """
+
+    name: str
+    probs: Float64Array
+    num_samples: float
+    bias: Float64Array | None = None
+    weights: Float64Array | None = None
+    prior_factors: Float64Array | None = None
 
 
 @dataclass(frozen=True)
@@ -141,6 +162,29 @@ class Ensemble(ABC):
         (num_samples, num_classes, num_subclasses).
         """
 
+    def with_teacher(self, teacher: Teacher) -> Self:
+        """Return a copy with another teacher, which has no odds, class counts or follow-ups."""
+        index, changes = self._store(teacher)
+
+        def insert(rows: Any, row: Any) -> Any:
+            return None if rows is None else np.insert(rows, index, row, axis=0)
+
+        return replace(
+            self,
+            client_sizes=insert(self.client_sizes, teacher.num_samples),
+            bias=insert(self.bias, teacher.bias),
+            odds=insert(self.odds, 1),
+            class_counts=insert(self.class_counts, 0),
+            mask=insert(self.mask, True),
+            instance_weights=insert(self.instance_weights, teacher.weights),
+            prior_factors=insert(self.prior_factors, teacher.prior_factors),
+            **changes,
+        )
+
+    @abstractmethod
+    def _store(self, teacher: Teacher) -> tuple[int, dict[str, Any]]:
+        """Keep a new teacher's probabilities; return its index and the fields that change."""
+
     def read_mask(self, rows: slice) -> Float32Array:
         """Return a 0/1 mask of available predictions, shape (num_teachers, num_samples)."""
         if self.mask is None:
@@ -174,3 +218,7 @@ class ArrayEnsemble(Ensemble):
     def read(self, teacher_index: int, rows: slice) -> Float32Array:
         """Copy a teacher's probabilities from the array."""
         return np.array(self.probs[rows, teacher_index], np.float32, order="C")
+
+    def _store(self, teacher: Teacher) -> tuple[int, dict[str, Any]]:
+        probs = np.insert(self.probs, 0, teacher.probs, axis=1)
+        return 0, {"probs": probs, "names": (teacher.name, *self.teacher_names)}

@@ -13,14 +13,14 @@ from fedkd.app.experiment.python_inputs import ScenarioLike, open_scenario
 from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.results import RunResults, find_student_dir
 from fedkd.app.experiment.reuse import add_cache_forecast, describe_reuse
-from fedkd.app.report.terminal.plan import Plan
+from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.tasks.task_type import make_plan, task_from_student
 from fedkd.errors import ScenarioError
 from fedkd.federation.run_directory import completed_seeds
 from fedkd.models.student import Student
 
 
-def plan(scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None) -> Plan:
+def plan(scenario: ScenarioLike, overrides: Mapping[str, Any] | None = None) -> DryRun:
     """Validate a scenario and describe the run without training anything.
 
     The arguments and errors are those of :func:`run`. Printing the plan shows each client's dataset

@@ -32,14 +32,17 @@ class TransferConfig(BaseConfig):
         "num_selected": "Delete the key. To limit the number of samples, set `max_samples`.",
     }
 
-    from_: str = Field(
-        "train",
+    from_: str | None = Field(
+        None,
         alias="from",
         description="Dataset split to treat as public, or 'synthetic' to sample from the clients' "
-        "summed statistics, or 'schema' to sample rows from the schema alone. With `source`, the "
-        "default is 'train'. Inputs that cannot be generated need `source` or a split.",
-        # The scenario resolves an unset key, so the references show that value instead.
-        json_schema_extra={"default": "synthetic"},
+        "summed statistics, or 'schema' to sample rows from the schema alone. The default is "
+        "'synthetic', unless there is a `source`.",
+    )
+    generator: str | None = Field(
+        None,
+        description="The generator of a synthetic transfer set: 'table', 'embeddings', 'text', "
+        "'hashed_text' or one from a plugin. By default, the first of these four that is suitable.",
     )
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."
@@ -57,8 +60,13 @@ class TransferConfig(BaseConfig):
     use_as_teacher: bool | None = Field(
         None,
         description="Add the classifier of a synthetic set's generator to the teachers. By "
-        "default, it is added for tables, unless aggregation is robust or a setting rules it out.",
+        "default, it is added for tables, unless aggregation is robust or weights are `bias`.",
     )
+
+    @property
+    def split(self) -> str:
+        """The split of ``data.source`` that public samples come from, if they do."""
+        return "train" if self.source or self.is_sampled else self.from_ or "train"
 
     @property
     def is_sampled(self) -> bool:

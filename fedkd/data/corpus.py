@@ -78,8 +78,7 @@ def load_corpus(
     """
     domain = None if data.domain_column == "source" else data.domain_column
     columns = ColumnNames.of(data, domain=domain, bins=labels_config.bins)
-    is_split = not (data.transfer.source or data.transfer.is_sampled)
-    transfer_split = data.transfer.from_ if is_split else "train"
+    transfer_split = data.transfer.split
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
     sources = [
         read_source(resolved, lenient_columns(columns), split_names, seed)
@@ -363,6 +362,6 @@ def _check_splits(splits: dict[str, Samples], data: DataConfig, all_splits: Sequ
             value=data.source,
             hint="Use a larger dataset, or check the input columns and `data.label_column`.",
         )
-    split = data.transfer.from_
-    if data.transfer.source is None and not data.transfer.is_sampled and split not in splits:
+    split = data.transfer.split
+    if split not in splits:
         raise unknown_name_error("split", "data.transfer.from", split, all_splits)

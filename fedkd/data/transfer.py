@@ -56,8 +56,8 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         message = "$key cannot be 'test', because the student would be trained on the test set."
         raise DataError(message, key="data.transfer.from", value="test", hint="Use 'train'.")
     else:
-        candidates = corpus.splits[config.from_]
-        origin = repr(config.from_)
+        candidates = corpus.splits[config.split]
+        origin = repr(config.split)
         warnings = []
     excluded = {"the test set": corpus.splits["test"]}
     if config.source is not None:
@@ -89,10 +89,7 @@ def split_transfer_set(corpus: Corpus, data: DataConfig, seed: int) -> TransferS
         message = f"The transfer set takes all {len(train)} training samples. Limit it with $key."
         hint = f"Try {len(pool) // 4}, with `data.transfer.from = 'train'`."
         hint = hint if len(pool) >= 4 else "Add more training samples."
-        hint += (
-            " To keep them all private, provide public samples in `data.transfer.source`. Text "
-            "pairs need those, as do images without a frozen backbone and fine-tuning under DP."
-        )
+        hint += " To keep them all private, provide public samples in `data.transfer.source`."
         raise DataError(
             message, key="data.transfer.max_samples", value=config.max_samples, hint=hint
         )

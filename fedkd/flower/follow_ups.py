@@ -10,11 +10,11 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 
 from fedkd._utils.array_checks import as_array, as_non_negative, check_distributions, check_literal
 from fedkd._utils.arrays import Float32Array
+from fedkd.distillation.options import check_embeddings
+from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.flower.replies import check_task, error_reply, read_array, read_request
 from fedkd.losses.subclass.assignment import SubclassConfig
-from fedkd.methods.distillation.options import check_embeddings
-from fedkd.methods.distillation.teachers import as_names
 from fedkd.methods.subclass.query import FollowUpKind, FollowUpQuery, follow_up_response
 
 MAX_EMBEDDING_DIM = 16384

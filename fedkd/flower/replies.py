@@ -17,19 +17,19 @@ from fedkd._utils.array_checks import as_non_negative, check_distributions
 from fedkd._utils.arrays import AnyArray, Float32Array
 from fedkd.aggregation.label_sets import as_groups
 from fedkd.data.types import to_inputs
-from fedkd.errors import ArgumentError, ReleaseError, StructuredError
-from fedkd.flower.synthetic import SyntheticSet
-from fedkd.generators import Generator, GeneratorKind
-from fedkd.generators.class_frequencies import noisy_frequencies
-from fedkd.generators.perturbation import Perturbation
-from fedkd.methods.distillation.augmentation import unwrap
-from fedkd.methods.distillation.inputs import default_columns, read_inputs
-from fedkd.methods.distillation.teachers import (
+from fedkd.distillation.augmentation import unwrap
+from fedkd.distillation.inputs import default_columns, read_inputs
+from fedkd.distillation.teachers import (
     align_classes,
     align_label_set,
     as_names,
     predict_teacher,
 )
+from fedkd.errors import ArgumentError, ReleaseError, StructuredError
+from fedkd.flower.synthetic import SyntheticSet
+from fedkd.generators import Generator, GeneratorKind
+from fedkd.generators.class_frequencies import noisy_frequencies
+from fedkd.generators.perturbation import Perturbation
 
 # Flower displays only the records of its own logger.
 logger = logging.getLogger("flwr.fedkd")

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -12,16 +13,19 @@ import pandas as pd
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd.errors import ArgumentError, ReleaseError
-from fedkd.flower.replies import check_count, check_task, error_reply, read_array
-from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, Perturbation, TableKind
+from fedkd.distillation.inputs import default_columns, read_declared, read_inputs
+from fedkd.distillation.teachers import as_names
+from fedkd.errors import ArgumentError, Notice, ReleaseError
+from fedkd.flower.replies import check_count, check_task, error_reply, logger, read_array
+from fedkd.generators import SENSITIVITY, GeneratorKind, Perturbation
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.perturbation import COUNT_NOISE
-from fedkd.methods.distillation.inputs import default_columns, read_declared, read_inputs
-from fedkd.methods.distillation.teachers import as_names
+from fedkd.pipeline.queries import StatisticsCollector, SummedStatistics
 
 MESSAGE_TYPE = "query.statistics"
 NORM_TOLERANCE = 2  # relative to the longest statistics with typical noise
+
+ClientStatistics = tuple[int, dict[str, AnyArray]]  # a training set size, and the arrays by name
 
 
 def reply_with_statistics(
@@ -97,8 +101,8 @@ def describe_statistics(kind: GeneratorKind, class_names: Sequence[str]) -> Conf
     return ConfigRecord({"class-names": list(class_names), "generator-kind": digest.hexdigest()})
 
 
-def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> dict[str, AnyArray]:
-    """Validate an untrusted reply, and return its arrays with the shapes of ``kind.shapes``.
+def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> ClientStatistics:
+    """Validate an untrusted reply, and return its size and its arrays of ``kind.shapes``.
 
     Raises:
         StructuredError: If the reply is an error, an array has another shape or is not of integers,
@@ -120,29 +124,41 @@ def read_statistics(reply: Message, task: ConfigRecord, kind: GeneratorKind) -> 
     if norm > NORM_TOLERANCE * (SENSITIVITY * max_size + noise):
         message = "The statistics are too large for $key = $value."
         raise ReleaseError(message, key="num-examples", value=size, code="extreme_statistics")
-    return arrays
+    return size, arrays
 
 
-def fit_generator(kind: GeneratorKind, replies: Iterable[Mapping[str, AnyArray]]) -> Generator:
-    """Fit a generator to the clipped sum of validated replies, whose order does not matter.
+@dataclass
+class NodeStatistics(StatisticsCollector):
+    """The pipeline's collector of statistics from Flower nodes.
 
-    Args:
-        kind: The kind that computed the statistics.
-        replies: Each client's arrays, with the shapes of ``kind.shapes``.
+    Attributes:
+        request: Asks the nodes for a kind's statistics, and returns the valid replies.
     """
-    ordered = sorted(replies, key=lambda arrays: [array.tobytes() for array in arrays.values()])
-    weights = clipping_weights(kind, ordered)
-    total = {name: np.tensordot(weights, [own[name] for own in ordered], 1) for name in kind.shapes}
-    return kind.fit(total, kind.perturbation_stddev * float(np.linalg.norm(weights)))
+
+    request: Callable[[GeneratorKind], Iterable[ClientStatistics]]
+
+    def sum_statistics(self, kind: GeneratorKind) -> SummedStatistics:
+        """Clip and sum the replies, whose order does not matter."""
+        replies = sorted(self.request(kind), key=lambda r: [a.tobytes() for a in r[1].values()])
+        sizes, arrays = zip(*replies, strict=True)
+        weights = clipping_weights(kind, arrays, sizes)
+        total = {name: np.tensordot(weights, [a[name] for a in arrays], 1) for name in kind.shapes}
+        noise = kind.perturbation_stddev * float(np.linalg.norm(weights))
+        return SummedStatistics(total, noise, False, len(sizes), sum(sizes))
+
+    def warn(self, notice: Notice) -> None:
+        """Write to Flower's log."""
+        logger.warning("%s", notice)
 
 
 def _read_private(inputs: Any, kind: GeneratorKind, input_column: str) -> Any:
-    if not isinstance(kind, TableKind):
+    schema = getattr(kind, "schema", None)
+    if schema is None:
         return read_inputs(inputs, default_columns(inputs, input_column), "inputs")
-    names = list(kind.schema.names)
+    names = list(schema.names)
     if isinstance(inputs, np.ndarray):
         inputs = pd.DataFrame(inputs, columns=names)
-    return read_declared(inputs, names, kind.schema, "inputs")
+    return read_declared(inputs, names, schema, "inputs")
 
 
 def _encode_labels(labels: Any, classes: Sequence[str]) -> Int64Array:

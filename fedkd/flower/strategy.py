@@ -20,6 +20,12 @@ from torch import nn
 from fedkd._utils.array_checks import as_array
 from fedkd._utils.arrays import AnyArray
 from fedkd.data.types.base import Inputs
+from fedkd.distillation.api import DistillResult, distill
+from fedkd.distillation.augmentation import AugmentedSet, unwrap
+from fedkd.distillation.inputs import default_columns, read_inputs
+from fedkd.distillation.options import parse_method
+from fedkd.distillation.students import parse_student
+from fedkd.distillation.teachers import as_names
 from fedkd.errors import ArgumentError, QuorumError, ReleaseError, StructuredError
 from fedkd.flower.follow_ups import (
     check_num_subclasses,
@@ -30,21 +36,16 @@ from fedkd.flower.follow_ups import (
 from fedkd.flower.replies import Reply, check_count, describe_task, logger, read_reply
 from fedkd.flower.statistics import (
     MESSAGE_TYPE,
+    ClientStatistics,
+    NodeStatistics,
     describe_statistics,
-    fit_generator,
     read_statistics,
 )
 from fedkd.flower.synthetic import DEFAULT_NUM_SAMPLES, RECORD, SyntheticSet
 from fedkd.generators import Generator, GeneratorKind
-from fedkd.generators.base import log_prior
 from fedkd.methods import Method
-from fedkd.methods.distillation.api import DistillResult, distill
-from fedkd.methods.distillation.augmentation import AugmentedSet, unwrap
-from fedkd.methods.distillation.inputs import default_columns, read_inputs
-from fedkd.methods.distillation.options import parse_method
-from fedkd.methods.distillation.students import parse_student
-from fedkd.methods.distillation.teachers import as_names
 from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.pipeline.queries import QuerySource, draw_queries
 
 TRIAL_SAMPLES = 16
 # Arguments of `distill` that describe the teachers.
@@ -58,6 +59,7 @@ FROM_REPLIES = (
     "embeddings",
     "head_weights",
     "follow_up",
+    "generator",
 )
 T = TypeVar("T")
 
@@ -116,10 +118,6 @@ class DistillationStrategy(Strategy):
     ) -> None:
         method = _check_options(options)
         self._needs = method.requirements
-        # Summed statistics include clients that the aggregation drops or limits.
-        overrides = method.aggregation.model_fields_set if method.aggregation else ()
-        limits = {"class_prior", "robust", "max_client_weight"}
-        self._uses_statistics_prior = limits.isdisjoint([*options, *overrides])
         self.min_replies = check_count("min_replies", min_replies)
         self.min_available_nodes = check_count("min_available_nodes", min_available_nodes)
         self.distilled: DistillResult | None = None
@@ -159,6 +157,8 @@ class DistillationStrategy(Strategy):
         sample = inputs[:TRIAL_SAMPLES]
         uniform = np.full((len(sample), len(classes)), 1 / len(classes))
         trial: dict[str, Any] = {"transfer": sample, "student": deepcopy(student)}
+        if isinstance(transfer, GeneratorKind | Generator):
+            trial["generator_teacher"] = False  # There may be no generator yet.
         if config.uses_gradients:
             trial["epochs"] = 1
         if self._needs.follow_ups:
@@ -232,7 +232,10 @@ class DistillationStrategy(Strategy):
         self._check_quorum(len(nodes))
         config = ConfigRecord({**config, "server-round": server_round})
         if self._kind is not None and server_round == 1:
-            self.generator = self._fit_generator(self._kind, grid, config)
+            source = QuerySource(self._classes, None, self._kind, self._shape[0], self._seed)
+            collector = NodeStatistics(partial(self._request_statistics, grid, config))
+            self.generator = draw_queries(source, collector).generator
+            assert self.generator is not None
             self._use(SyntheticSet(self.generator, self._shape[0], self._seed))
         content = RecordDict({"config": config, "task": self._task, **self._recipe})
         if self.distilled is not None:
@@ -247,10 +250,8 @@ class DistillationStrategy(Strategy):
         # Rounding depends on the teachers' order, and node IDs are random, so sort by content.
         valid = sorted(self._read(replies, self._node_ids, read).values(), key=lambda r: r.sort_key)
         arguments = _teacher_arguments(valid)
-        has_counts = all(reply.class_counts is not None for reply in valid)
-        generator = self.generator if self._uses_statistics_prior else None
-        if generator is not None and generator.has_classifier and not has_counts:
-            arguments["class_prior"] = np.exp(log_prior(generator.class_counts))
+        if self.generator is not None and self.generator.has_classifier:
+            arguments["generator"] = self.generator
         if self._needs.follow_ups:
             arguments["follow_up"] = partial(self._follow_up, [reply.node_id for reply in valid])
         self.distilled = self._distill(transfer=self._transfer, **arguments)
@@ -298,17 +299,16 @@ class DistillationStrategy(Strategy):
         self._shape = (synthetic.num_samples, len(self._classes))
         self._recipe = {RECORD: synthetic.to_record()}
 
-    def _fit_generator(self, kind: GeneratorKind, grid: Grid, config: ConfigRecord) -> Generator:
-        """Ask every node for its statistics, and fit a generator to the sum of the valid ones."""
+    def _request_statistics(
+        self, grid: Grid, config: ConfigRecord, kind: GeneratorKind
+    ) -> Iterable[ClientStatistics]:
+        """Ask every node for its statistics, and return the valid replies."""
         task = describe_statistics(kind, self._classes)
         content = RecordDict({"config": config, "task": task})
         messages = [Message(content, node, MESSAGE_TYPE) for node in self._node_ids]
         replies = grid.send_and_receive(messages, timeout=self._timeout)
         valid = self._read(replies, self._node_ids, partial(read_statistics, task=task, kind=kind))
-        generator = fit_generator(kind, valid.values())
-        for warning in generator.warnings():
-            logger.warning("%s", warning)
-        return generator
+        return valid.values()
 
     def _follow_up(self, nodes: Sequence[int], query: FollowUpQuery) -> list[AnyArray]:
         """Send a query to the nodes that made predictions, and return their arrays in order."""

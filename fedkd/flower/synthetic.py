@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Self
 
@@ -10,9 +10,8 @@ import numpy as np
 from flwr.app import ConfigRecord, Message
 
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.table import TableRows
 from fedkd.errors import ReleaseError
-from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, TableKind, load_generator
+from fedkd.generators import SENSITIVITY, Generator, GeneratorKind, load_generator
 
 DEFAULT_NUM_SAMPLES = 8000
 RECORD = "transfer"  # name of the record in a request
@@ -65,16 +64,13 @@ class SyntheticSet:
     @property
     def columns(self) -> list[str]:
         """The input columns of a table, and otherwise the default column."""
-        kind = self.generator.kind
-        return list(kind.schema.names) if isinstance(kind, TableKind) else ["text"]
+        schema = getattr(self.generator.kind, "schema", None)
+        return list(schema.names) if schema else ["text"]
 
     @cached_property
     def samples(self) -> Any:
         """Table rows with their schema, texts, or embeddings of shape (num_samples, dim)."""
-        samples = self.generator.sample(self.num_samples, self.seed)
-        kind = self.generator.kind
-        if isinstance(samples, TableRows) and isinstance(kind, TableKind):
-            return replace(samples, data_schema=kind.schema)
+        samples, _ = self.generator.draw(self.num_samples, self.seed)
         return samples
 
     def to_python(self) -> Any:

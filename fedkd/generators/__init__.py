@@ -4,16 +4,18 @@ A :class:`GeneratorKind` is planned from public facts. Each client calls its ``c
 calls ``fit`` on the (noisy) sum, and everyone calls ``sample`` on the resulting :class:`Generator`.
 """
 
-from fedkd.generators.base import SENSITIVITY, Generator, GeneratorKind
+from fedkd.generators.base import SENSITIVITY, Generator, GeneratorKind, PublicFacts
 from fedkd.generators.embeddings import EmbeddingGenerator, EmbeddingKind
 from fedkd.generators.hashed_texts import HashedTextGenerator, HashedTextKind
 from fedkd.generators.perturbation import Perturbation
+from fedkd.generators.registry import GENERATORS
 from fedkd.generators.serialization import MAX_GENERATOR_BYTES, load_generator
 from fedkd.generators.tables import ColumnSummary, TableGenerator, TableKind, schema_generator
 from fedkd.generators.texts import TextGenerator, TextKind
 from fedkd.generators.word_sketch import WordSketch
 
 __all__ = [
+    "GENERATORS",
     "MAX_GENERATOR_BYTES",
     "SENSITIVITY",
     "ColumnSummary",
@@ -24,6 +26,7 @@ __all__ = [
     "HashedTextGenerator",
     "HashedTextKind",
     "Perturbation",
+    "PublicFacts",
     "TableGenerator",
     "TableKind",
     "TextGenerator",

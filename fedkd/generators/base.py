@@ -7,19 +7,30 @@ import json
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any, ClassVar, Self
 
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array, check_indices, check_shape
+from fedkd._utils.arrays import (
+    AnyArray,
+    Float64Array,
+    FloatArray,
+    Int64Array,
+    check_indices,
+    check_shape,
+)
 from fedkd._utils.fixed_point import FIXED_POINT_NORM
+from fedkd._utils.seeds import derive_seed
+from fedkd.data.schema.model import DataSchema
+from fedkd.data.types.table import TableRows
 from fedkd.errors import ArgumentError, Notice
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 
 Shapes = Mapping[str, tuple[int, ...]]
 Totals = Mapping[str, Float64Array]
+RequestFields = Mapping[str, Any]  # numbers and strings
 
 SENSITIVITY = FIXED_POINT_NORM  # of every kind's statistics, in L2 norm
 MAX_CLASSES = 10_000
@@ -30,25 +41,83 @@ MIN_SIGNAL = 0.15
 DEFAULT_PERTURBATION = Perturbation()  # with a random key for as long as the process runs
 
 
+NOISE_NOTE = (
+    "zero-mean noise hides small counts, but is no formal guarantee, and the values can still "
+    "show whether a known person took part"
+)
+
+
+@dataclass(frozen=True)
+class PublicFacts:
+    """What is known before any statistic is released, and thus all that a kind is planned from.
+
+    Attributes:
+        num_classes: Number of classes.
+        num_samples: The total that the clients declare.
+        noise_multiplier: DP noise in the sum over clients, relative to the sensitivity, or 0.
+        schema: The input columns of a table.
+        vocabulary: If the kind ``needs_vocabulary``, the clients' words, the most widespread first.
+        features: If the kind ``reads_features``, those of the public samples, or without any, of
+            one placeholder. The shape is (num_samples, dim).
+        num_protected_clients: The number of clients if DP protects each as a whole, else None.
+    """
+
+    num_classes: int
+    num_samples: int = 0
+    noise_multiplier: float = 0.0
+    schema: DataSchema | None = None
+    vocabulary: Sequence[str] = ()
+    features: FloatArray | None = None
+    num_protected_clients: int | None = None
+
+
 @dataclass(frozen=True)
 class GeneratorKind(ABC):
     """A family of generators, with the additive integer statistics from which one is fitted.
 
     A kind holds only public facts. For any values of its fields, adding or removing a sample
-    changes its exact statistics by at most :data:`SENSITIVITY` in L2 norm.
+    changes its exact statistics by at most :data:`SENSITIVITY` in L2 norm. The class attributes
+    declare what it needs, and scenarios, policies and ledgers derive everything else from them.
+    ``docs/extending.md`` has an example.
 
     Attributes:
-        name: Identifies the kind in a serialized generator.
+        name: Identifies the kind in ``data.transfer.generator`` and in a serialized generator.
+        statistic: Names its release in policies and ledgers. The default is ``name``.
+        reveals: What the statistics contain, as a noun phrase for ledgers and job reviews.
+        exact_note: What descriptions add to ``reveals`` if they are sent without DP.
+        noun: What it samples, in the plural.
+        input_types: The types of input that it describes, or () for any.
+        planned_fields: The fields that the server chooses and sends with its request.
+        reads_features: Whether its inputs are the frozen features of a model.
+        needs_vocabulary: Whether it is planned from the clients' words, which DP cannot release.
+        needs_dp: Whether its statistics may only be released with DP noise.
+        has_sampler: Whether it draws samples. If not, it only classifies public ones.
+        joins_teachers: Whether its classifier joins the clients' teachers by default.
         class_array: Name of the statistic that has one row per class.
         has_only_counts: Whether that statistic's exact values are never negative.
         num_classes: Number of classes.
     """
 
     name: ClassVar[str]
+    statistic: ClassVar[str]
+    reveals: ClassVar[str]
+    exact_note: ClassVar[str] = NOISE_NOTE
+    noun: ClassVar[str] = "samples"
+    input_types: ClassVar[tuple[str, ...]] = ()
+    planned_fields: ClassVar[tuple[str, ...]] = ()
+    reads_features: ClassVar[bool] = False
+    needs_vocabulary: ClassVar[bool] = False
+    needs_dp: ClassVar[bool] = False
+    has_sampler: ClassVar[bool] = True
+    joins_teachers: ClassVar[bool] = False
     class_array: ClassVar[str]
     has_only_counts: ClassVar[bool] = False
 
     num_classes: int
+
+    def __init_subclass__(cls) -> None:
+        if "name" in vars(cls) and "statistic" not in vars(cls):
+            cls.statistic = cls.name
 
     def __post_init__(self) -> None:
         check_integer("num_classes", self.num_classes, 1, MAX_CLASSES)
@@ -58,6 +127,50 @@ class GeneratorKind(ABC):
                 message = f"The generator needs $value values, but the limit is {MAX_VALUES:,}."
                 hint = "Use fewer features or classes, or provide public data."
                 raise ArgumentError(message, code="generator_too_large", value=size, hint=hint)
+
+    @classmethod
+    def from_facts(cls, facts: PublicFacts) -> Self:
+        """Plan the statistics, for example their number of bins. By default, nothing is chosen."""
+        return cls.from_request(facts.num_classes, facts.schema, {})
+
+    def to_request(self) -> RequestFields:
+        """Return the :attr:`planned_fields`, from which a client rebuilds this kind."""
+        return {name: getattr(self, name) for name in self.planned_fields}
+
+    @classmethod
+    def from_request(
+        cls, num_classes: int, schema: DataSchema | None, planned: RequestFields
+    ) -> Self:
+        """Invert :meth:`to_request`.
+
+        Args:
+            num_classes: The number of classes in the approved job.
+            schema: Its input columns, for a kind with a field of this name.
+            planned: The server's untrusted values. ``__post_init__`` must validate them.
+
+        Raises:
+            ArgumentError: If a value is invalid.
+        """
+        values: dict[str, Any] = {name: planned.get(name) for name in cls.planned_fields}
+        if "schema" in {field.name for field in fields(cls)}:
+            if schema is None:
+                raise ArgumentError("These statistics need a $key.", key="data.schema")
+            values["schema"] = schema
+        return cls(num_classes, **values)
+
+    def required_without_dp(self) -> RequestFields:
+        """Return the planned values on which a client without DP insists.
+
+        Releases for other values would have other noise, which could be averaged. By default, they
+        are those that :meth:`from_facts` plans without noise.
+        """
+        schema = getattr(self, "schema", None)
+        return self.from_facts(PublicFacts(self.num_classes, schema=schema)).to_request()
+
+    @classmethod
+    def check_student(cls, student: Mapping[str, Any]) -> str:
+        """Say why a student with these settings could not learn from the samples, or return ""."""
+        return ""
 
     @property
     @abstractmethod
@@ -92,9 +205,9 @@ class GeneratorKind(ABC):
         """
         return max(-float(arrays[self.class_array].min()), 0) if self.has_only_counts else 0.0
 
-    @abstractmethod
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
+        return f"The whole budget goes to {self.reveals}."
 
     def compute(
         self,
@@ -152,11 +265,14 @@ class GeneratorKind(ABC):
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as JSON values."""
-        return {field.name: getattr(self, field.name) for field in fields(self)}
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        return values | ({"schema": values["schema"].to_dict()} if "schema" in values else {})
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> Self:
         """Invert :meth:`to_dict`."""
+        if "schema" in values:
+            values = {**values, "schema": DataSchema.from_dict(values["schema"])}
         return cls(**values)
 
     @abstractmethod
@@ -208,6 +324,11 @@ class Generator(ABC):
         return self.parameters["class_counts"]
 
     @property
+    def class_prior(self) -> tuple[Float64Array, float]:
+        """The class frequencies, shape (num_classes,), and any variance to allow for in each."""
+        return np.exp(log_prior(self.class_counts)), 0.0
+
+    @property
     def signal(self) -> float:
         """The fraction of the squared differences between classes that is not noise."""
         return float(self.parameters["signal"])
@@ -227,6 +348,20 @@ class Generator(ABC):
         check_integer("seed", seed, 0, 2**128)
         rng = np.random.Generator(np.random.PCG64(seed))
         return self._sample(inverse_cdf(self.class_counts, rng.random(num_samples)), rng)
+
+    def draw(self, num_samples: int, seed: int) -> tuple[Any, str]:
+        """Return the queries of a run with this seed, as :meth:`sample` does, and their ID.
+
+        Whoever knew the random numbers beforehand could solve for a generator that turns them into
+        any queries. They therefore follow from its hash, as in the Fiat-Shamir heuristic. The ID
+        does not depend on this machine's rounding.
+        """
+        check_integer("seed", seed, 0, 2**128)
+        transfer_id = self.transfer_id(num_samples, derive_seed(seed, "", 0, "transfer set"))
+        samples = self.sample(num_samples, int(transfer_id[:30], 16))
+        if isinstance(samples, TableRows):
+            samples = replace(samples, data_schema=getattr(self.kind, "schema", None))
+        return samples, transfer_id
 
     def predict_proba(self, inputs: Any) -> Float64Array:
         """Classify inputs of the type that :meth:`sample` returns, shape (num_samples, classes)."""

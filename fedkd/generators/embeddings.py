@@ -16,6 +16,8 @@ from fedkd.generators.base import (
     SENSITIVITY,
     Generator,
     GeneratorKind,
+    PublicFacts,
+    RequestFields,
     Shapes,
     Totals,
     check_integer,
@@ -70,6 +72,14 @@ class EmbeddingKind(GeneratorKind):
     """
 
     name: ClassVar[str] = "embeddings"
+    statistic: ClassVar[str] = "embedding_statistics"
+    reveals: ClassVar[str] = (
+        "class sizes, per-class sums and one covariance matrix of private samples' embeddings"
+    )
+    noun: ClassVar[str] = "embeddings"
+    input_types: ClassVar[tuple[str, ...]] = ("text", "image")
+    planned_fields: ClassVar[tuple[str, ...]] = ("dim", "moment_dim")
+    reads_features: ClassVar[bool] = True
     class_array: ClassVar[str] = "sums"
 
     dim: int
@@ -97,6 +107,17 @@ class EmbeddingKind(GeneratorKind):
         return (
             kind if noise <= MAX_MOMENT_NOISE * num_samples / dim else replace(kind, moment_dim=0)
         )
+
+    @classmethod
+    def from_facts(cls, facts: PublicFacts) -> Self:
+        """Call :meth:`plan`."""
+        assert facts.features is not None, "the kind reads features"
+        dim = facts.features.shape[1]
+        return cls.plan(dim, facts.num_classes, facts.num_samples, facts.noise_multiplier)
+
+    def required_without_dp(self) -> RequestFields:
+        """Require all second moments. A client compares ``dim`` with its own features."""
+        return self.plan(self.dim, self.num_classes, num_samples=0).to_request()
 
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
@@ -234,7 +255,7 @@ class EmbeddingKind(GeneratorKind):
             "bias": bias,
         }
 
-    def build(self, parameters: Totals) -> EmbeddingGenerator:
+    def build(self, parameters: Totals) -> Generator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
         return EmbeddingGenerator(self, parameters)
 

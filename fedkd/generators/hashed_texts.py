@@ -10,7 +10,7 @@ hash. A bag-of-words student cannot tell the two apart, but no other model can r
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 from itertools import count
@@ -27,6 +27,7 @@ from fedkd.generators.base import (
     SENSITIVITY,
     Generator,
     GeneratorKind,
+    PublicFacts,
     Shapes,
     Totals,
     check_integer,
@@ -77,6 +78,15 @@ class HashedTextKind(GeneratorKind):
     """
 
     name: ClassVar[str] = "hashed_text"
+    statistic: ClassVar[str] = "hashed_words"
+    reveals: ClassVar[str] = (
+        "class sizes, and how often the private texts of each class use each word, by its hash "
+        "(only with DP noise, since hashing does not hide a word from whoever can guess it)"
+    )
+    noun: ClassVar[str] = "pseudo-texts"
+    input_types: ClassVar[tuple[str, ...]] = ("text",)
+    planned_fields: ClassVar[tuple[str, ...]] = ("num_buckets",)
+    needs_dp: ClassVar[bool] = True
     class_array: ClassVar[str] = "counts"
     has_only_counts: ClassVar[bool] = True
 
@@ -94,6 +104,20 @@ class HashedTextKind(GeneratorKind):
         """Choose as many buckets as fit in a message. More of them add no noise to the result."""
         fitting = 2 ** math.floor(math.log2(MAX_SKETCH_VALUES / num_classes))
         return cls(num_classes, min(max(fitting, MIN_BUCKETS), MAX_BUCKETS))
+
+    @classmethod
+    def from_facts(cls, facts: PublicFacts) -> Self:
+        """Call :meth:`plan`."""
+        return cls.plan(facts.num_classes)
+
+    @classmethod
+    def check_student(cls, student: Mapping[str, Any]) -> str:
+        """Require a model that gives all words with the same hash the same feature."""
+        num_features = student.get("num_features", NUM_HASHES)
+        is_valid = isinstance(num_features, int) and num_features > 0
+        if student["model"] == "bow" and is_valid and NUM_HASHES % num_features == 0:
+            return ""
+        return "only a 'bow' student with the default `num_features` reads hashed words"
 
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""

@@ -9,14 +9,15 @@ the ablation.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
-from typing import NamedTuple
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
-from fedkd.generators.base import SENSITIVITY, Shapes
+from fedkd.errors import ArgumentError, Notice
+from fedkd.generators.base import SENSITIVITY, Generator, PublicFacts, Shapes, Totals
 from fedkd.generators.discriminant import RIDGE, ClassMeans, normalize, shrink_counts
 from fedkd.generators.embeddings import EmbeddingKind
 
@@ -58,8 +59,39 @@ class Projection(NamedTuple):
 class ClassSumKind(EmbeddingKind):
     """Embedding statistics without the norms and moments, which only sampling needs.
 
-    Its inputs are the result of :meth:`Projection.directions`, and short ones stay short.
+    Public samples take the place of a sampler. The inputs of :meth:`compute` are the result of
+    :meth:`Projection.directions`, and short ones stay short.
+
+    Attributes:
+        projection: The projection that the clients apply, or None if they only normalize.
+        public: Features of the public samples, shape (num_samples, num_features). Only
+            :meth:`fit` needs them.
     """
+
+    name: ClassVar[str] = "class_sums"
+    reveals: ClassVar[str] = "class sizes and per-class sums of private samples' features"
+    input_types: ClassVar[tuple[str, ...]] = ()
+    has_sampler: ClassVar[bool] = False
+
+    projection: Projection | None = field(default=None, compare=False, repr=False)
+    public: FloatArray | None = field(default=None, compare=False, repr=False)
+
+    @classmethod
+    def from_facts(cls, facts: PublicFacts) -> Self:
+        """Under DP, project onto as many principal components as stand out from the noise."""
+        public = facts.features
+        assert public is not None, "the kind reads features"
+        if not facts.noise_multiplier:
+            return cls(facts.num_classes, public.shape[1], public=public)
+        snr = signal_to_noise(
+            facts.num_samples,
+            facts.num_classes,
+            facts.noise_multiplier,
+            facts.num_protected_clients,
+        )
+        projection = fit_projection(public, projection_dim(snr))
+        dim = projection.matrix.shape[1]
+        return cls(facts.num_classes, dim, projection=projection, public=public)
 
     @property
     def shapes(self) -> Shapes:
@@ -68,8 +100,25 @@ class ClassSumKind(EmbeddingKind):
 
     @property
     def parameter_shapes(self) -> Shapes:
-        """None, since :func:`fit_head` takes the place of a generator."""
-        return {}
+        """The linear classifier, and the class frequencies with the variance of their noise."""
+        num_features = self.dim if self.projection is None else len(self.projection.mean)
+        return {
+            "class_counts": (self.num_classes,),
+            "prior_variance": (),
+            "weight": (self.num_classes, num_features),
+            "bias": (self.num_classes,),
+        }
+
+    def _fit(self, total: Totals, stddev: float) -> dict[str, Float64Array]:
+        assert self.public is not None, "set by from_facts"
+        weight, bias = fit_head(total["sums"], stddev, self.public, self.projection)
+        prior, variance = estimate_prior(total["sums"], stddev)
+        noise = np.array(variance)
+        return {"class_counts": prior, "prior_variance": noise, "weight": weight, "bias": bias}
+
+    def build(self, parameters: Totals) -> ClassPrototypes:
+        """Return the classifier with parameters of the declared :attr:`parameter_shapes`."""
+        return ClassPrototypes(self, parameters)
 
     @property
     def _sum_share(self) -> float:
@@ -77,6 +126,29 @@ class ClassSumKind(EmbeddingKind):
 
     def _directions(self, embeddings: Float64Array) -> Float64Array:
         return np.asarray(embeddings / np.linalg.norm(embeddings, axis=1, keepdims=True).clip(1))
+
+
+class ClassPrototypes(Generator):
+    """A linear classifier on frozen features. Its "class_counts" are only relative."""
+
+    @property
+    def class_prior(self) -> tuple[Float64Array, float]:
+        """The class frequencies, shape (num_classes,), and the variance of the noise in each."""
+        return self.class_counts, float(self.parameters["prior_variance"])
+
+    def warnings(self) -> list[Notice]:
+        """Return none, since the signal is forecast before any budget is spent."""
+        return []
+
+    @property
+    def _sample_width(self) -> int:
+        return 1
+
+    def _sample(self, labels: Int64Array, rng: np.random.Generator) -> Any:
+        raise ArgumentError("Class prototypes draw no samples. Pass public ones.")
+
+    def _logits(self, inputs: Any) -> Float64Array:
+        return np.asarray(inputs @ self.parameters["weight"].T + self.parameters["bias"])
 
 
 def signal_to_noise(

@@ -8,20 +8,11 @@ import math
 import numpy as np
 
 from fedkd.errors import DataError, ReleaseError
-from fedkd.generators.base import MAX_VALUES, Generator, GeneratorKind
-from fedkd.generators.embeddings import EmbeddingKind
-from fedkd.generators.hashed_texts import HashedTextKind
-from fedkd.generators.tables import TableKind
-from fedkd.generators.texts import TextKind
+from fedkd.generators.base import MAX_VALUES, Generator
+from fedkd.generators.registry import GENERATORS
 
 MAX_HEADER_BYTES = 2**21
 MAX_GENERATOR_BYTES = MAX_HEADER_BYTES + 4 * MAX_VALUES
-KINDS: dict[str, type[GeneratorKind]] = {
-    TableKind.name: TableKind,
-    EmbeddingKind.name: EmbeddingKind,
-    TextKind.name: TextKind,
-    HashedTextKind.name: HashedTextKind,
-}
 
 
 def load_generator(data: bytes) -> Generator:
@@ -44,7 +35,10 @@ def _parse(data: bytes) -> Generator:
     if end < 0 or len(data) > MAX_GENERATOR_BYTES:
         raise ValueError("it is too large or has no header.")
     name, fields = json.loads(data[:end])
-    kind = KINDS[name].from_dict(fields)
+    kind_type = GENERATORS.find(str(name))
+    if kind_type is None or not kind_type.has_sampler:
+        raise ValueError("its kind is unknown.")
+    kind = kind_type.from_dict(fields)
     shapes = kind.parameter_shapes
     stops = np.cumsum([math.prod(shape) for shape in shapes.values()])
     values = np.frombuffer(data, "<f4", offset=end + 1)

@@ -13,13 +13,17 @@ import scipy
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.text import tokenize
+from fedkd.data.schema.model import DataSchema
 from fedkd.data.types.text import Texts
-from fedkd.errors import ArgumentError
+from fedkd.errors import ArgumentError, DataError
 from fedkd.generators.base import (
     MAX_VALUES,
+    NOISE_NOTE,
     SENSITIVITY,
     Generator,
     GeneratorKind,
+    PublicFacts,
+    RequestFields,
     Shapes,
     Totals,
     check_integer,
@@ -62,6 +66,17 @@ class TextKind(GeneratorKind):
     """
 
     name: ClassVar[str] = "text"
+    statistic: ClassVar[str] = "text_statistics"
+    reveals: ClassVar[str] = (
+        "class sizes, and how many private texts of each class contain each word of a vocabulary"
+    )
+    exact_note: ClassVar[str] = (
+        f"words of fewer than {MIN_WORD_PEOPLE} people are left out; {NOISE_NOTE}"
+    )
+    noun: ClassVar[str] = "pseudo-texts"
+    input_types: ClassVar[tuple[str, ...]] = ("text",)
+    planned_fields: ClassVar[tuple[str, ...]] = ("vocabulary", "max_words")
+    needs_vocabulary: ClassVar[bool] = True
     class_array: ClassVar[str] = "counts"
     has_only_counts: ClassVar[bool] = True
 
@@ -85,6 +100,41 @@ class TextKind(GeneratorKind):
         size = min(MAX_VOCABULARY, MAX_VALUES // 4 // num_classes)
         max_words = MAX_NOISY_WORDS if noise_multiplier else MAX_WORDS
         return cls(num_classes, tuple(vocabulary[:size]), max_words)
+
+    @classmethod
+    def from_facts(cls, facts: PublicFacts) -> Self:
+        """Call :meth:`plan`, or raise ``DataError`` if the vocabulary is empty."""
+        if not facts.vocabulary:
+            raise DataError(
+                "No word is frequent enough on any client to generate texts from.",
+                code="empty_vocabulary",
+                hint="Give teachers and student the same 'encoder', or provide public texts in "
+                "`data.transfer.source`.",
+            )
+        return cls.plan(facts.vocabulary, facts.num_classes, facts.noise_multiplier)
+
+    def to_request(self) -> RequestFields:
+        """Return the planned fields, with the vocabulary separated by spaces."""
+        return {"vocabulary": " ".join(self.vocabulary), "max_words": self.max_words}
+
+    @classmethod
+    def from_request(
+        cls, num_classes: int, schema: DataSchema | None, planned: RequestFields
+    ) -> Self:
+        """Invert :meth:`to_request`.
+
+        Args:
+            num_classes: The number of classes in the approved job.
+            schema: Unused.
+            planned: The server's untrusted values.
+        """
+        vocabulary = planned.get("vocabulary")
+        words = tuple(vocabulary.split(" ")) if isinstance(vocabulary, str) else ()
+        return super().from_request(num_classes, schema, {**planned, "vocabulary": words})
+
+    def required_without_dp(self) -> RequestFields:
+        """Allow any vocabulary, since it only selects columns."""
+        return {"max_words": MAX_WORDS}
 
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""

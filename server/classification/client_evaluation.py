@@ -15,7 +15,6 @@ from flwr.app import RecordDict
 from fedkd._utils.files import hash_file
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
-from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
 from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_metrics
@@ -96,7 +95,7 @@ def evaluate_on_clients(
         return ClientEvaluation(tuple(received), absent)
     positive = DecisionRule.load(student).positive
     scores, errors = scores_with_noise(total.arrays, total.stddev, positive)
-    if get_mechanism(context.scenario.privacy or PrivacyConfig()).unit == "client":
+    if context.plan.privacy.protected_unit == "client":
         scores.pop("num_samples")  # Each client scaled its sums.
     parts = {} if total.stddev else total.parts
     return ClientEvaluation(
@@ -112,7 +111,7 @@ def evaluate_on_clients(
 
 def _covered_clients(context: RunContext, clients: Sequence[str]) -> list[str]:
     """Return the clients whose privacy settings cover the statistic, and warn about the rest."""
-    privacy = context.scenario.privacy or PrivacyConfig()
+    privacy = context.plan.privacy
     policies = {name: privacy.for_client(context.clients.index(name), name) for name in clients}
     uncovered = [name for name in clients if EVALUATION not in policies[name].served_statistics]
     if uncovered:
@@ -129,11 +128,11 @@ def _collect_sums(context: RunContext, student: Path, clients: Sequence[str]) ->
     """Sum the evaluation statistic over some clients, or warn and return None if that fails."""
     if not clients:
         return None
-    scenario = context.scenario
-    secure = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    plan = context.plan
+    secure = plan.privacy.secure_aggregation
     context = copy(context)
     context.quorum = 1  # Secure aggregation has its own minimum.
-    if scenario.sampling and scenario.sampling.statistic:  # as for the generator's statistics
+    if plan.sampling and plan.sampling.statistic:  # as for the generator's statistics
         template = Template.read(context.folder.public)
         context.transfer = PublicSet("transfer", template.inputs, 1, None, template.id)
     parameters = {"sha256": hash_file(student / WEIGHTS_FILE)}

@@ -23,9 +23,8 @@ from fedkd.errors import Notice, rescope_error_key
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.base import Method
-from fedkd.methods.training import StudentSetup, student_seed, train_student
 from fedkd.methods.transfer import StudentSamples
-from fedkd.models import TrainableModel
+from fedkd.models import Classifier, TrainableModel
 from fedkd.models.coverage import save_reference
 from fedkd.models.determinism import single_thread
 from fedkd.models.inputs import ModelInputs
@@ -35,6 +34,7 @@ from fedkd.models.training.trainer import (
     History,
     predict_proba,
 )
+from fedkd.pipeline.student import StudentSetup, student_seed, train_student
 from fedkd.transport.ground_cost import LabelSpace
 
 from .subclass_view import write_subclasses
@@ -55,7 +55,9 @@ class BufferedRunDirectory(RunDirectory):
 
 @dataclass(frozen=True)
 class StudentTrainer:
-    """Train all students of a run from the same initialization, so that methods are comparable.
+    """The pipeline's trainer on the server, which runs on workers and saves the students.
+
+    All students of a run start from the same initialization, so that methods are comparable.
 
     Attributes:
         folder: Run directory.
@@ -119,27 +121,42 @@ class StudentTrainer:
             calibration_set=self.calibration_set,
             init_from=self.init_from,
             cache_dir=self.folder.cache.root,
+            positive=self.positive,
             features=self._inputs,
         )
 
-    def distill_all(
+    def train(
         self,
         methods: Sequence[Method],
-        predictions: Mapping[str, TeacherPredictions],
+        views: Mapping[str, TeacherPredictions],
         spaces: Mapping[str, LabelSpace],
+        *,
+        positive: int,
+        start: Classifier | None,
     ) -> dict[str, Float64Array]:
-        """Train all students and return their test probabilities by method key.
+        """Train and save all students, and return their test probabilities by method key.
 
         Training is parallel if the run has workers. Cached students are reused.
+
+        Args:
+            methods: The distillation methods.
+            views: Each one's ensemble, by its key.
+            spaces: Each one's classes and ground cost.
+            positive: Index of the positive class.
+            start: A classifier to continue training, if any.
         """
+        trainer = replace(self, positive=positive)
+        if start is not None:
+            trainer = replace(trainer, init_from=self.folder.root / "prototypes")
+            start.save(self.folder.root / "prototypes", self.class_names)
         files = {m.key: self.folder.student(m.key) / "predictions.npz" for m in methods}
         results = run_tasks(
             Task(
                 distill_student,
-                (self, method, predictions[method.key], spaces[method.key]),
+                (trainer, method, views[method.key], spaces[method.key]),
                 name=f"seed {self.seed}, {method.key}",
                 model=dict(self.model),
-                reads=[predictions[method.key].folder],
+                reads=[views[method.key].folder],
             )
             for method in methods
         )
@@ -177,8 +194,7 @@ class StudentTrainer:
         with single_thread():
             probs = predict_proba(student, setup.featurize(student, "test", self.test))
         student.save(folder, self.class_names)
-        rule = replace(trained.rule, positive=self.positive)
-        save_calibration(folder, self.class_names, trained.calibration, rule)
+        save_calibration(folder, self.class_names, trained.calibration, trained.rule)
         InputSpec.of(to_inputs(self.transfer), self.input_columns).save(folder)
         self.labels.save(folder)
         if self.bins is not None:

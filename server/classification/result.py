@@ -19,7 +19,6 @@ from fedkd.app.report.results import SeedResult
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration
 from fedkd.errors import Notice
-from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
@@ -102,7 +101,7 @@ def evaluate_classifiers(
     )
     for key, errors in compute_bootstrap_errors(predictions, list(students), bootstrap).items():
         metrics[key] |= errors
-    has_teachers = not sends_only_statistics(context.scenario.privacy)
+    has_teachers = context.plan.has_teachers
     advice = advise(outcome.students, baselines, metrics, bootstrap, has_teachers=has_teachers)
     write_labels(folder, space)
     plotted = predictions if len(names) <= MAX_PAIRWISE_CLIENTS else {**students, **baselines}

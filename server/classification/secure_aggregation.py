@@ -11,17 +11,22 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, Float64Array
-from fedkd._utils.files import append_jsonl, read_json, read_json_or_none, write_array, write_json
-from fedkd.aggregation.ensemble import PROB_FLOOR, smooth_probs
+from fedkd._utils.arrays import Float32Array
+from fedkd._utils.files import (
+    append_jsonl,
+    read_arrays,
+    read_json,
+    read_json_or_none,
+    write_array,
+    write_arrays,
+    write_json,
+)
+from fedkd.aggregation.ensemble import PROB_FLOOR
 from fedkd.aggregation.open_set import MAX_WEIGHT
-from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import WeightingScheme
-from fedkd.data.server_config import SERVER
 from fedkd.errors import QuorumError, ReleaseError
 from fedkd.federation.privacy.secure_aggregation.fixed_point import (
     fixed_point_scale,
-    weighted_contribution,
     weighted_mean,
 )
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
@@ -30,6 +35,7 @@ from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
 from fedkd.federation.privacy.secure_aggregation.terms import consensus_digest, session_name
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.pipeline.targets import SecureSum
 
 from ..requests import RequestDispatcher
 from ..secure_aggregation import SecureAggregationServer, unmasked_sums
@@ -37,7 +43,7 @@ from .consensus import Consensus
 from .protocol import ClientReplies, ProtocolSettings, train_clients
 from .store import PredictionStore
 
-WEIGHT_FILE = f"{AGGREGATE_NAME}/weight.npy"  # only stored if there is a server teacher
+WEIGHTS_FILE = f"{AGGREGATE_NAME}/weights.npz"
 
 
 def run_secure_protocol(
@@ -99,14 +105,17 @@ def run_secure_protocol(
         # Undo the clients' smoothing, since it is applied again when predictions are read.
         probs = weighted_mean(total) * (1 + store.num_classes * PROB_FLOOR) - PROB_FLOOR
         store_aggregate(store, np.maximum(probs, 0).astype(np.float32))
-        if server_size is not None:
-            unit = float(fixed_point_scale(len(server.terms.members), scheme))
-            if instance_weights:
-                unit /= MAX_WEIGHT
-            if scheme == "size":  # Store the clients' weight relative to the server's.
-                agreed = float(server.terms.settings["total_samples"])
-                unit *= weighting.size_weight(server_size, agreed)
-            write_array(store.folder / WEIGHT_FILE, total[:, -1] / unit)
+        unit = float(fixed_point_scale(len(server.terms.members), scheme))
+        agreed = float(server.terms.settings.get("total_samples", 1))
+        largest = max(server_size or 0, *(known[client] for client in survivors))
+        summary = {
+            "weights": total[:, -1] / unit * (MAX_WEIGHT if instance_weights else 1),
+            "server_share": np.array(weighting.size_weight(server_size or 0, agreed)),
+            "is_capped": np.array(
+                scheme == "size" and largest > weighting.max_client_weight * agreed
+            ),
+        }
+        write_arrays(store.folder / WEIGHTS_FILE, summary)
         return survivors
 
     transfer, test = settings.stores(folder)
@@ -120,35 +129,22 @@ def run_secure_protocol(
     return ClientReplies.read(transfer, test, sizes=sizes, teacher_metrics={})
 
 
-def weigh_server_teacher(
-    predictions: TeacherPredictions,
-    scheme: WeightingScheme,
-    prior_strength: float,
-    bias: Float64Array | None,
-) -> TeacherPredictions:
-    """Give the server teacher the weight that it would have had as a term of the secure sum.
+def read_secure_sum(
+    predictions: TeacherPredictions, scheme: WeightingScheme, prior_strength: float
+) -> SecureSum | None:
+    """Return the weights behind a stored sum, or None if no sum of this set was unmasked.
 
     Args:
-        predictions: The teachers ``server`` and ``sum``, to be averaged with uniform weights.
-        scheme: The weighting scheme of the sum.
+        predictions: The sum, as the only teacher.
+        scheme: Its weighting scheme.
         prior_strength: Strength of the prior correction that the clients applied.
-        bias: The server teacher's bias vector, shape (num_classes,), for the "bias" scheme.
     """
-    if predictions.clients != (SERVER, AGGREGATE_NAME):
-        return predictions
-    probs = predictions.read(0, slice(0, predictions.num_samples)).astype(np.float64)
-    factors = np.ones((2, predictions.num_classes))
-    if prior_strength:
-        prior = smooth_probs(probs).mean(axis=0)
-        factors[0] = prior_correction_factors(prior, prior_strength, len(probs))
-    own = weighted_contribution(probs, scheme, size_fraction=1, bias=bias, prior_factors=factors[0])
-    weights = np.stack([own[:, -1], np.load(predictions.folder / WEIGHT_FILE)])
-    weights /= weights.sum(axis=0).clip(min=np.finfo(float).tiny)
-    return replace(
-        predictions,
-        instance_weights=weights.astype(np.float32),
-        prior_factors=factors if prior_strength else None,
-    )
+    if not predictions.clients:
+        return None
+    summary = read_arrays(predictions.folder / WEIGHTS_FILE)
+    weights = summary["weights"].astype(np.float64)
+    share = float(summary["server_share"])
+    return SecureSum(weights, scheme, prior_strength, share, bool(summary["is_capped"]))
 
 
 def eligible_members(

@@ -11,6 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_arrays
 from fedkd._utils.seeds import derive_seed, make_rng
+from fedkd.aggregation.ensemble import Teacher
 from fedkd.aggregation.weights import bias_vector
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.data.samples import Samples, concat_datasets
@@ -18,14 +19,12 @@ from fedkd.data.server_config import SERVER, SERVER_LABELS_BASELINE, SERVER_MODE
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.models import Classifier, classifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import fit, hard_label_loss, predict_proba
 
 from .distill import StudentTrainer
-from .store import insert_teacher
 
 
 class ServerTeacher:
@@ -65,15 +64,12 @@ class ServerTeacher:
             SERVER_LABELS_BASELINE: self.probs["server_only_probs"],
         }
 
-    def add_predictions(
-        self, predictions: TeacherPredictions, name: Literal["transfer", "test"]
-    ) -> TeacherPredictions:
-        """Add the predictions of the model trained on server data, if ``use_as_teacher``."""
+    def predict(self, name: Literal["transfer", "test"], *, with_bias: bool) -> Teacher | None:
+        """Return the predictions of the model trained on server data, if ``use_as_teacher``."""
         if not self.settings.use_as_teacher:
-            return predictions
-        bias = None if predictions.bias is None else self.bias()
-        probs = self.probs[f"{name}_probs"]
-        return insert_teacher(predictions, SERVER, probs, num_samples=len(self.dataset), bias=bias)
+            return None
+        bias = self.bias() if with_bias else None
+        return Teacher(SERVER, self.probs[f"{name}_probs"], len(self.dataset), bias)
 
     def score_student(self, student: Path) -> float:
         """Return a saved student's mean log-likelihood on the server's validation set."""

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -183,40 +182,6 @@ class FollowUpStore(ClassificationStore):
 
     def _path(self, client: str) -> Path:
         return self.folder / client / f"{self.query.name}.npy"
-
-
-def insert_teacher(
-    predictions: TeacherPredictions,
-    name: str,
-    probs: Float64Array,
-    *,
-    num_samples: float,
-    bias: Float64Array | None = None,
-) -> TeacherPredictions:
-    """Store the predictions of a model on the server, and add it to the clients' teachers.
-
-    Args:
-        predictions: The teachers so far.
-        name: Name of the new teacher, which no client has.
-        probs: Its class probabilities, shape (num_samples, num_classes).
-        num_samples: Size of its training set.
-        bias: Its bias vector, shape (num_classes,), if the clients have sent theirs.
-    """
-    write_array(predictions.folder / name / "probs.npy", probs.astype(np.float32))
-    index = sum(client < name for client in predictions.clients)
-
-    def insert(values: Any, value: Any) -> Any:
-        return None if values is None else np.insert(values, index, value, axis=0)
-
-    return replace(
-        predictions,
-        clients=(*predictions.clients[:index], name, *predictions.clients[index:]),
-        client_sizes=insert(predictions.client_sizes, num_samples),
-        bias=insert(predictions.bias, bias),
-        odds=insert(predictions.odds, 1),
-        class_counts=insert(predictions.class_counts, 0),
-        mask=insert(predictions.mask, True),
-    )
 
 
 def _check_consistent(path: Path, values: GenericArray) -> None:

@@ -35,8 +35,8 @@ class TopicServer:
 
     def __init__(self, context: RunContext) -> None:
         self.context = context
-        self.topics = context.scenario.topics or TopicsConfig()
-        self.methods = parse_topic_methods(context.scenario.method)
+        self.topics = context.plan.topics or TopicsConfig()
+        self.methods = parse_topic_methods(context.plan.method)
         self.protocol = TopicProtocol.for_run(context)
 
     def run_round(self, draw: ClientSample, history: Sequence[TopicRound]) -> TopicRound:
@@ -100,7 +100,7 @@ class TopicServer:
             texts = protocol.public.inputs, self.context.test.inputs
             documents = PublicDocuments(folder.public, model, vocabulary, *texts)
         seed = self.context.seed
-        max_weight = self.context.scenario.aggregation.max_client_weight
+        max_weight = self.context.plan.aggregation.max_client_weight
         return TopicStudentTrainer(folder, self.topics, seed, store, documents, max_weight)
 
     def _query_clients(self, draw: ClientSample, history: Sequence[TopicRound]) -> dict[str, Any]:

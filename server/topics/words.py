@@ -21,7 +21,6 @@ from fedkd.app.report.results import SeedResult
 from fedkd.app.tasks.topics.scoring import TopicScorer, write_topics
 from fedkd.app.tasks.topics.word_plan import num_pseudo_documents
 from fedkd.errors import Notice, rescope_error_key
-from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases import WORD_ANSWERS
 from fedkd.federation.releases.statistic import Query, Statistic
@@ -134,9 +133,9 @@ class WordQueryServer:
 
     def __init__(self, context: RunContext) -> None:
         self.context = context
-        self.topics = context.scenario.topics or TopicsConfig()
-        self.students = word_query_students(context.scenario.method)
-        self.is_secure = (context.scenario.privacy or PrivacyConfig()).secure_aggregation
+        self.topics = context.plan.topics or TopicsConfig()
+        self.students = word_query_students(context.plan.method)
+        self.is_secure = context.plan.privacy.secure_aggregation
         self.protocol = TopicProtocol.for_run(context)
 
     def run_round(
@@ -153,7 +152,7 @@ class WordQueryServer:
             folder,
             resolve_student(self.topics),
             vocabulary,
-            num_pseudo_documents(context.scenario),
+            num_pseudo_documents(context.plan),
             context.seed,
         )
         names = (*self.students, WORD_COUNT_CONTROL)

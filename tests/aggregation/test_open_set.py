@@ -26,8 +26,8 @@ from fedkd.federation.protocol.encoding import encode
 from fedkd.federation.protocol.release import Release
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods.calibration import Population
 from fedkd.methods.transfer import StudentSamples
+from fedkd.pipeline.calibration import Population
 from server.classification.round import warn_about_untaught_classes
 from tests.clients.test_adversary import HONEST
 from tests.errors import raises

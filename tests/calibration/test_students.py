@@ -14,7 +14,6 @@ from fedkd.errors import ArgumentError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.federation.privacy.keystream import NoiseKey, NoiseStream
-from fedkd.methods.calibration import Population, fit_calibration
 from fedkd.methods.knot import KNOT
 from fedkd.metrics.scores import decision_scores
 from fedkd.models.bow.model import BagOfWords
@@ -24,6 +23,7 @@ from fedkd.models.shallow import DenseNetwork
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.calibration import apply_calibration
 from fedkd.models.training.trainer import predict_proba
+from fedkd.pipeline.calibration import Population, fit_calibration
 from fedkd.transport.ground_cost import LabelSpace
 from tests.errors import raises
 from tests.models.conftest import sentences

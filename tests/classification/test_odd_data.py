@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from fedkd.app.report.terminal.plan import Plan
+from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError
@@ -29,7 +29,7 @@ def make_csv(
     return "text,label,site\n" + "".join(lines)
 
 
-def plan(data_dir: Path, files: Files, tables: Mapping[str, Any]) -> Plan:
+def plan(data_dir: Path, files: Files, tables: Mapping[str, Any]) -> DryRun:
     for name, content in files.items():
         (data_dir / name).write_text(content, encoding="utf-8")
     data = {"source": str(data_dir), "transfer": {"from": "train", "max_samples": 9}} | dict(

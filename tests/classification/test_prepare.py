@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from fedkd.app.report.terminal.plan import Plan
+from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.task_type import make_plan
@@ -30,7 +30,7 @@ def make_scenario(**tables: Any) -> Scenario:
     return parse_scenario(common | tables)
 
 
-def plan(**tables: Any) -> Plan:
+def plan(**tables: Any) -> DryRun:
     return make_plan(make_scenario(**tables))
 
 

@@ -11,7 +11,7 @@ from sklearn.datasets import load_wine
 
 from clients import app
 from fedkd.app.audit.run import audit_seed
-from fedkd.app.tasks.classification.plan import plan
+from fedkd.app.tasks.classification.dry_run import dry_run
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ModelError, PolicyError, ScenarioError
@@ -75,7 +75,7 @@ def test_settings_that_need_teachers_are_refused(tmp_path, key, value):
 def test_check_refuses_too_many_features(tmp_path, monkeypatch):
     monkeypatch.setattr("fedkd.federation.privacy.public_features.MAX_EMBEDDING_DIM", 8)
     with raises(ModelError, key="teacher.model"):
-        plan(tiny(tmp_path, PRIVATE))
+        dry_run(tiny(tmp_path, PRIVATE))
 
 
 class Coordinator:
@@ -159,7 +159,7 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
 @pytest.mark.parametrize("secure", [False, True])
 def test_class_sums_work_without_dp(tmp_path, secure):
     privacy = {"statistics": [{"name": "class_sums"}], "secure_aggregation": secure}
-    plan(scenario := tiny(tmp_path, {"privacy": privacy}))
+    dry_run(scenario := tiny(tmp_path, {"privacy": privacy}))
     run = complete(scenario)
     assert outcome(run)["baselines"]["teachers-mean"]["accuracy"] > 0.8
     releases = [entry for entry in run.records("ledger") if entry["arrays"]]

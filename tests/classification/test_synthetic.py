@@ -6,6 +6,7 @@ import json
 
 import numpy as np
 import pytest
+from server.classification.synthetic import check_constant_columns
 
 import fedkd
 from clients.client import load_client
@@ -27,7 +28,6 @@ from fedkd.federation.protocol.sampling import encode_generator
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
-from server.classification.synthetic import check_constant_columns
 from tests.deploy.reviews import reviews, write_csv
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
@@ -210,7 +210,7 @@ def test_synthetic_is_the_default_only_if_nothing_else_is_asked_for(tmp_path):
 def test_a_size_alone_makes_no_private_sample_public(tmp_path):
     sized = {"data.transfer.from": None, "data.transfer.max_samples": 50}
     scenario = hospitals(tmp_path, **sized)
-    assert scenario.sampling.num_samples == 50
+    assert scenario.plan.sampling.num_samples == 50
     assert not scenario.data.discloses_samples
     topics = load_scenario("topics-quickstart", ["data.transfer={max_samples=50}"])
     assert not topics.data.discloses_samples

@@ -9,7 +9,7 @@ import pytest
 
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.app.tasks.classification.deployment import server_setup
-from fedkd.app.tasks.classification.plan import plan
+from fedkd.app.tasks.classification.dry_run import dry_run
 from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.app.tasks.classification.selection import evaluate_students
 from fedkd.app.tasks.classification.transfer import augment_transfer_set, student_samples
@@ -80,7 +80,7 @@ def test_subsampled_rounds_are_refused():
 def test_deployment_and_plan_match_the_simulation():
     data, public = build_federation(scenario(), 0), server_setup(scenario(), 0).public
     assert public.transfer.text == data.transfer.text
-    on, off = plan(scenario()), plan(scenario(transfer={"num_augmented": 0}))
+    on, off = dry_run(scenario()), dry_run(scenario(transfer={"num_augmented": 0}))
     assert len(data.transfer) - on.num_transfer == public.num_augmented > 300
     payload = 2 * len(data.class_names) * data.num_augmented
     assert on.clients[0].sent_bytes - off.clients[0].sent_bytes >= payload

@@ -19,11 +19,11 @@ from fedkd.methods import METHODS, Method
 from fedkd.methods.base import follow_up_queries
 from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
-from fedkd.methods.training import StudentSetup, fit_student, student_seed
 from fedkd.models.base import TrainableModel
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.inputs import VectorInputs
 from fedkd.models.tabular.mlp import MLP, MLPClassifier
+from fedkd.pipeline.student import StudentSetup, fit_student, student_seed
 from tests.methods.extra import extra
 from tests.second_device import SECOND, SecondDevice, SecondDeviceError
 

@@ -22,11 +22,11 @@ from fedkd.methods.feature_distillation import (
 )
 from fedkd.methods.kd import KD
 from fedkd.methods.spec import MethodSpec
-from fedkd.methods.training import StudentSetup, fit_student, student_seed
 from fedkd.models.determinism import fork_rng
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from fedkd.models.training.trainer import fit
+from fedkd.pipeline.student import StudentSetup, fit_student, student_seed
 from tests.methods.extra import PLUGIN, extra
 
 NUM_SAMPLES, STUDENT_DIM, TEACHER_DIM = 12, 4, 6

@@ -10,15 +10,15 @@ from scipy.special import softmax
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.data.types import to_inputs
+from fedkd.distillation.options import label_space
 from fedkd.errors import ScenarioError
 from fedkd.methods import parse_methods
-from fedkd.methods.distillation.options import label_space
 from fedkd.methods.knot import KNOT
 from fedkd.methods.lelp import LELP
 from fedkd.methods.spec import MethodSpec
-from fedkd.methods.training import StudentSetup, train_student
 from fedkd.models.tabular.mlp import MLP
 from fedkd.models.training.trainer import predict_proba
+from fedkd.pipeline.student import StudentSetup, train_student
 from tests.errors import codes, raises
 from tests.system.small import small
 

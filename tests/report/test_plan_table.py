@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.app.report.terminal.plan import MAX_CLASSES, Plan, PlannedClient, format_plan
+from fedkd.app.report.terminal.dry_run import MAX_CLASSES, DryRun, PlannedClient, format_plan
 from tests.system.small import small
 
 
-def plan_with(tmp_path: Path, labels: int) -> Plan:
+def plan_with(tmp_path: Path, labels: int) -> DryRun:
     names = tuple(f"label-{index}" for index in range(labels))
     clients = tuple(
         PlannedClient(name, "bow", 1000, 200, tuple(range(labels)), 12_345)
         for name in ("food", "music and sport")
     )
-    return Plan(
+    return DryRun(
         scenario=small(tmp_path),
         class_names=names,
         num_transfer=150,

@@ -414,7 +414,7 @@ def test_rules_follow_from_the_declaration_of_a_new_release(is_additive):
         additive = is_additive
 
     rules = derive_rules(Feature("saliency", lambda _: (), Gradients))
-    expected = {features.PROTECTIONS["noisy-labels"], features.PROTOTYPES}
+    expected = {features.PROTECTIONS["noisy-labels"], features.NO_TEACHERS}
     assert {rule.other for rule in rules} == expected | (
         set() if is_additive else {features.SECURE_PREDICTIONS}
     )

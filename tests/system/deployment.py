@@ -36,7 +36,7 @@ class Deployment:
     def imitate(self, scenario: Scenario, inline: RunDirectory) -> None:
         """Switch the clients to the data and teachers of a simulation, and approve all jobs."""
         features = ["codistillation", "pretraining", "student_evaluation"]
-        if not scenario.queries_transfer_set:
+        if not scenario.plan.queries_transfer_set:
             features.append("exact_statistics")
         consents = "".join(f"allow_{feature} = true\n" for feature in features)
         for index, folder in enumerate(self.clients):

@@ -12,10 +12,10 @@ import pytest
 import fedkd
 from fedkd._utils.files import read_arrays
 from fedkd.app.report.results import read_result
+from fedkd.distillation.augmentation import AugmentedSet
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.flower import DistillationStrategy, reply_to_follow_up, reply_with_predictions
 from fedkd.methods import METHODS
-from fedkd.methods.distillation.augmentation import AugmentedSet
 from fedkd.models.classifier import load_classifier
 from fedkd.models.training.embeddings import embed, head_weights
 from server.classification import distill as server

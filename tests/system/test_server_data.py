@@ -86,7 +86,7 @@ def test_calibration_failure_warns_and_run_completes(tmp_path, monkeypatch):
     def fail(*_):
         raise ModelError("The student has no linear output layer.")
 
-    monkeypatch.setattr("fedkd.methods.training.apply_calibration", fail)
+    monkeypatch.setattr("fedkd.pipeline.student.apply_calibration", fail)
     server = {"source": str(write_server_csv(tmp_path / "server.csv")), "use_as_teacher": False}
     folder = run(small(tmp_path / "runs", server=server, method=[{"name": "kd"}]))
     assert events(folder, code="calibration_failed", method="kd")

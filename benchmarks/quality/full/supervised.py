@@ -21,11 +21,11 @@ from fedkd.app.tasks.classification.fedavg import FedAvgTrainer
 from fedkd.app.tasks.classification.sites import NATURAL_PARTITIONS
 from fedkd.data.federation import split_federation
 from fedkd.data.samples import Samples, concat_datasets
-from fedkd.methods.training import student_seed
 from fedkd.models import parse_model
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
+from fedkd.pipeline.student import student_seed
 
 NUM_ROUNDS = {"transformer": 20}  # by model, where the default of 50 would cost too much
 

@@ -30,38 +30,32 @@ from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.text import Texts
-from fedkd.federation.privacy.config import CLASS_SUMS, PrivacyPolicy, get_mechanism
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.protocol.sampling import Template
 from fedkd.federation.releases import (
-    EMBEDDING_STATISTICS,
     EVALUATION,
-    HASHED_WORDS,
-    TABLE_STATISTICS,
-    TEXT_STATISTICS,
     WORDS,
 )
 from fedkd.generators import (
+    GENERATORS,
     SENSITIVITY,
-    EmbeddingKind,
     GeneratorKind,
-    HashedTextKind,
     Perturbation,
-    TableKind,
-    TextKind,
+    PublicFacts,
 )
 from fedkd.generators.discriminant import normalize
-from fedkd.generators.prototypes import ClassSumKind
+from fedkd.generators.registry import find_by_statistic
 from fedkd.generators.texts import is_word
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.models import is_pretrained, is_trainable, parse_teacher
 from fedkd.models.training.open_set import MIN_BACKGROUND, open_set_config
 
 MAX_TEXT_VOCABULARY = 8000
-_STATISTICS = (CLASS_SUMS, TABLE_STATISTICS, EMBEDDING_STATISTICS, TEXT_STATISTICS, HASHED_WORDS)
+_STATISTICS = tuple(kind.statistic for kind in GENERATORS.built_in().values())
 
 
 @dataclass(frozen=True)
@@ -283,27 +277,28 @@ class _Attacker:
         job = self.job
         size = len(self.trial.train)
         known = self.trial.reference.inputs
-        if name == TABLE_STATISTICS:
-            assert isinstance(job.public, Template) and job.public.schema is not None
-            return TableKind.plan(job.public.schema, self._num_classes, size, self._noise), _same
-        if name == HASHED_WORDS:
-            return HashedTextKind.plan(self._num_classes), _same
-        if name == TEXT_STATISTICS:  # The server may ask for the candidates' words.
+        kind = find_by_statistic(name)
+        assert kind is not None
+        schema = job.public.schema if isinstance(job.public, Template) else None
+        facts = PublicFacts(self._num_classes, size, self._noise, schema)
+        if kind.needs_vocabulary:  # The server may ask for the candidates' words.
             texts = (*known, *self.trial.challenge.inputs)
             counts = Counter(word for text in texts for word in set(tokenize(text)))
             words = sorted(filter(is_word, counts), key=lambda word: (-counts[word], word))
-            return TextKind.plan(words[:MAX_TEXT_VOCABULARY], self._num_classes, self._noise), _same
+            facts = replace(facts, vocabulary=words[:MAX_TEXT_VOCABULARY])
+        if not kind.reads_features:
+            return kind.from_facts(facts), _same
         public = job.public.inputs if isinstance(job.public, Template) else job.public
         encoder = (job.config.sampling and job.config.sampling.encoder) or job.config.teacher
 
         def embed(inputs: Inputs) -> Float64Array:
             features = frozen_features(encoder, public, inputs, job.cache_dir).astype(np.float64)
-            return normalize(features) if name == CLASS_SUMS else features
+            return features if kind.has_sampler else normalize(features)
 
-        dim = embed(known[:1]).shape[1]
-        if name == CLASS_SUMS:
-            return ClassSumKind(self._num_classes, dim), embed
-        return EmbeddingKind.plan(dim, self._num_classes, size, self._noise), embed
+        # The attacker of class sums is given all dimensions, instead of a projection.
+        noise = self._noise if kind.has_sampler else 0.0
+        facts = replace(facts, features=embed(known[:1]), noise_multiplier=noise)
+        return kind.from_facts(facts), embed
 
     @property
     def _noise(self) -> float:

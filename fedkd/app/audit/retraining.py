@@ -15,7 +15,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import Notice
-from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, sends_only_statistics
+from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import read_policy
 from fedkd.federation.protocol.client_config import read_client_config
 from fedkd.federation.protocol.sampling import Template
@@ -82,13 +82,15 @@ def _client_audit(
     folder: RunDirectory, scenario: Scenario, name: str, client_dirs: Mapping[str, Path]
 ) -> ClientAudit:
     path = client_dirs[name]
-    is_secure = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    is_secure = scenario.plan.privacy.secure_aggregation
     methods = parse_methods(scenario.method)
     return ClientAudit(
         read_client_config(path),
         read_policy(path) or PrivacyPolicy(),
-        Template.read(folder.public) if scenario.sampling else folder.public_inputs("transfer"),
-        predicts=not sends_only_statistics(scenario.privacy),
+        Template.read(folder.public)
+        if scenario.plan.sampling
+        else folder.public_inputs("transfer"),
+        predicts=scenario.plan.has_teachers,
         follow_ups=[query for method in methods for query in method.requirements.follow_ups],
         cache_dir=folder.cache.root,
         trained=path,

@@ -39,7 +39,7 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.types.storage import load_dataset
 from fedkd.errors import AuditError, DataError, Notice
-from fedkd.federation.privacy.config import PrivacyConfig, sends_only_statistics
+from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.privacy.guarantee import guarantees_by_client
 from fedkd.federation.protocol.encoding import decode, prediction_mask
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, started_seeds
@@ -167,7 +167,7 @@ def audit_seed(
     scenario = load_scenario(folder.scenario)
     seed = int(read_json(folder.result)["seed"])
     guarantees = guarantees_by_client(entries)
-    privacy = scenario.privacy or PrivacyConfig()
+    privacy = scenario.plan.privacy
     has_teachers = not sends_only_statistics(privacy)
     canaries = {} if has_teachers else audit_class_sums(entries, seed, num_seeds)
     notes: list[str] = [CANARY_NOTE] if canaries else []
@@ -189,7 +189,7 @@ def audit_seed(
     embeddings = {}
     client_dirs = {client: folder.client(index) for index, client in enumerate(clients)}
     if all((path / "private.jsonl").is_file() for path in client_dirs.values()):
-        if has_teachers and not scenario.sampling:  # Otherwise, no candidate can be queried.
+        if has_teachers and not scenario.plan.sampling:  # Otherwise, no candidate can be queried.
             inputs, found = _query_teachers(
                 folder, scenario, predictions, max_samples, aggregated=aggregated
             )

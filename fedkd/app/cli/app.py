@@ -177,7 +177,7 @@ def check(file: ScenarioFile, overrides: Overrides = None) -> None:
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     with spinner("reading the data"), add_error_locations(file, overrides or []):
         from fedkd.app.experiment.reuse import add_cache_forecast
-        from fedkd.app.report.terminal.plan import format_plan
+        from fedkd.app.report.terminal.dry_run import format_plan
         from fedkd.app.tasks.task_type import make_plan
 
         plan = add_cache_forecast(make_plan(scenario))

@@ -18,7 +18,7 @@ from fedkd.errors import DataError, ScenarioError, rescope_error_key
 
 if TYPE_CHECKING:
     from fedkd.app.experiment.profile import Columns, DataProfile
-    from fedkd.app.report.terminal.plan import Plan
+    from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import Scenario
     from fedkd.data.readers.sources import ResolvedSource
 
@@ -286,7 +286,7 @@ def _parse_draft(draft: str, target: Path) -> Scenario:
     return parse_scenario(resolve_paths(tomllib.loads(draft), target.parent), str(target), draft)
 
 
-def _plan_draft(draft: str, target: Path) -> Plan:
+def _plan_draft(draft: str, target: Path) -> DryRun:
     """Plan the generated scenario to verify that it can run before writing it."""
     from fedkd.app.tasks.task_type import make_plan
 
@@ -303,7 +303,7 @@ def _plan_draft(draft: str, target: Path) -> Plan:
 def _print_summary(
     data: Path,
     profile: DataProfile,
-    plan: Plan,
+    plan: DryRun,
     left_out: Mapping[str, str],
     *,
     positions: Mapping[str, Decimal],
@@ -311,7 +311,7 @@ def _print_summary(
     from fedkd._utils.text import sanitize
     from fedkd.app.experiment.scaffold import describe_labels
     from fedkd.app.report.formatting import shorten
-    from fedkd.app.report.terminal.plan import MAX_NAME_LENGTH
+    from fedkd.app.report.terminal.dry_run import MAX_NAME_LENGTH
     from fedkd.app.report.terminal.table import print_text
 
     print_text(f"data      {data}, {profile.num_samples:,} samples")
@@ -342,10 +342,10 @@ def _print_summary(
     print_text(f"transfer  {_describe_transfer(plan)}")
 
 
-def _describe_transfer(plan: Plan) -> str:
+def _describe_transfer(plan: DryRun) -> str:
     from fedkd.federation.privacy.description import describe_disclosure
 
-    source = plan.scenario.data.transfer.source
+    source = plan.scenario.plan.data.transfer.source
     if plan.num_disclosed:
         return describe_disclosure(plan.num_disclosed)
     if source:
@@ -357,7 +357,7 @@ def _describe_transfer(plan: Plan) -> str:
 
 
 def _write_scenario(
-    target: Path, draft: str, plan: Plan | None, data_schema: Path | None = None
+    target: Path, draft: str, plan: DryRun | None, data_schema: Path | None = None
 ) -> None:
     """Save the scenario with its editor schema, and print its warnings and the next steps."""
     from fedkd._utils.files import write_json, write_text

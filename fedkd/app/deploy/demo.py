@@ -21,7 +21,6 @@ from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import read_scenario
 from fedkd.app.tasks.task_type import get_task
 from fedkd.errors import PolicyError
-from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.policy import POLICY_FILE
 from fedkd.federation.protocol.job import JOB_FILE
 from fedkd.federation.protocol.roster import ROSTER_FILE, read_roster
@@ -80,12 +79,12 @@ def imitate_client(folder: Path, scenario: Scenario, run: RunDirectory, index: i
 
 def demo_policy(scenario: Scenario, index: int, name: str) -> dict[str, object]:
     """Return a ``policy.toml`` that permits a scenario's client what it needs, and nothing more."""
-    privacy = scenario.privacy or PrivacyConfig()
+    privacy = scenario.plan.privacy
     policy = privacy.for_client(index, name)
     needs = {
-        "allow_codistillation": scenario.effective_rounds.count > 1,
+        "allow_codistillation": scenario.plan.rounds.count > 1,
         "allow_pretraining": bool(scenario.server and scenario.server.pretrain_teachers),
-        "allow_student_evaluation": scenario.clients.evaluate_student,
+        "allow_student_evaluation": scenario.plan.clients.evaluate_student,
         "allow_exact_statistics": bool(policy.statistics) and not policy.epsilon,
     }
     consents = {key: True for key in needs if needs[key] and getattr(policy, key) is not False}
@@ -120,7 +119,7 @@ def run_demo(
     server = root / "server"
     scenario = scenario.model_copy(update={"seeds": scenario.seeds[:1], "baseline": ()})
     get_task(scenario).check(scenario, deployed=True)
-    if not (allow_without_dp or (scenario.privacy and scenario.privacy.epsilon)):
+    if not (allow_without_dp or (scenario.plan.privacy and scenario.plan.privacy.epsilon)):
         raise _no_consent()
     with socket.create_server(("127.0.0.1", 0)) as unused:
         enrollment.init_server(server, "localhost", unused.getsockname()[1])

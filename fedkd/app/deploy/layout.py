@@ -18,7 +18,7 @@ from fedkd.app.experiment.prepare import write_scenario, write_server_files
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.app.tasks.task_type import get_task
-from fedkd.errors import DataError, DeployError, FedkdError
+from fedkd.errors import DataError, DeployError
 from fedkd.federation.protocol.client_config import check_transfer_size
 from fedkd.federation.protocol.job import JOB_FILE, MAX_SAMPLED, MAX_SEEDS, Job
 from fedkd.federation.protocol.roster import Roster, read_roster
@@ -28,12 +28,12 @@ from fedkd.federation.run_directory import RunDirectory
 def check_deployable(scenario: Scenario, clients: Sequence[str]) -> None:
     """Raise :class:`FedkdError` if a scenario needs a simulation or does not fit the clients."""
     draws = scenario.topics.upload.num_posterior_samples if scenario.topics else 0
-    sampling = scenario.sampling
+    sampling = scenario.plan.sampling
     for key, value, limit in (
         ("seeds", len(scenario.seeds), MAX_SEEDS),
         ("rounds.count", scenario.rounds.count if scenario.rounds else 1, 1000),
         ("data.transfer.max_samples", sampling.num_samples if sampling else 0, MAX_SAMPLED),
-        ("data.transfer.num_augmented", scenario.data.transfer.num_augmented, MAX_SAMPLED),
+        ("data.transfer.num_augmented", scenario.plan.data.transfer.num_augmented, MAX_SAMPLED),
         ("release.num_bias_inputs", scenario.release.num_bias_inputs, 100_000),
         ("topics.upload.num_posterior_samples", draws, 1000),
     ):
@@ -59,12 +59,16 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
     roster = read_roster(folder)
     folder = folder.resolve()
     clients = tuple(roster.active)
+    # The clients derive their plan from these values, however the job was submitted.
+    run = scenario.run.model_copy(
+        update={"backend": "remote", "num_workers": 1, "output_dir": "runs"}
+    )
+    scenario = scenario.model_copy(update={"run": run})
     check_deployable(scenario, clients)
-    scenario = _with_deployed_defaults(scenario)
     with contextlib.chdir(folder):
         setups = {seed: get_task(scenario).server_setup(scenario, seed) for seed in scenario.seeds}
         public = {seed: setup.public_data() for seed, setup in setups.items()}
-    if scenario.queries_transfer_set:
+    if scenario.plan.queries_transfer_set:
         for setup in setups.values():
             check_transfer_size(len(setup.public.transfer) - setup.public.num_augmented)
     values = tomllib.loads(dump_scenario(scenario))
@@ -88,21 +92,6 @@ def create_job(folder: Path, scenario: Scenario) -> Job:
         _write_client_list(folder, run_dir, roster)
     write_text(job_dir / JOB_FILE, job.to_bytes().decode())
     return job
-
-
-def _with_deployed_defaults(scenario: Scenario) -> Scenario:
-    """Use the default results directory, and evaluate on the clients if there is no test set."""
-    if (
-        not scenario.data.has_test_set
-        and "evaluate_student" not in scenario.clients.model_fields_set
-    ):
-        clients = scenario.clients.model_copy(update={"evaluate_student": True})
-        evaluated = scenario.model_copy(update={"clients": clients})
-        with contextlib.suppress(FedkdError):  # Not every student can be sent to clients.
-            get_task(scenario).check(evaluated, deployed=True)
-            scenario = evaluated
-    run = scenario.run.model_copy(update={"output_dir": "runs"})
-    return scenario.model_copy(update={"run": run})
 
 
 def _write_client_list(folder: Path, run_dir: RunDirectory, roster: Roster) -> None:

@@ -100,9 +100,11 @@ def write_federation(
 
 
 def write_scenario(folder: RunDirectory, scenario: Scenario) -> None:
-    """Record the resolved scenario and the software versions of a run."""
+    """Record the scenario, the choices of its plan and the software versions of a run."""
     write_marker(folder.root)  # first: a scenario without a marker means an incompatible run
     write_text(folder.scenario, dump_scenario(scenario, folder.root))
+    choices = {c.key: {"value": c.value, "reason": c.reason} for c in scenario.plan.choices}
+    write_json(folder.root / "plan.json", choices)
     write_json(folder.root / "environment.json", environment_info())
 
 
@@ -173,8 +175,8 @@ def build_client_config(
         deployed: Whether the client is deployed. It then draws unpredictable noise and ignores the
             scenario's hardware settings.
     """
-    run, secure_plan = scenario.run, scenario.secure_plan
-    sampling = scenario.sampling
+    run, secure_plan = scenario.run, scenario.plan.secure_sum
+    sampling = scenario.plan.sampling
     if sampling and deployed:  # A job must not make a client load a model.
         sampling = replace(sampling, encoder=None)
     return ClientConfig(
@@ -191,16 +193,16 @@ def build_client_config(
         # A deployed client's operator chooses its hardware.
         runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
         faults=scenario.faults,
-        secure_aggregation=scenario.privacy is not None and scenario.privacy.secure_aggregation,
+        secure_aggregation=scenario.plan.privacy.secure_aggregation,
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         code_version=scenario.run.code_version,
         deployed=deployed,
         plugins=plugins,
-        instance_weights=scenario.needs_instance_weights,
+        instance_weights=scenario.plan.instance_weights,
         rounds=scenario.rounds,
         sampling=sampling,
         pretrain_teacher=scenario.server is not None and scenario.server.pretrain_teachers,
-        student=scenario.student if scenario.clients.evaluate_student else None,
+        student=scenario.student if scenario.plan.clients.evaluate_student else None,
     )
 
 

@@ -23,7 +23,6 @@ from fedkd.app.scenario.load import load_scenario
 from fedkd.app.tasks.task_type import check_execution, get_task
 from fedkd.config import unknown_client_error
 from fedkd.errors import Notice, ScenarioError
-from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.run_directory import RunDirectory, completed_seeds, lock_run_directory
 from fedkd.methods import parse_methods
 
@@ -79,7 +78,7 @@ def redistill_run(
                 _copy_releases(source, folder, excluded)
                 write_scenario(folder, scenario)
                 no_clients = InlineGrid(None, 0, {})
-                import_app_module("server.run").run_seed(no_clients, scenario, seed, folder)
+                import_app_module("server.run").run_seed(no_clients, scenario.plan, seed, folder)
             except BaseException:
                 _keep_only_checkpoints(folder.root)
                 raise
@@ -106,24 +105,27 @@ def _check_request(old: Scenario, new: Scenario, excluded: list[str], names: lis
         if values[0] != values[1] and not (_SERVER_SIDE.match(key) or isinstance(values[0], dict)):
             message = "$key cannot be changed, because the stored releases depend on it."
             raise ScenarioError(message, key=key, value=values[0], hint=hint)
+    if new.plan.privacy != old.plan.privacy:
+        message = "These changes would need other statistics or another privacy mechanism."
+        raise ScenarioError(message, key="student", hint=hint)
     for name in excluded:
         if name not in names:
             raise unknown_client_error("exclude", name, names)
     if old.rounds is not None and old.rounds.count > 1:
         message = "$key is $value, so each release depends on the method and on all other clients."
         raise ScenarioError(message, key="rounds.count", value=old.rounds.count, hint=hint)
-    if new.needs_instance_weights and not old.needs_instance_weights:
+    if new.plan.instance_weights and not old.plan.instance_weights:
         message = "$key must be 'none', because the clients released no instance weights."
         raise ScenarioError(message, key="aggregation.instance_weights", hint=hint)
-    is_summed = sends_only_statistics(old.privacy) or (old.topics and old.topics.queries_words)
+    is_summed = not (old.plan.has_teachers and old.plan.queries_transfer_set)
     methods = () if new.topics else parse_methods(new.method)
     reads_totals = any(method.requirements.statistics for method in methods)
     if excluded and (is_summed or reads_totals or new.data.transfer.use_as_teacher):
         message = "$key cannot remove $value, because only the sum of the statistics is stored."
         raise ScenarioError(message, key="exclude", value=excluded, hint=hint)
-    if old.privacy is not None and old.privacy.secure_aggregation:
-        plans = {old.secure_plan, new.secure_plan}
-        if excluded or len(plans) > 1 or old.needs_instance_weights != new.needs_instance_weights:
+    if old.plan.privacy.secure_aggregation:
+        plans = {old.plan.secure_sum, new.plan.secure_sum}
+        if excluded or len(plans) > 1 or old.plan.instance_weights != new.plan.instance_weights:
             message = "With $key, only a sum is stored: no client can be removed or reweighted."
             raise ScenarioError(message, key="privacy.secure_aggregation", value=True, hint=hint)
 

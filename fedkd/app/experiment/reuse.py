@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 from fedkd._utils.cache.stages import DRY_RUN, read_stamps, shared_cache_dir
 from fedkd._utils.progress import disable_progress
-from fedkd.app.report.terminal.plan import Plan
+from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
@@ -31,7 +31,7 @@ def describe_reuse(folders: Iterable[RunDirectory]) -> str:
     return ", ".join(f"{reused[s]}/{total[s]} {s}" for s in _STAGES if reused and total[s])
 
 
-def add_cache_forecast(plan: Plan) -> Plan:
+def add_cache_forecast(plan: DryRun) -> DryRun:
     """Count the cached stages of the first unfinished seed by running it until one is missing."""
     scenario = plan.scenario
     cache = shared_cache_dir(plan.scenario.folder().parents[1])

@@ -42,7 +42,7 @@ class SeedResult:
         sites: With a natural partition, each client's own model compared with the student.
         vocab_size: Vocabulary size of a topic model.
         devices: The devices that computed the teachers, their predictions and the students.
-        mechanism_selection: Why fedkd selected the privacy mechanism, if it did.
+        choices: The plan's automatic choices, with their reasons.
         num_held_out: Number of transfer samples used for evaluation, if there is no test set.
         num_disclosed: Number of training samples that were made public as the transfer set.
         num_augmented: Number of the ``num_transfer`` samples that augmentation derived from others.
@@ -70,7 +70,7 @@ class SeedResult:
     client_evaluation: Mapping[str, Any] = field(default_factory=dict)
     sites: Mapping[str, Any] = field(default_factory=dict)
     vocab_size: int | None = None
-    mechanism_selection: str = ""
+    choices: Sequence[str] = ()
     num_held_out: int | None = None
     num_disclosed: int = 0
     num_augmented: int = 0

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Self
 
@@ -12,12 +13,11 @@ from fedkd._utils.registry import plugin_hash
 from fedkd._utils.validation import FolderName
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.app.scenario.baselines import BaselineConfig
-from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config_hash import config_hash, with_defaults
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.paths import unresolve_paths
+from fedkd.app.scenario.plan import resolve_plan
 from fedkd.app.scenario.sweep import SweepConfig
-from fedkd.app.scenario.synthetic import choose_statistic, frozen_encoder
 from fedkd.config import (
     BaseConfig,
     OverrideConfig,
@@ -30,17 +30,12 @@ from fedkd.data.types import INPUT_TYPES
 from fedkd.errors import ScenarioError
 from fedkd.federation.adversaries import AdversaryConfig
 from fedkd.federation.faults import FaultsConfig
+from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.mechanisms import MECHANISMS
-from fedkd.federation.privacy.secure_aggregation.plan import (
-    SecureAggregationPlan,
-    plan_secure_aggregation,
-)
-from fedkd.federation.protocol.client_config import Sampling
 from fedkd.federation.protocol.config import ReleaseConfig
-from fedkd.federation.releases import EMBEDDING_STATISTICS, TOPIC_STATISTICS, WORD_ANSWERS
 from fedkd.federation.rounds import RoundsConfig
-from fedkd.methods import METHODS, parse_methods
+from fedkd.methods import METHODS
 from fedkd.methods.spec import MethodSpec
 from fedkd.models import MODELS
 from fedkd.models.spec import ModelSpec, TeacherSpec
@@ -55,7 +50,10 @@ def _given_keys(table: object) -> dict[str, Any] | None:
 
 
 class Scenario(BaseConfig):
-    """The validated configuration of a federated distillation experiment."""
+    """The validated configuration of a federated distillation experiment, as the user wrote it.
+
+    Its :attr:`plan` has the settings that will run.
+    """
 
     name: FolderName = Field(description="Name of the scenario and of its results directory.")
     seeds: Annotated[tuple[Annotated[int, Field(ge=0)], ...], Field(min_length=1)] = Field(
@@ -81,7 +79,7 @@ class Scenario(BaseConfig):
         (), description="Baselines to compare with, such as FedAvg (simulation only)."
     )
     plugins: tuple[str, ...] = Field(
-        (), description="Python files with custom methods, mechanisms or models (simulation only)."
+        (), description="Python files with custom methods, models or generators (simulation only)."
     )
     aggregation: AggregationConfig = Field(
         AggregationConfig(), description="Aggregation of teacher predictions into soft labels."
@@ -132,19 +130,6 @@ class Scenario(BaseConfig):
                     values = values | {role: {"model": kind.default_model} | table}
         return values
 
-    @model_validator(mode="before")
-    @classmethod
-    def _default_to_predictions_only_for_schema_rows(cls, values: Any) -> Any:
-        """Sites choose ``from = "schema"`` to send no statistics, so also omit class counts."""
-        data = _given_keys(values.get("data")) if isinstance(values, dict) else None
-        transfer = _given_keys((data or {}).get("transfer")) or {}
-        if transfer.get("from") != "schema":
-            return values
-        aggregation = _given_keys(values.get("aggregation", {}))
-        if aggregation is None:
-            return values
-        return values | {"aggregation": {"instance_weights": "none"} | aggregation}
-
     @model_validator(mode="after")
     def _check_seeds(self) -> Self:
         if len(set(self.seeds)) != len(self.seeds):
@@ -187,58 +172,20 @@ class Scenario(BaseConfig):
             raise ScenarioError(message, key="faults.rate", value=faults.rate, hint="Try 0.2.")
         return self
 
-    @model_validator(mode="after")
-    def _plan_synthetic_transfer_set(self) -> Self:
-        """Sample the transfer set if none is given, and have the clients release what it needs."""
-        data = self.data
-        transfer = data.transfer
-        privacy = self.privacy or PrivacyConfig()
-        is_given = "from_" in transfer.model_fields_set or transfer.source is not None
-        is_default = data.labeled and not is_given
-        if self.topics or not (is_default or transfer.from_ == "synthetic"):
-            return self
-        statistic = choose_statistic(data, self.teacher, self.student, privacy)
-        if statistic:
-            transfer = transfer.model_copy(update={"from_": "synthetic"})
-            object.__setattr__(self, "data", data.model_copy(update={"transfer": transfer}))
-            object.__setattr__(self, "privacy", privacy.with_generator(statistic))
-        elif is_default and transfer.max_samples and data.has_source:
-            raise ScenarioError(
-                "These inputs have no generator, so $key must say where the transfer set is from.",
-                key="data.transfer.from",
-                code="missing_key",
-                hint="Provide public samples in `data.transfer.source`, or set it to 'train' to "
-                f"treat {transfer.max_samples} training samples as public.",
-            )
-        return self
+    @cached_property
+    def plan(self) -> Plan:
+        """The settings with which this scenario will run, including every automatic choice.
 
-    @model_validator(mode="after")
-    def _plan_word_queries(self) -> Self:
-        """Declare the statistics of word queries, and treat no document as public by default."""
-        topics = self.topics
-        if topics is None or not topics.queries_words:
-            return self
-        privacy = self.privacy or PrivacyConfig()
-        masks_words = privacy.secure_aggregation and topics.vocabulary.strategy != "public"
-        names = TOPIC_STATISTICS if masks_words else (WORD_ANSWERS,)
-        object.__setattr__(self, "privacy", privacy.with_statistics(names))
-        data = self.data
-        transfer = data.transfer
-        # Only a deployment can lack a test set. Its source is then a public corpus.
-        takes_documents = topics.public_fraction or not data.has_test_set
-        if "from_" not in transfer.model_fields_set and not (takes_documents and data.has_source):
-            transfer = transfer.model_copy(update={"from_": "synthetic"})
-            transfer.model_fields_set.remove("from_")  # A saved, then edited copy chooses anew.
-            object.__setattr__(self, "data", data.model_copy(update={"transfer": transfer}))
-        return self
+        Raises:
+            ScenarioError: If a choice is impossible.
+        """
+        return resolve_plan(self)
 
-    @model_validator(mode="after")
-    def _select_mechanism(self) -> Self:
-        if self.privacy and self.privacy.needs_selection and not self.topics:
-            conflicts = keys_ruling_out(features.PROTOTYPES, self)
-            privacy = self.privacy.select_mechanism(self.teacher.settings, conflicts)
-            object.__setattr__(self, "privacy", privacy)
-        return self
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a copy, which gets its own plan."""
+        copy = super().model_copy(update=update, deep=deep)
+        vars(copy).pop("plan", None)
+        return copy
 
     def check_clients(self, names: Sequence[str]) -> None:
         """Raise :class:`ScenarioError` if an override or fault names a client not in ``names``.
@@ -269,7 +216,8 @@ class Scenario(BaseConfig):
 
     def resolved_config(self) -> dict[str, Any]:
         """Return every setting that can change a result, defaults included, as JSON values."""
-        config = self.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
+        resolved = self.model_copy(update=self.plan.tables)
+        config = resolved.model_dump(mode="json", by_alias=True, exclude={"seeds", "run", "sweep"})
         unresolve_paths(config, self.run.input_dir)
         config["chunk_size"] = self.run.chunk_size  # DP noise is drawn per chunk
         config |= self.run.numerics.model_dump(exclude_defaults=True)
@@ -277,7 +225,7 @@ class Scenario(BaseConfig):
             config["code_version"] = self.run.code_version
         config["plugins"] = [plugin_hash(file) for file in self.plugins]
         privacy = config["privacy"]
-        for policy in (privacy, *privacy["override"]) if privacy else ():
+        for policy in (privacy, *privacy["override"]):
             if policy["mechanism"]:
                 policy["mechanism"] = with_defaults(policy["mechanism"], MECHANISMS)
         if self.topics is None:
@@ -290,48 +238,6 @@ class Scenario(BaseConfig):
             ]
             config["teacher"] = [with_defaults(t, MODELS) for t in (common, *overrides)]
         return config
-
-    @property
-    def effective_rounds(self) -> RoundsConfig:
-        """The ``[rounds]`` table, or a single round if the scenario has none."""
-        return self.rounds or RoundsConfig(count=1)
-
-    @property
-    def sampling(self) -> Sampling | None:
-        """How the transfer set is drawn from a generator, or None if it has real samples."""
-        if self.topics:  # Only the server draws pseudo-documents.
-            return None
-        transfer = self.data.transfer
-        statistic = self.privacy.generator_statistic if self.privacy else ""
-        encoder = frozen_encoder(self.student) if statistic == EMBEDDING_STATISTICS else None
-        return Sampling(transfer.num_sampled, statistic, encoder) if transfer.is_sampled else None
-
-    @property
-    def queries_transfer_set(self) -> bool:
-        """Whether teachers see the transfer set. Topic models are queried with words by default."""
-        return self.topics is None or not self.topics.queries_words
-
-    @property
-    def needs_instance_weights(self) -> bool:
-        """Whether any method uses instance weights and the privacy settings may allow them."""
-        if self.privacy and not (self.privacy.override or self.privacy.permits_instance_weights):
-            return False
-        tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
-        configs = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
-        return self.topics is None and any(c.instance_weights == "open-set" for c in configs)
-
-    @property
-    def secure_plan(self) -> SecureAggregationPlan | None:
-        """How predictions are summed securely, or None if they are not."""
-        if self.topics is not None or not (self.privacy and self.privacy.secure_aggregation):
-            return None
-        return plan_secure_aggregation(
-            parse_methods(self.method),
-            self.aggregation,
-            self.privacy,
-            self.clients.count,
-            server_teacher=self.server is not None and self.server.use_as_teacher,
-        )
 
     def folder(self, seed: int | None = None) -> Path:
         """Return the results directory of this configuration, or of one of its seeds."""

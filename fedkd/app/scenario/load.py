@@ -218,7 +218,14 @@ def parse_scenario(
             hint="Omit the key if you want no limit.",
         )
         raise _locate(error, origin, text, overrides)
-    return validate_file(Scenario, values, origin, text, overrides=overrides)
+    scenario = validate_file(Scenario, values, origin, text, overrides=overrides)
+    try:
+        scenario.plan  # noqa: B018  # An impossible choice is an error in this file.
+    except ScenarioError as error:
+        for leaf in error.flatten():
+            _locate(leaf, origin, text, overrides)
+        raise
+    return scenario
 
 
 def _non_finite_values(

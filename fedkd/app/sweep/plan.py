@@ -149,7 +149,7 @@ def _check_scored_method(scenarios: Sequence[Scenario], settings: SweepConfig) -
             hint="The first method has index 0.",
         )
     # Between rounds, all teachers train on the first method's consensus.
-    has_rounds = any(scenario.effective_rounds.count > 1 for scenario in scenarios)
+    has_rounds = any(scenario.plan.rounds.count > 1 for scenario in scenarios)
     for key, index in settings.swept_methods.items():
         if index != scored and not (index == 0 and has_rounds):
             raise ScenarioError(

@@ -74,7 +74,7 @@ def privacy_section(results: SweepResults) -> dict[str, Any] | None:
     for number, scenario in scenarios.items():
         seeds = [load_results(scenario.folder(seed))[0] for seed in results.seeds]
         point = privacy_utility(seeds, results.method)
-        mechanism = scenario.privacy.mechanism.name if scenario.privacy else "none"
+        mechanism = scenario.plan.privacy.mechanism.name if scenario.plan.privacy else "none"
         points[f"{number} {mechanism}"] = point
         rows.append([str(number), mechanism_label(mechanism), *point.cells()])
     audited = any(point.metrics["member_auc"] for point in points.values())

@@ -15,7 +15,7 @@ from fedkd._utils.files import read_json
 from fedkd._utils.runtime import default_device, use_runtime
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.summary import Summary
-from fedkd.app.report.terminal.plan import Plan
+from fedkd.app.report.terminal.dry_run import DryRun
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.tasks.deployment import ClientSetup, ServerSetup
@@ -44,7 +44,7 @@ class TaskType(Protocol):
             DeployError: If ``deployed`` is true and a setting only works in a simulation.
         """
 
-    def plan(self, scenario: Scenario) -> Plan:
+    def dry_run(self, scenario: Scenario) -> DryRun:
         """Load the first seed's data and describe the run. Called by :func:`make_plan`."""
 
     def input_hashes(self, scenario: Scenario) -> dict[str, str]:
@@ -123,14 +123,14 @@ def get_task(scenario: Scenario) -> TaskType:
     return _load_task("classification" if scenario.topics is None else "topics")
 
 
-def make_plan(scenario: Scenario) -> Plan:
+def make_plan(scenario: Scenario) -> DryRun:
     """Run the checks that precede a run and return its plan, without training anything."""
     task = get_task(scenario)
     task.check(scenario, deployed=scenario.run.backend == "remote")
     check_execution(scenario.run)
     check_resumable(scenario)
     with use_runtime(scenario.run):
-        plan = task.plan(scenario)
+        plan = task.dry_run(scenario)
     if scenario.run.backend == "remote":
         check_transfer_size(plan.num_transfer)
     return plan

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Literal, Self
+from collections.abc import Sequence
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
@@ -21,13 +21,14 @@ from fedkd.federation.privacy.mechanisms import MECHANISMS, check_not_removed
 from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
 from fedkd.federation.releases import (
     ARRAY_RELEASES,
+    CLASS_SUMS,
     EVALUATION,
-    GENERATOR_STATISTICS,
     STATISTICS,
     Statistic,
 )
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.requests import REQUESTS, RequestKind
+from fedkd.generators.base import GeneratorKind
 
 ConsentKey = Literal[
     "allow_codistillation",
@@ -36,7 +37,6 @@ ConsentKey = Literal[
     "allow_exact_statistics",
 ]
 QuerySource = Literal["any", "synthetic", "schema"]
-CLASS_SUMS = "class_sums"
 # The coordinator chooses a job's epsilon, and a huge one makes noisy releases as good as exact.
 MAX_COORDINATOR_EPSILON = 10.0
 _RESERVED_NAMES = {"transfer", "test", *ARRAY_RELEASES, *REQUESTS}  # of sessions and ledger entries
@@ -70,8 +70,8 @@ class StatisticSpec(ExtensibleConfig):
 
     name: str = Field(
         pattern="^[a-z][a-z0-9_]{0,39}$",
-        description="'class_sums', which replaces the teachers, 'evaluation', which gives "
-        "`clients.evaluate_student` a share of a DP budget, or a statistic from a plugin.",
+        description="'evaluation', which gives `clients.evaluate_student` a share of a DP budget, "
+        "or a statistic from a plugin. A policy.toml also lists those of the generators it allows.",
     )
 
     @model_validator(mode="after")
@@ -114,7 +114,7 @@ class PrivacyPolicy(BaseConfig):
     statistics: tuple[StatisticSpec, ...] = Field(
         (),
         description="Additive statistics that clients release, with equal shares of the budget. "
-        "The Gaussian mechanisms add 'class_sums'. In policy.toml, it rules out all others.",
+        "A generator adds its own. In policy.toml, it rules out all others.",
     )
     # Only the built-in ones: a plugin must be accepted explicitly.
     allowed_mechanisms: tuple[str, ...] = Field(
@@ -267,9 +267,13 @@ class PrivacyPolicy(BaseConfig):
     @property
     def generator_statistic(self) -> str:
         """Name of the statistic behind a synthetic transfer set, or "" if there is none."""
-        return next(
-            (spec.name for spec in self.statistics if spec.name in GENERATOR_STATISTICS), ""
-        )
+        kinds = (spec.resolve().generator for spec in self.statistics)
+        return next((kind.statistic for kind in kinds if kind and kind.has_sampler), "")
+
+    @property
+    def generator(self) -> type[GeneratorKind] | None:
+        """The kind of generator that is fitted to one of the statistics, if any."""
+        return next(filter(None, (s.generator for s in self.released_statistics.values())), None)
 
     @property
     def covered_requests(self) -> tuple[RequestKind, ...]:
@@ -366,11 +370,11 @@ class PrivacyConfig(PrivacyPolicy):
     )
     statistics_only: bool = Field(
         False,
-        description="Train no teachers: each client sends the statistics of a synthetic transfer "
-        "set, and students learn from the generator's classifier. Noisy statistics imply this.",
+        description="Train no teachers: each client sends only statistics, and students learn from "
+        "the generator's classifier, which with public data consists of class prototypes. Noisy "
+        "statistics imply this.",
     )
     override: tuple[PrivacyOverride, ...] = ()
-    _reason: str = ""
 
     @model_validator(mode="after")
     def _check_overridden_units(self) -> Self:
@@ -383,70 +387,16 @@ class PrivacyConfig(PrivacyPolicy):
         return self
 
     @property
-    def selection(self) -> str:
-        """A sentence on why fedkd selected the mechanism, or "" if it did not."""
-        return self._reason and f"Selected {self.mechanism.name!r} because {self._reason}."
-
-    def with_generator(self, statistic: str) -> Self:
-        """Return a copy that also releases a generator's statistic, and any that precede it."""
-        return self.with_statistics(GENERATOR_STATISTICS[statistic])
+    def uses_dp(self) -> bool:
+        """Whether any client has a privacy budget or a DP mechanism."""
+        tables: list[PrivacyPolicy | PrivacyOverride] = [self, *self.override]
+        return any(t.epsilon or (t.mechanism and t.mechanism.resolve().unit) for t in tables)
 
     def with_statistics(self, names: Sequence[str]) -> Self:
         """Return a copy that also releases these statistics, with their default settings."""
         listed = {spec.name for spec in self.statistics}
         added = (StatisticSpec(name=name) for name in names if name not in listed)
-        extended = self.model_copy(update={"statistics": (*added, *self.statistics)})
-        if "statistics" not in self.model_fields_set:
-            extended.model_fields_set.remove("statistics")  # A saved, then edited copy adds anew.
-        return extended
-
-    def select_mechanism(self, teacher: Mapping[str, Any], conflicts: Sequence[str]) -> Self:
-        """Return a copy with a mechanism, selected from public settings and never from data.
-
-        Args:
-            teacher: The settings in ``[teacher]``.
-            conflicts: Scenario keys that rule out class prototypes.
-        """
-        own = {
-            "privacy.override": any(override.mechanism for override in self.override),
-            "privacy.allowed_requests": "train" in (self.allowed_requests or ()),
-            "privacy.allowed_mechanisms": "gaussian" not in self.allowed_mechanisms,
-        }
-        is_head = teacher["model"] in ("bow", "encoder", "backbone") and not teacher.get(
-            "fine_tune"
-        )
-        ruling_out = [*conflicts, *filter(own.get, own)]
-        if self.unit == "client":
-            name = "client-gaussian"
-            reason = "no other mechanism gives client-level DP"
-        elif self.generator_statistic:
-            name = "gaussian"
-            reason = (
-                "there is no public data. The whole budget goes to the statistics, and no teacher "
-                "is queried"
-            )
-        elif self.statistics:
-            name = "gaussian"
-            reason = "no other mechanism protects `privacy.statistics`"
-        elif ruling_out:
-            name = "dp-sgd"
-            reason = f"`{ruling_out[0]}` rules out class prototypes"
-        elif teacher["model"] == "sklearn":
-            name = "gaussian"
-            reason = "DP-SGD cannot train an estimator, and noisy class sums beat 'pate'"
-        elif self.secure_aggregation and (is_head or teacher["model"] == "mlp"):
-            name = "gaussian"
-            reason = "secure aggregation lets the clients share its noise"
-        elif is_head and not teacher.get("hidden_size"):
-            name = "gaussian"
-            reason = "noisy class sums suit a linear model on frozen features"
-        else:
-            name = "dp-sgd"
-            reason = "the teacher is not a linear model on frozen features"
-        selected = self.model_copy(update={"mechanism": MechanismSpec(name=name)})
-        selected.model_fields_set.remove("mechanism")  # A saved, then edited copy selects anew.
-        selected._reason = reason
-        return selected
+        return self.model_copy(update={"statistics": (*added, *self.statistics)})
 
     def for_client(self, index: int, name: str) -> PrivacyPolicy:
         """Return one client's privacy policy, with its overrides applied.
@@ -455,25 +405,20 @@ class PrivacyConfig(PrivacyPolicy):
         those it covers, and the shared ``epsilon`` is dropped if it has no DP guarantee.
         """
         values = self.model_dump(include=set(PrivacyPolicy.model_fields), exclude_unset=True)
-        if self.statistics:
-            values["statistics"] = self.statistics
         overrides = [override for override in self.override if override.applies_to(index, name)]
         mechanisms = [
             override.mechanism for override in overrides if override.mechanism is not None
         ]
-        if not mechanisms and "mechanism" not in values:
-            if self.selection:
-                mechanisms = [self.mechanism]
-            elif self.unit != "client" and any(override.epsilon for override in overrides):
-                # Class prototypes need every client, so one budget alone cannot select them.
-                default = "gaussian" if sends_only_statistics(self) else "dp-sgd"
-                mechanisms = [MechanismSpec(name=default)]
-            if mechanisms:
-                values["mechanism"] = mechanisms[0].model_dump()
+        has_own_budget = self.unit != "client" and any(override.epsilon for override in overrides)
+        if has_own_budget and not mechanisms and "mechanism" not in values:
+            # Class prototypes need every client, so one budget alone cannot select them.
+            default = "gaussian" if sends_only_statistics(self) else "dp-sgd"
+            mechanisms = [MechanismSpec(name=default)]
+            values["mechanism"] = mechanisms[0].model_dump()
         if mechanisms and mechanisms[-1].resolve().unit is None:
             values.pop("epsilon", None)
-        if mechanisms and self.allowed_requests is not None:
-            covered = PrivacyPolicy(mechanism=mechanisms[-1]).covered_requests
+        if self.allowed_requests is not None:
+            covered = PrivacyPolicy(mechanism=[self.mechanism, *mechanisms][-1]).covered_requests
             values["allowed_requests"] = [kind for kind in self.allowed_requests if kind in covered]
         return PrivacyPolicy(**apply_overrides(values, overrides, index, name))
 
@@ -483,15 +428,8 @@ def get_mechanism(policy: PrivacyPolicy) -> Mechanism:
     return policy.mechanism.resolve()
 
 
-def uses_prototypes(policy: PrivacyPolicy | None) -> bool:
-    """Return whether a policy releases class sums instead of predictions."""
-    return policy is not None and CLASS_SUMS in policy.released_statistics
-
-
-def sends_only_statistics(policy: PrivacyPolicy | None) -> bool:
+def sends_only_statistics(policy: PrivacyPolicy) -> bool:
     """Return whether a classifier fitted to statistics replaces the clients' teachers."""
-    if policy is None:
-        return False
     is_requested = isinstance(policy, PrivacyConfig) and policy.statistics_only
     is_noisy = get_mechanism(policy).protection == "noisy-sums"
-    return is_requested or is_noisy or uses_prototypes(policy)
+    return is_requested or is_noisy or any(s.name == CLASS_SUMS for s in policy.statistics)

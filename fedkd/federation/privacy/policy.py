@@ -28,7 +28,7 @@ from fedkd.federation.privacy.config import (
     sends_only_statistics,
 )
 from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
-from fedkd.federation.releases import GENERATOR_STATISTICS, TOPIC_STATISTICS
+from fedkd.federation.releases import TOPIC_STATISTICS, WORDS
 from fedkd.federation.requests import REQUESTS, RequestKind
 from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
@@ -359,9 +359,7 @@ def accept_policy(
         name = requested.generator_statistic
         if not name or job.secure_aggregation or sends_only_statistics(job):
             raise
-    others = tuple(
-        spec for spec in requested.statistics if spec.name not in GENERATOR_STATISTICS[name]
-    )
+    others = tuple(spec for spec in requested.statistics if spec.name not in (name, WORDS))
     return accept(requested.model_copy(update={"statistics": others}))
 
 

@@ -7,11 +7,13 @@ import math
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, GenericArray
-from fedkd.aggregation.ensemble import Ensemble
+from fedkd._utils.files import write_array
+from fedkd.aggregation.ensemble import Ensemble, Teacher
 from fedkd.federation.protocol.encoding import decode
 
 NpyHeader = tuple[np.dtype[np.generic], tuple[int, ...], int]
@@ -114,3 +116,8 @@ class TeacherPredictions(Ensemble, PredictionFiles):
 
             stored = torch.from_numpy(stored).float().numpy()
         return decode(stored, self.num_classes)
+
+    def _store(self, teacher: Teacher) -> tuple[int, dict[str, Any]]:
+        write_array(self.path(teacher.name), teacher.probs.astype(np.float32))
+        clients = tuple(sorted([*self.clients, teacher.name]))
+        return clients.index(teacher.name), {"clients": clients}

@@ -11,10 +11,10 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from fedkd._utils.seeds import derive_seed
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
@@ -25,32 +25,17 @@ from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields, Scalar
-from fedkd.federation.releases import (
-    EMBEDDING_STATISTICS,
-    HASHED_WORDS,
-    TABLE_STATISTICS,
-    TEXT_STATISTICS,
-)
 from fedkd.federation.releases.statistic import Query
 from fedkd.federation.run_directory import TEMPLATE_FILE
 from fedkd.generators import (
     MAX_GENERATOR_BYTES,
     EmbeddingKind,
     Generator,
-    HashedTextKind,
-    TableKind,
-    TextKind,
     schema_generator,
 )
 from fedkd.models.spec import ModelSpec
 
 GENERATOR_FIELD = "generator"
-_KINDS = {
-    TABLE_STATISTICS: TableKind,
-    EMBEDDING_STATISTICS: EmbeddingKind,
-    TEXT_STATISTICS: TextKind,
-    HASHED_WORDS: HashedTextKind,
-}
 
 
 @dataclass(frozen=True)
@@ -107,8 +92,8 @@ class Template:
     def check(self, generator: Generator, statistic: str, num_classes: int) -> None:
         """Raise ``ReleaseError`` unless a generator is for the job's inputs and classes."""
         kind = generator.kind
-        schema = kind.schema if isinstance(kind, TableKind) else None
-        if (type(kind), schema, kind.num_classes) != (_KINDS[statistic], self.schema, num_classes):
+        found = kind.statistic, getattr(kind, "schema", self.schema), kind.num_classes
+        if found != (statistic, self.schema, num_classes):
             message = "The $key does not match the inputs and classes of the approved job."
             raise ReleaseError(message, key=GENERATOR_FIELD, code="wrong_generator")
 
@@ -126,17 +111,16 @@ class Template:
 
     def draw(self, generator: Generator, num_samples: int, run_seed: int) -> tuple[Inputs, str]:
         """Return the transfer set, and an ID that does not depend on this machine's rounding."""
-        seed = derive_seed(run_seed, "", 0, "transfer set")
-        transfer_id = generator.transfer_id(num_samples, seed)
-        # Whoever knew the random numbers beforehand could solve for a generator that turns them
-        # into any queries. They therefore follow from its hash, as in the Fiat-Shamir heuristic.
-        seed = int(transfer_id[:30], 16)
-        samples = generator.sample(num_samples, seed)
-        if isinstance(self.inputs, TableRows):
-            samples = replace(samples, data_schema=self.schema)
-        elif not isinstance(samples, Inputs):
-            samples = Embedded(samples, self.inputs.name, self.inputs.schema)
-        return samples, transfer_id
+        samples, transfer_id = generator.draw(num_samples, run_seed)
+        return self.wrap(samples), transfer_id
+
+    def wrap(self, samples: Any) -> Inputs:
+        """Give a generator's samples this template's type and schema."""
+        if isinstance(samples, TableRows):
+            return replace(samples, data_schema=self.schema)
+        if isinstance(samples, Inputs):
+            return samples
+        return Embedded(samples, self.inputs.name, self.inputs.schema)
 
 
 def encode_generator(data: bytes) -> dict[str, Scalar]:
@@ -159,11 +143,9 @@ def decode_generator(fields: Fields) -> bytes:
 def no_statistics_error(clients: Sequence[str]) -> PolicyError:
     """Build the error for a synthetic transfer set to which none of ``clients`` contributes."""
     return PolicyError(
-        f"$key is $value, but all {len(clients)} clients decline to send statistics.",
-        key="data.transfer.from",
-        value="synthetic",
+        f"All {len(clients)} clients decline to send the statistics of a synthetic transfer set.",
         code="no_statistics",
         hint="Set `privacy.epsilon` if they require DP, or else `allow_exact_statistics = true` in "
         "their policies. You can also provide public data, or sample table rows with "
-        "`from = 'schema'`.",
+        "`data.transfer.from = 'schema'`.",
     )

@@ -22,6 +22,7 @@ from fedkd._utils.registry import Registry
 from fedkd.federation.releases import predictions, topics
 from fedkd.federation.releases.base import ArrayRelease
 from fedkd.federation.releases.statistic import Statistic
+from fedkd.generators.registry import GENERATORS, find_by_statistic
 
 __all__ = ["ARRAY_RELEASES", "STATISTICS", "Statistic"]
 
@@ -38,31 +39,40 @@ ARRAY_RELEASES: Mapping[str, type[ArrayRelease]] = {
         topics.TopicOutputs,
     )
 }
-TABLE_STATISTICS = "table_statistics"
-EMBEDDING_STATISTICS = "embedding_statistics"
-TEXT_STATISTICS = "text_statistics"
-HASHED_WORDS = "hashed_words"
+CLASS_SUMS = "class_sums"
 WORDS = "words"
 EVALUATION = "evaluation"
-# All that a generator needs, by the name of the statistic that it is fitted to.
-GENERATOR_STATISTICS: Mapping[str, tuple[str, ...]] = {
-    TABLE_STATISTICS: (TABLE_STATISTICS,),
-    EMBEDDING_STATISTICS: (EMBEDDING_STATISTICS,),
-    TEXT_STATISTICS: (WORDS, TEXT_STATISTICS),
-    HASHED_WORDS: (HASHED_WORDS,),
-}
 WORD_ANSWERS = "word_answers"
 # All that word queries can need. Only secure aggregation builds the vocabulary from statistics.
 TOPIC_STATISTICS = ("topic_words", "word_frequencies", WORD_ANSWERS)
-STATISTICS = Registry(
+
+
+class _StatisticRegistry(Registry[Statistic]):
+    """The declared statistics, and one for each registered kind of generator."""
+
+    def find(self, name: str) -> type[Statistic] | None:
+        kind = None if name in self.builtin_paths else find_by_statistic(name)
+        if kind is None:
+            return super().find(name)
+        from fedkd.federation.releases.generators import declare_statistic  # noqa: PLC0415
+
+        return declare_statistic(kind)  # Its module imports PyTorch.
+
+    def names(self) -> tuple[str, ...]:
+        fitted = (kind.statistic for kind in GENERATORS.classes().values())
+        return tuple(sorted({*super().names(), *fitted}))
+
+    def built_in(self) -> dict[str, type[Statistic]]:
+        fitted = (kind.statistic for kind in GENERATORS.built_in().values())
+        names = sorted({*self.builtin_paths, *fitted})
+        return {name: self.require(name, "statistics") for name in names}
+
+
+STATISTICS = _StatisticRegistry(
     "fedkd.statistics",
     Statistic,
     {
         "class_sums": "fedkd.federation.releases.class_sums:ClassSums",
-        "table_statistics": "fedkd.federation.releases.generators:TableStatistics",
-        "embedding_statistics": "fedkd.federation.releases.generators:EmbeddingStatistics",
-        "text_statistics": "fedkd.federation.releases.generators:TextStatistics",
-        "hashed_words": "fedkd.federation.releases.generators:HashedWords",
         "evaluation": "fedkd.federation.releases.evaluation:StudentEvaluation",
         "words": "fedkd.federation.releases.generators:Words",
         "topic_words": "fedkd.federation.releases.word_queries:TopicWords",

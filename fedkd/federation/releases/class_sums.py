@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from typing import Any, ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 
@@ -12,8 +12,13 @@ from fedkd.errors import PolicyError
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import FRAMING_BYTES, Arrays
-from fedkd.federation.releases.generators import GeneratorStatistic, encoder_mismatch
+from fedkd.federation.releases.generators import (
+    GeneratorStatistic,
+    encoder_mismatch,
+    refusing_invalid_plans,
+)
 from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.generators.base import GeneratorKind
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.prototypes import ClassSumKind, Projection
 
@@ -29,13 +34,20 @@ class ClassSums(GeneratorStatistic):
 
     name: Literal["class_sums"] = "class_sums"
 
-    reveals: ClassVar[str] = "class sizes and per-class sums of private samples' features"
+    generator = ClassSumKind
     parameter_names = ("projection", "num_features")
 
-    def _kind(self, query: Query, *plan: Any) -> ClassSumKind:
+    def parameters(self, kind: GeneratorKind) -> Fields:
+        """Return the projection, and a few public features on which the encoders must agree."""
+        assert isinstance(kind, ClassSumKind) and kind.public is not None
+        return projection_parameters(kind.public, kind.projection)
+
+    def generator_kind(self, query: Query) -> ClassSumKind:
+        """Return a kind of the planned size, or raise ``PolicyError`` for an invalid projection."""
         references, projection = _decode(query.parameters)
         dim = (references if projection is None else projection.matrix).shape[1]
-        return ClassSumKind(query.num_classes, dim)
+        with refusing_invalid_plans():
+            return ClassSumKind(query.num_classes, dim)
 
     def check_exact(self, query: Query) -> None:
         """Refuse a projection, which only saves noise and could be aimed at one record."""

@@ -8,17 +8,17 @@ with other bins would have other noise, which could be averaged.
 from __future__ import annotations
 
 import json
-from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, ClassVar, Literal
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.text import tokenize
+from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ArgumentError, PolicyError, ReleaseError
 from fedkd.federation.privacy.public_features import frozen_features
@@ -30,20 +30,13 @@ from fedkd.generators import (
     SENSITIVITY,
     EmbeddingKind,
     GeneratorKind,
-    HashedTextKind,
-    TableKind,
-    TextKind,
     WordSketch,
 )
 from fedkd.generators.class_votes import class_weights
 from fedkd.generators.clipping import clipping_weights
-from fedkd.generators.texts import MAX_WORDS, MIN_WORD_PEOPLE
+from fedkd.generators.texts import MIN_WORD_PEOPLE
 
 MAX_WORDS_PER_SAMPLE = 5  # keeps a vocabulary sketch within the norm that a client's size allows
-NOISE_NOTE = (
-    "zero-mean noise hides small counts, but is no formal guarantee, and the values can still "
-    "show whether a known person took part"
-)
 
 
 class GeneratorStatistic(Statistic):
@@ -53,33 +46,43 @@ class GeneratorStatistic(Statistic):
     passes the total to ``kind.fit``.
     """
 
-    protected_by: ClassVar[Protections] = frozenset({None, "noisy-sums"})
-    exact_note = NOISE_NOTE
+    generator: ClassVar[type[GeneratorKind]]
     allows_query_per_seed = True  # All releases without DP are parts of one table.
+
+    def __init_subclass__(cls) -> None:
+        """Derive the declaration from the kind."""
+        kind = cls.generator
+        cls.reveals = kind.reveals
+        cls.exact_note = kind.exact_note
+        cls.protected_by = frozenset({"noisy-sums"} if kind.needs_dp else {None, "noisy-sums"})
+        if "parameter_names" not in vars(cls):
+            cls.parameter_names = kind.planned_fields
 
     def parameters(self, kind: GeneratorKind) -> Fields:
         """Return the request fields from which clients rebuild ``kind``."""
-        return {name: getattr(kind, name) for name in self.parameter_names}
+        return dict(kind.to_request())
 
     def generator_kind(self, query: Query) -> GeneratorKind:
         """Rebuild the server's kind, or raise ``PolicyError`` if its plan is invalid."""
-        with _refusing_invalid_plans():
-            return self._kind(query, *(query.parameters.get(n) for n in self.parameter_names))
-
-    @abstractmethod
-    def _kind(self, query: Query, *plan: Any) -> GeneratorKind: ...
-
-    def _exact_plan(self, kind: Any) -> Fields:
-        """Return the fields that ``kind`` must have without DP."""
-        return {}
+        planned = {name: query.parameters.get(name) for name in self.parameter_names}
+        with refusing_invalid_plans():
+            return _rebuild(self.generator, query.num_classes, query.schema, **planned)
 
     def check_exact(self, query: Query) -> None:
         """Refuse any plan but the one without DP, which is the same for all seeds and jobs."""
         kind = self.generator_kind(query)
-        for name, value in self._exact_plan(kind).items():
-            if getattr(kind, name) != value:
+        planned = kind.to_request()
+        for name, value in kind.required_without_dp().items():
+            if planned[name] != value:
                 message = "Without DP, $key must be $value."
                 raise PolicyError(message, key=name, value=value, code="unplanned_query")
+
+    def replay_key(self, query: Query) -> str:
+        """Include any schema and the layout, either of which changes what the values mean."""
+        if query.schema is None:
+            return super().replay_key(query)
+        kind = self.generator_kind(query)
+        return fingerprint([json.dumps([kind.to_dict(), kind.shapes], sort_keys=True)])
 
     def client_weights(
         self,
@@ -133,102 +136,35 @@ class GeneratorStatistic(Statistic):
         return kind.compute(self._inputs(data, query), data.labels, data.perturbation, data.groups)
 
     def _inputs(self, data: PrivateData, query: Query) -> Any:
-        return data.inputs
-
-
-class TableStatistics(GeneratorStatistic):
-    """Histograms and second moments of the columns in the job's schema."""
-
-    name: Literal["table_statistics"] = "table_statistics"
-
-    reveals: ClassVar[str] = (
-        "class sizes, per-class histograms and missing rates of each column, and, if requested, "
-        "correlations between columns"
-    )
-    parameter_names = ("num_bins", "moments")
-
-    def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
-        if query.schema is None:
-            raise PolicyError("Table statistics need a $key.", key="data.schema")
-        return _table_kind(query.num_classes, query.schema, *plan)
-
-    def _exact_plan(self, kind: TableKind) -> Fields:
-        return self.parameters(TableKind(kind.num_classes, kind.schema))
-
-    def replay_key(self, query: Query) -> str:
-        """Include the schema and the layout, either of which changes what the values mean."""
-        kind = self.generator_kind(query)
-        return fingerprint([json.dumps([kind.to_dict(), kind.shapes], sort_keys=True)])
-
-
-class EmbeddingStatistics(GeneratorStatistic):
-    """Class sums and one pooled Gram matrix of the teacher's frozen features."""
-
-    name: Literal["embedding_statistics"] = "embedding_statistics"
-
-    reveals: ClassVar[str] = (
-        "class sizes, per-class sums and one covariance matrix of private samples' embeddings"
-    )
-    parameter_names = ("dim", "moment_dim")
-
-    def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
-        return EmbeddingKind(query.num_classes, *plan)
-
-    def _exact_plan(self, kind: EmbeddingKind) -> Fields:
-        return self.parameters(EmbeddingKind.plan(kind.dim, kind.num_classes, num_samples=0))
-
-    def _inputs(self, data: PrivateData, query: Query) -> Any:
+        if not self.generator.reads_features:
+            return data.inputs
         features = frozen_features(data.teacher, query.public, data.inputs, data.cache_dir)
-        if features.shape[1] != query.parameters["dim"]:
+        if features.shape[1] != query.parameters.get("dim", features.shape[1]):
             raise encoder_mismatch()
         return features
 
 
-class TextStatistics(GeneratorStatistic):
-    """Per-class document frequencies of a vocabulary, which is public or from :class:`Words`."""
+@cache
+def declare_statistic(kind: type[GeneratorKind]) -> type[GeneratorStatistic]:
+    """Return the release from which a kind of generator is fitted.
 
-    name: Literal["text_statistics"] = "text_statistics"
+    >>> from fedkd.generators import TableKind
+    >>> declare_statistic(TableKind)().name
+    'table_statistics'
+    """
 
-    reveals: ClassVar[str] = (
-        "class sizes, and how many private texts of each class contain each word of a vocabulary"
-    )
-    exact_note = f"words of fewer than {MIN_WORD_PEOPLE} people are left out; {NOISE_NOTE}"
-    parameter_names = ("vocabulary", "max_words")
+    class Declared(GeneratorStatistic):
+        __doc__ = f"{kind.reveals[0].upper()}{kind.reveals[1:]}."
+        name: str = kind.statistic
+        generator = kind
 
-    def parameters(self, kind: GeneratorKind) -> Fields:
-        """Return the request fields, with the vocabulary separated by spaces."""
-        fields = kind.to_dict()
-        return {"vocabulary": " ".join(fields["vocabulary"]), "max_words": fields["max_words"]}
-
-    def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
-        vocabulary, max_words = plan
-        words = vocabulary.split(" ") if isinstance(vocabulary, str) else ()
-        return TextKind(query.num_classes, tuple(words), max_words)
-
-    def _exact_plan(self, kind: TextKind) -> Fields:
-        return {"max_words": MAX_WORDS}  # The vocabulary only selects columns.
-
-
-class HashedWords(GeneratorStatistic):
-    """Noisy histograms of hashed words, which need no vocabulary and thus work under DP."""
-
-    name: Literal["hashed_words"] = "hashed_words"
-
-    reveals: ClassVar[str] = (
-        "class sizes, and how often the private texts of each class use each word, by its hash "
-        "(only with DP noise, since hashing does not hide a word from whoever can guess it)"
-    )
-    protected_by: ClassVar[Protections] = frozenset({"noisy-sums"})
-    parameter_names = ("num_buckets",)
-
-    def _kind(self, query: Query, *plan: Any) -> GeneratorKind:
-        return HashedTextKind(query.num_classes, *plan)
+    return Declared
 
 
 class Words(Statistic):
     """A client's frequent words in a :class:`~fedkd.generators.WordSketch`, which can be masked.
 
-    It finds the vocabulary of :class:`TextStatistics` without public data, but also without DP.
+    It finds a text generator's vocabulary without public data, but also without DP.
     """
 
     name: Literal["words"] = "words"
@@ -248,7 +184,7 @@ class Words(Statistic):
     def sketch(self, query: Query) -> WordSketch:
         """Rebuild the server's sketch, or raise ``PolicyError`` if its size is invalid."""
         plan: list[Any] = [query.parameters.get(name) for name in self.parameter_names]
-        with _refusing_invalid_plans():
+        with refusing_invalid_plans():
             return WordSketch(*plan)
 
     def shapes(self, query: Query) -> Shapes:
@@ -284,7 +220,11 @@ def encoder_mismatch() -> PolicyError:
     return PolicyError(message, key="teacher", code="encoder_mismatch", hint=hint)
 
 
-_table_kind = lru_cache(maxsize=4, typed=True)(TableKind)  # It is rebuilt for every shape check.
+@lru_cache(maxsize=4, typed=True)  # It is rebuilt for every shape check.
+def _rebuild(
+    kind: type[GeneratorKind], num_classes: int, schema: DataSchema | None, /, **planned: object
+) -> GeneratorKind:
+    return kind.from_request(num_classes, schema, planned)
 
 
 def _by_person(texts: Sequence[str], groups: Sequence[str]) -> list[str]:
@@ -296,7 +236,8 @@ def _by_person(texts: Sequence[str], groups: Sequence[str]) -> list[str]:
 
 
 @contextmanager
-def _refusing_invalid_plans() -> Iterator[None]:
+def refusing_invalid_plans() -> Iterator[None]:
+    """Turn the errors of invalid arguments into a client's refusal of the server's plan."""
     try:
         yield
     except ArgumentError as error:

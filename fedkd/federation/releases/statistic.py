@@ -24,6 +24,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import ArrayRelease, Arrays, ArraySpec, Declaration
+from fedkd.generators.base import GeneratorKind
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models.spec import ModelSpec
 from fedkd.topics.data.vocabulary import Vocabulary
@@ -100,12 +101,14 @@ class Statistic(BaseConfig, Declaration):
         parameter_names: The keys of ``Query.parameters``. Clients ignore all other values.
         allows_query_per_seed: Whether each seed of a job may get exact values for another query.
             By default they share one, since the difference of two releases could isolate a person.
+        generator: The kind of generator that is fitted to it, if any.
     """
 
     additive: ClassVar[bool] = True
     exact_note: ClassVar[str] = ""
     parameter_names: ClassVar[tuple[str, ...]] = ()
     allows_query_per_seed: ClassVar[bool] = False
+    generator: ClassVar[type[GeneratorKind] | None] = None
 
     name: str
 

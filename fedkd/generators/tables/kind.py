@@ -15,6 +15,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.data.schema.model import DataSchema
 from fedkd.generators.base import (
     SENSITIVITY,
+    PublicFacts,
     Shapes,
     Totals,
     check_integer,
@@ -71,6 +72,16 @@ class TableKind(TableLayout):
     """
 
     name: ClassVar[str] = "table"
+    statistic: ClassVar[str] = "table_statistics"
+    reveals: ClassVar[str] = (
+        "class sizes, per-class histograms and missing rates of each column, and, if requested, "
+        "correlations between columns"
+    )
+    noun: ClassVar[str] = "rows"
+    input_types: ClassVar[tuple[str, ...]] = ("table",)
+    planned_fields: ClassVar[tuple[str, ...]] = ("num_bins", "moments")
+    # It pools the evidence that small or one-class sites cannot learn from alone.
+    joins_teachers: ClassVar[bool] = True
     class_array: ClassVar[str] = "histograms"
     has_only_counts: ClassVar[bool] = True
 
@@ -107,6 +118,12 @@ class TableKind(TableLayout):
         return replace(
             kind, num_bins=round(min(max(2.4 * snr ** (1 / 3), MIN_NOISY_BINS), MAX_BINS))
         )
+
+    @classmethod
+    def from_facts(cls, facts: PublicFacts) -> Self:
+        """Call :meth:`plan`."""
+        assert facts.schema is not None, "tables have a schema"
+        return cls.plan(facts.schema, facts.num_classes, facts.num_samples, facts.noise_multiplier)
 
     def explain_budget(self) -> str:
         """Say in a sentence how the statistics share a privacy budget, and why."""
@@ -326,15 +343,6 @@ class TableKind(TableLayout):
     def build(self, parameters: Totals) -> TableGenerator:
         """Return the generator with parameters of the declared :attr:`parameter_shapes`."""
         return TableGenerator(self, parameters)
-
-    def to_dict(self) -> dict[str, Any]:
-        """Return the fields as JSON values."""
-        return super().to_dict() | {"schema": self.schema.to_dict()}
-
-    @classmethod
-    def from_dict(cls, values: Mapping[str, Any]) -> Self:
-        """Invert :meth:`to_dict`."""
-        return super().from_dict({**values, "schema": DataSchema.from_dict(values["schema"])})
 
 
 def schema_generator(schema: DataSchema, num_classes: int) -> TableGenerator:

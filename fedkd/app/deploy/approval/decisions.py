@@ -265,7 +265,7 @@ def _check_routine(plan: JobPlan) -> None:
     for model in set(plan.models).difference(*latest.values()):
         message = "The job loads the model $value, which needs explicit approval once."
         raise PolicyError(message, value=model, code="new_model")
-    rounds = plan.scenario.effective_rounds
+    rounds = plan.scenario.plan.rounds
     seeds = len(plan.seeds)
     epochs = seeds * (rounds.count - 1) * (rounds.digest_epochs + rounds.revisit_epochs)
     steps = seeds * rounds.num_trainings * getattr(plan.mechanism, "steps", 0)

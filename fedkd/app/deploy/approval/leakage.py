@@ -162,7 +162,7 @@ def _unmeasured_queries(plan: JobPlan) -> list[str]:
     gaps = []
     if len(plan.seeds) > 1:  # Each has its own public data, so the first can be a decoy.
         gaps.append("the seeds after the first")
-    sampling = plan.scenario.sampling
+    sampling = plan.scenario.plan.sampling
     if sampling and sampling.statistic and plan.uses_teacher:
         gaps.append("predictions for a forged generator")
     return gaps

@@ -57,7 +57,6 @@ from fedkd.federation.privacy import policy as policies
 from fedkd.federation.privacy.budget import check_coordinator_epsilon, open_budget
 from fedkd.federation.privacy.config import (
     MechanismSpec,
-    PrivacyConfig,
     PrivacyPolicy,
     get_mechanism,
     sends_only_statistics,
@@ -130,7 +129,7 @@ class JobPlan:
         self.policy_text = read_text_or_none(folder / policies.POLICY_FILE)
         self.scenario = scenario = parse_job(job, folder)
         task = get_task(scenario)
-        privacy = scenario.privacy or PrivacyConfig()
+        privacy = scenario.plan.privacy
         check_model_section(settings, task.client_config_key)
         setups = {s: task.client_setup(scenario, settings, p) for s, p in job.public.items()}
         first = setups[scenario.seeds[0]]
@@ -166,7 +165,7 @@ class JobPlan:
             open_budget(self.state, "").ledger,
             job_epsilon=min(filter(None, limits), default=None),
             num_queries=sum(seed.setup.num_queries for seed in new),
-            num_trainings=len(new) * scenario.effective_rounds.num_trainings,
+            num_trainings=len(new) * scenario.plan.rounds.num_trainings,
             num_classes=len(self.seeds[0].config.class_names),
             remaining_fraction=len(new) / len(self.seeds) if was_approved else 1.0,
             num_honest=num_shares if privacy.secure_aggregation else 0,
@@ -182,7 +181,7 @@ class JobPlan:
     @property
     def uses_teacher(self) -> bool:
         """Whether the client sends a teacher's predictions, rather than only statistics."""
-        both = self.scenario.privacy, self.policy
+        both = self.scenario.plan.privacy, self.policy
         return not any(sends_only_statistics(policy) for policy in both)
 
     @property
@@ -386,7 +385,7 @@ def parse_job(job: Job, folder: Path) -> Scenario:
     check_deployable(scenario, job.clients)
     formats = {repr((p.class_names, p.label_sets, p.pretokenized)) for p in job.public.values()}
     sets = [x for p in job.public.values() for x in (p.transfer, p.test, p.labeled) if x]
-    sampling = scenario.sampling
+    sampling = scenario.plan.sampling
     has_unused_samples = False
     if sampling:
         sets += [public.transfer for public in job.public.values()]
@@ -404,7 +403,7 @@ def parse_job(job: Job, folder: Path) -> Scenario:
         or scenario.run.input_dir
     ):
         raise DeployError("The job's data does not match its settings.", code="malformed_job")
-    if scenario.queries_transfer_set:
+    if scenario.plan.queries_transfer_set:
         for public in job.public.values():
             num_original = len(public.transfer) - public.num_augmented
             check_transfer_size(sampling.num_samples if sampling else num_original)

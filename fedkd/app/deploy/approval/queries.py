@@ -11,7 +11,7 @@ from fedkd.federation.protocol.job import Job
 
 def check_query_source(scenario: Scenario, accepted: QuerySource) -> None:
     """Raise :class:`PolicyError` if the coordinator has more say in the queries than accepted."""
-    sampling = scenario.sampling
+    sampling = scenario.plan.sampling
     if accepted == "any" or (sampling and (accepted == "synthetic" or not sampling.statistic)):
         return
     origin = "a generator that the server chooses" if sampling else "the coordinator"

@@ -14,10 +14,8 @@ from fedkd.app.experiment.settings import flatten_keys
 from fedkd.errors import Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
 from fedkd.federation.privacy.config import (
-    PrivacyConfig,
     PrivacyPolicy,
     get_mechanism,
-    sends_only_statistics,
 )
 from fedkd.federation.privacy.description import (
     DRAFTED_SCHEMA,
@@ -177,7 +175,7 @@ def _describe_job_budget(plan: JobPlan) -> Iterator[str]:
             "`approval.max_job_epsilon` in policy.toml."
         )
     yield Notice(text, code="job_epsilon", epsilon=plan.job_epsilon, exhausts_budget=is_last)
-    privacy = plan.scenario.privacy or PrivacyConfig()
+    privacy = plan.scenario.plan.privacy
     is_shared = privacy.secure_aggregation and plan.mechanism.protection == "noisy-sums"
     if is_shared and not privacy.spare_clients:
         text = "  The job has no spare clients: any one can stop it after this budget is spent."
@@ -192,7 +190,7 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
     public, data = plan.job.public[plan.scenario.seeds[0]], plan.settings.data
     try:
         transfer = public.transfer[: len(public.transfer) - public.num_augmented]
-        if plan.scenario.sampling:  # The job has no samples, so the data is its own reference.
+        if plan.scenario.plan.sampling:  # The job has no samples, so the data is its own reference.
             transfer = plan.private.inputs
             if not transfer:
                 return []
@@ -231,7 +229,7 @@ def _describe_exact_evaluation(plan: JobPlan) -> Iterator[str]:
 
 def _describe_sampling(plan: JobPlan) -> Iterator[str]:
     """Say where the queries come from if the job has none, and which statistic is declined."""
-    sampling = plan.scenario.sampling
+    sampling = plan.scenario.plan.sampling
     if sampling is None:
         return
     if sampling.statistic and not plan.policy.generator_statistic:
@@ -241,7 +239,7 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
             "and no `statistics` list that lacks it. The job fails if all clients decline"
         )
         yield Notice(text, code="allow_exact_statistics", allowed=False)
-    if sends_only_statistics(plan.scenario.privacy):
+    if not plan.scenario.plan.has_teachers:
         return
     origin = "the job's schema alone"
     if sampling.statistic:

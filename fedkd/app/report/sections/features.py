@@ -13,8 +13,8 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.results import SeedResult
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
+from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import FedkdError
-from fedkd.methods.distillation.classifier import TrainedClassifier
 from fedkd.models.tabular.inspection import column_importance
 
 MAX_COLUMNS = 200  # Wider tables are usually pixels or embeddings, and would take too long.

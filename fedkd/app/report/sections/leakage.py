@@ -37,7 +37,7 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
         f"Clients sent {format_bytes(sent)}, including evaluation, with {privacy}.",
         *([describe_collusion(worst)] if worst and guarantee.unit else []),
         *describe_disclosed(results),
-        *filter(None, [results[0].mechanism_selection]),
+        *(f"Chosen: {text}." for text in results[0].choices if text.startswith("privacy.")),
         *describe_audit(results),
     )
 

@@ -26,7 +26,7 @@ def find_conflicts(
     Raises:
         ScenarioError: If a ``[[method]]`` table is invalid.
     """
-    settings = Settings(scenario, deployed)
+    settings = Settings(scenario.model_copy(update=scenario.plan.tables), deployed)
     conflicts = {}
     for index, rule in enumerate(rules):
         for use in settings.uses(rule.feature):
@@ -47,17 +47,18 @@ def check_conflicts(scenario: Tables, *, deployed: bool = False) -> None:
     if conflicts:
         can_simulate = all(conflict.rule.other is features.DEPLOYMENT for conflict in conflicts)
         kind = DeployError if can_simulate else ScenarioError
-        raise kind.from_errors(conflict.as_error(kind) for conflict in conflicts)
+        raise kind.from_errors(conflict.as_error(kind, scenario) for conflict in conflicts)
 
 
-def uses_feature(feature: Feature, scenario: Tables) -> bool:
-    """Return whether any setting of a simulated scenario uses ``feature``."""
-    return any(True for _ in Settings(scenario, deployed=False).uses(feature))
+def keys_ruling_out(feature: Feature, scenario: Tables, *, deployed: bool = False) -> list[str]:
+    """Return the keys that ``feature`` would conflict with, so that a default can avoid it.
 
-
-def keys_ruling_out(feature: Feature, scenario: Tables) -> list[str]:
-    """Return the keys that ``feature`` would conflict with, so that a default can avoid it."""
-    settings = Settings(scenario, deployed=False)
+    Args:
+        feature: The feature that the plan considers.
+        scenario: The tables, with the plan's earlier choices.
+        deployed: Whether the clients are deployed.
+    """
+    settings = Settings(scenario, deployed)
     rivals = [rule.other for rule in RULES if rule.feature is feature]
     rivals += [rule.feature for rule in RULES if rule.other is feature]
     return [use.key for rival in rivals for use in settings.uses(rival)]

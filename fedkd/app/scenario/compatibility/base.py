@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Protocol, Self
 
 from fedkd.aggregation.config import AggregationConfig
+from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.data.clients_config import ClientsConfig
-from fedkd.data.config import DataConfig
+from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.server_config import ServerConfig
 from fedkd.errors import FedkdError
+from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.config import PrivacyConfig
+from fedkd.federation.protocol.config import ReleaseConfig
 from fedkd.federation.releases.base import Declaration
 from fedkd.federation.rounds import RoundsConfig
 from fedkd.methods import parse_methods
@@ -20,46 +24,32 @@ from fedkd.topics.config import TopicsConfig
 
 
 class Tables(Protocol):
-    """The part of ``Scenario`` that features read. It uses the rules while it is validated."""
+    """A ``Scenario``, whose class imports this package to resolve its plan."""
+
+    name: str
+    data: DataConfig
+    labels: LabelsConfig
+    clients: ClientsConfig
+    teacher: TeacherSpec
+    student: ModelSpec
+    server: ServerConfig | None
+    method: tuple[MethodSpec, ...]
+    aggregation: AggregationConfig
+    rounds: RoundsConfig | None
+    privacy: PrivacyConfig | None
+    topics: TopicsConfig | None
+    release: ReleaseConfig
+    run: ExecutionConfig
 
     @property
-    def data(self) -> DataConfig:
-        """The ``[data]`` table."""
+    def plan(self) -> Plan:
+        """The settings with which it will run."""
 
-    @property
-    def clients(self) -> ClientsConfig:
-        """The ``[clients]`` table."""
+    def model_dump(self, *, by_alias: bool, exclude_unset: bool = False) -> dict[str, Any]:
+        """Return the settings as nested dictionaries."""
 
-    @property
-    def teacher(self) -> TeacherSpec:
-        """The ``[teacher]`` table."""
-
-    @property
-    def student(self) -> ModelSpec:
-        """The ``[student]`` table."""
-
-    @property
-    def method(self) -> tuple[MethodSpec, ...]:
-        """The ``[[method]]`` tables."""
-
-    @property
-    def aggregation(self) -> AggregationConfig:
-        """The ``[aggregation]`` table."""
-
-    @property
-    def rounds(self) -> RoundsConfig | None:
-        """The ``[rounds]`` table."""
-
-    @property
-    def privacy(self) -> PrivacyConfig | None:
-        """The ``[privacy]`` table."""
-
-    @property
-    def topics(self) -> TopicsConfig | None:
-        """The ``[topics]`` table."""
-
-    def model_dump(self, *, by_alias: bool) -> dict[str, Any]:
-        """Return all settings as nested dictionaries."""
+    def model_copy(self, *, update: Mapping[str, Any]) -> Self:
+        """Return a copy with other tables."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +87,7 @@ class Feature:
         is_purpose: Whether it is what the run is for, such as a method. A derived conflict then
             blames the privacy setting instead.
         works_locally: Whether clients can apply the release themselves before secure aggregation.
-        accepts_prototypes: Whether the server's prototype classifier can stand in for the release.
+        works_without_teachers: Whether the generator's classifier can stand in for the release.
     """
 
     name: str
@@ -106,7 +96,7 @@ class Feature:
     remedy: str = "Remove it."
     is_purpose: bool = False
     works_locally: bool = False
-    accepts_prototypes: bool = False
+    works_without_teachers: bool = False
 
 
 @dataclass(frozen=True)
@@ -139,24 +129,42 @@ class Conflict:
     use: Use
     other: Use
 
-    def as_error(self, kind: type[FedkdError]) -> FedkdError:
-        """Describe the conflict as an error with the code "conflict"."""
-        rule, other = self.rule, self.other
-        where = f" (`{other.key}`)" if other.key else ""
-        return kind(
-            f"$key = $value cannot be combined with {rule.other.name}{where}: {rule.reason}.",
-            key=self.use.key,
-            value=self.use.value,
-            hint=rule.hint.replace("$method", f"method.{other.method}"),
-            code="conflict",
-        )
+    def as_error(self, kind: type[FedkdError], scenario: Tables) -> FedkdError:
+        """Describe the conflict as an error with the code "conflict".
+
+        It names only keys that the user wrote, unless both sides are defaults.
+        """
+        rule = self.rule
+        use = _as_written(self.use, scenario)
+        other = _as_written(self.other, scenario)
+        rival = rule.other.name
+        hint = rule.hint.replace("$method", f"method.{self.other.method}")
+        if use is None and other is not None:
+            use, other = other, None
+            rival = f"{rule.feature.name} (a default)"
+            hint = hint.replace("Set it", f"Set `{self.use.key}`")
+        use = use or self.use
+        where = f" (`{other.key}`)" if other else ""
+        message = f"$key = $value cannot be combined with {rival}{where}: {rule.reason}."
+        return kind(message, key=use.key, value=use.value, hint=hint, code="conflict")
+
+
+def _as_written(use: Use, scenario: Tables) -> Use | None:
+    """Return a use if the user wrote its key, or else the setting that the plan chose it for."""
+    written = scenario.model_dump(by_alias=True, exclude_unset=True)
+    causes = (choice.cause for choice in scenario.plan.choices if choice.key == use.key)
+    if use.key and any(_match(written, use.key.split("."), ())):
+        return use
+    if use.key and use.value in (None, ()):  # The key is required, and the user has to write it.
+        return use
+    return next((u for cause in causes for u in _match(written, cause.split("."), ())), None)
 
 
 class Settings:
     """A scenario as features see it.
 
     Attributes:
-        scenario: Its tables.
+        scenario: Its tables, completed by the choices that its plan has made so far.
         deployed: Whether the clients are deployed rather than simulated.
         methods: The classification methods; none for topic models.
         privacy: The ``[privacy]`` table, or its defaults.
@@ -194,6 +202,7 @@ def _match(node: object, parts: list[str], path: tuple[str, ...]) -> Iterator[Us
         yield Use(".".join(path), node)
     elif isinstance(node, Mapping):
         yield from _match(node.get(parts[0]), parts[1:], (*path, parts[0]))
-    elif isinstance(node, list | tuple) and parts[0] == "*":
+    elif isinstance(node, list | tuple):
         for index, child in enumerate(node):
-            yield from _match(child, parts[1:], (*path, str(index)))
+            if parts[0] in ("*", str(index)):
+                yield from _match(child, parts[1:], (*path, str(index)))

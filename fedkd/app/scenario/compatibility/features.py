@@ -9,8 +9,8 @@ from fedkd.app.scenario.compatibility import finders
 from fedkd.app.scenario.compatibility.base import Feature, Settings, Use
 from fedkd.app.scenario.compatibility.finders import aggregation, keys, mechanisms, methods, tables
 from fedkd.data.config import SAMPLED_ORIGINS, DataConfig
-from fedkd.federation.privacy.config import CLASS_SUMS, sends_only_statistics
-from fedkd.federation.releases import ARRAY_RELEASES, EMBEDDING_STATISTICS, TOPIC_STATISTICS
+from fedkd.federation.privacy.config import sends_only_statistics
+from fedkd.federation.releases import ARRAY_RELEASES, CLASS_SUMS, TOPIC_STATISTICS
 from fedkd.federation.releases.base import Protection
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.releases.replies import CodistillationMetrics, TrainingMetrics
@@ -49,6 +49,11 @@ def _has_own_statistics(settings: Settings) -> bool:
     return any(spec.name not in TOPIC_STATISTICS for spec in settings.privacy.statistics)
 
 
+def _has_synthetic_features(settings: Settings) -> bool:
+    kind = settings.privacy.generator
+    return kind is not None and kind.has_sampler and kind.reads_features
+
+
 def _num_sampled(settings: Settings) -> int:
     count = settings.scenario.clients.count
     return settings.rounds.num_sampled(count) if settings.rounds else count
@@ -77,7 +82,7 @@ def _method_needing(kind: str) -> Feature:
         release=ARRAY_RELEASES[kind],
         remedy=_OTHER_METHOD,
         is_purpose=True,
-        accepts_prototypes=kind == Probabilities.kind,
+        works_without_teachers=kind == Probabilities.kind,
     )
 
 
@@ -99,7 +104,7 @@ SECURE_PREDICTIONS = Feature(
 SECURE_ROUNDS = Feature(
     "secure aggregation over several rounds", keys("privacy.secure_aggregation", given=_has_rounds)
 )
-PROTOTYPES = Feature("statistics in place of teachers", finders.prototypes)
+NO_TEACHERS = Feature("statistics in place of teachers", finders.without_teachers)
 STATISTICS = Feature(
     "additive statistics",
     lambda s: tables("privacy.statistics")(s) if _has_own_statistics(s) else (),
@@ -110,7 +115,7 @@ UNLISTED_MECHANISM = Feature(
 PROTECTIONS: Mapping[Protection, Feature] = {
     "dp-training": _protection("DP training", "dp-training"),
     "noisy-labels": _protection("a mechanism that releases noisy labels", "noisy-labels"),
-    "noisy-sums": PROTOTYPES,
+    "noisy-sums": NO_TEACHERS,
     "heuristic": _protection("a mechanism without DP", "heuristic"),
 }
 TRAINING_MECHANISM = Feature(
@@ -128,11 +133,11 @@ ENSEMBLE_MECHANISM = Feature(
     mechanisms(lambda mechanism: mechanism.trains_teacher and mechanism.spends_per_release),
     remedy="Use 'dp-sgd' instead.",
 )
-CLIENT_PROTOTYPES = Feature(
-    "noisy statistics on some clients", finders.overridden_mechanisms(prototypes=True)
+CLIENT_STATISTICS = Feature(
+    "noisy statistics on some clients", finders.overridden_mechanisms(only_statistics=True)
 )
 CLIENT_TEACHERS = Feature(
-    "another mechanism on some clients", finders.overridden_mechanisms(prototypes=False)
+    "another mechanism on some clients", finders.overridden_mechanisms(only_statistics=False)
 )
 TEACHERS = Feature(
     "teachers on the other clients",
@@ -175,7 +180,7 @@ UNNORMALIZED_WEIGHTS = Feature(
     methods(lambda method: not method.normalize_weights, "normalize_weights"),
     release=Probabilities,
     remedy="Set it to true.",
-    accepts_prototypes=True,
+    works_without_teachers=True,
 )
 BIAS_WEIGHTS = Feature(
     "weights from bias vectors",
@@ -322,13 +327,12 @@ UNLABELED = Feature(  # Topic models never need labels.
     keys("data.labeled", where=lambda labeled: not labeled, given=lambda s: bool(s.methods)),
 )
 _DEFAULT_TEST_SIZE = DataConfig(source="").test_size
-_OTHER_TRANSFER_SPLIT = keys("data.transfer.from", where=lambda split: split != "train")
 LABELED_DATA_OPTIONS = Feature(
     "options that split or relabel a dataset",
     lambda settings: (
         *keys("data.test_size", where=lambda size: size not in (0, _DEFAULT_TEST_SIZE))(settings),
         *keys("data.transfer.source", "labels.rename", "labels.bins")(settings),
-        *_OTHER_TRANSFER_SPLIT(settings),
+        *keys("data.transfer.from", where=lambda split: split != "train")(settings),
         *keys("clients.partition.by", where=lambda by: by != "iid")(settings),
     ),
 )
@@ -342,7 +346,7 @@ _FROM = "data.transfer.from"
 SAMPLED = Feature(
     "a transfer set from a generator",
     keys(_FROM, where=lambda origin: origin in SAMPLED_ORIGINS),
-    remedy="Provide public samples in `data.transfer.source`, and remove this key.",
+    remedy="Provide public samples in `data.transfer.source` instead.",
 )
 SYNTHETIC = Feature("a synthetic transfer set", keys(_FROM, where=lambda v: v == "synthetic"))
 SCHEMA_ROWS = Feature(
@@ -363,10 +367,7 @@ GENERATOR_OPTIONS = Feature("options for a generator", finders.generator_options
 CLASS_SUM_STATISTIC = Feature(
     "class sums", keys("privacy.statistics.*.name", where=lambda name: name == CLASS_SUMS)
 )
-SYNTHETIC_EMBEDDINGS = Feature(
-    "synthetic embeddings",
-    keys(_FROM, given=lambda s: s.privacy.generator_statistic == EMBEDDING_STATISTICS),
-)
+SYNTHETIC_EMBEDDINGS = Feature("synthetic embeddings", keys(_FROM, given=_has_synthetic_features))
 NO_WORDS = Feature(
     "a transfer set without words",
     lambda settings: (
@@ -446,7 +447,7 @@ CLASSIFIER_OPTIONS = Feature(
         *keys("data.input_type", where=lambda kind: kind != "text")(settings),
         *keys("data.input_columns", "data.max_samples", "data.transfer.source")(settings),
         *keys(_FROM, where=lambda origin: origin not in ("train", "synthetic"))(settings),
-        *keys("data.transfer.use_as_teacher")(settings),
+        *keys("data.transfer.use_as_teacher", "data.transfer.generator")(settings),
         *keys("data.group_column", "labels.keep", "labels.rename", "labels.bins")(settings),
         *keys("labels.pos_label")(settings),
         *tables("server")(settings),

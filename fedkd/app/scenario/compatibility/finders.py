@@ -6,9 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
-from fedkd.app.scenario.synthetic import choose_statistic, has_tables
+from fedkd.app.scenario.generators import input_type
 from fedkd.federation.privacy.config import (
-    CLASS_SUMS,
     PrivacyPolicy,
     get_mechanism,
     sends_only_statistics,
@@ -20,7 +19,7 @@ from fedkd.federation.privacy.secure_aggregation.terms import (
     max_spare_clients,
     plan_tolerance,
 )
-from fedkd.federation.releases import GENERATOR_STATISTICS
+from fedkd.federation.releases import CLASS_SUMS, WORDS
 from fedkd.federation.requests import REQUESTS
 from fedkd.methods import Method
 
@@ -97,28 +96,28 @@ def mechanisms(where: Callable[[Mechanism], object], *, if_needed: bool = False)
     return find
 
 
-def overridden_mechanisms(*, prototypes: bool) -> Finder:
-    """Find the overrides that do, or do not, select class prototypes."""
+def overridden_mechanisms(*, only_statistics: bool) -> Finder:
+    """Find the overrides that do, or do not, replace the teacher by statistics."""
 
     def find(settings: Settings) -> Iterator[Use]:
         statistics = settings.privacy.statistics
         for spec in filter(None, (table.mechanism for table in settings.privacy.override)):
             if (
                 sends_only_statistics(PrivacyPolicy(mechanism=spec, statistics=statistics))
-                == prototypes
+                == only_statistics
             ):
                 yield Use("privacy.override", spec.name)
 
     return find
 
 
-def prototypes(settings: Settings) -> Iterator[Use]:
+def without_teachers(settings: Settings) -> Iterator[Use]:
     """Find the key that makes the clients release statistics instead of predictions."""
     privacy = settings.privacy
-    if any(spec.name == CLASS_SUMS for spec in privacy.statistics):
-        yield Use("privacy.statistics", CLASS_SUMS)
-    elif privacy.statistics_only:
+    if privacy.statistics_only:
         yield Use("privacy.statistics_only", True)
+    elif any(spec.name == CLASS_SUMS for spec in privacy.statistics):
+        yield Use("privacy.statistics", CLASS_SUMS)
     elif sends_only_statistics(privacy):
         yield Use("privacy.mechanism", privacy.mechanism.name)
 
@@ -151,21 +150,20 @@ def missing_test_set(settings: Settings) -> Iterator[Use]:
 def missing_generator(settings: Settings) -> Iterator[Use]:
     """Find an input type that the requested kind of generator cannot produce."""
     data = settings.scenario.data
-    scenario = settings.scenario
+    is_possible = bool(settings.privacy.generator_statistic)
     if data.transfer.from_ == "schema":
-        is_possible = has_tables(data, scenario.student.model)
-    else:
-        statistic = choose_statistic(data, scenario.teacher, scenario.student, settings.privacy)
-        is_possible = bool(statistic) and statistic == settings.privacy.generator_statistic
+        is_possible = input_type(data, settings.scenario.student) == "table"
     if settings.methods and not is_possible:
-        yield Use("data.input_type", data.input_type)
+        yield Use("data.input_type" if data.input_type else "", data.input_type)
 
 
 def generator_options(settings: Settings) -> Iterator[Use]:
-    """Find the settings that only apply to a generator that is fitted to statistics."""
-    yield from keys("data.transfer.use_as_teacher", "privacy.statistics_only")(settings)
-    listed = {spec.name for spec in settings.privacy.statistics}
-    if names := sorted(listed & set().union(*GENERATOR_STATISTICS.values())):
+    """Find the settings that only apply to a synthetic transfer set."""
+    yield from keys("data.transfer.use_as_teacher", "data.transfer.generator")(settings)
+    privacy = settings.privacy
+    if names := [
+        s.name for s in privacy.statistics if s.name in (privacy.generator_statistic, WORDS)
+    ]:
         yield Use("privacy.statistics", names)
 
 

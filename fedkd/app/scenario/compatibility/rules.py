@@ -19,9 +19,9 @@ def derive_rules(feature: Feature) -> Iterator[Rule]:
     for protection, mechanism in f.PROTECTIONS.items():
         if protection in release.protected_by:
             continue
-        if mechanism is not f.PROTOTYPES:
+        if mechanism is not f.NO_TEACHERS:
             reasons[mechanism] = f"the mechanism does not protect {needed}"
-        elif not feature.accepts_prototypes:
+        elif not feature.works_without_teachers:
             reasons[mechanism] = "the clients then train no teachers"
     if issubclass(release, ArrayRelease) and not (release.additive or feature.works_locally):
         reasons[f.SECURE_PREDICTIONS] = f"a sum cannot stand in for {needed}"
@@ -70,8 +70,8 @@ _PRIVACY = (
         "Use 'gaussian'. To do without statistics, remove them, or replace a synthetic transfer "
         "set by public data or by `data.transfer.from = 'schema'`.",
     ),
-    Rule(f.CLIENT_TEACHERS, f.PROTOTYPES, _ALL_OR_NONE),
-    Rule(f.CLIENT_PROTOTYPES, f.TEACHERS, _ALL_OR_NONE),
+    Rule(f.CLIENT_TEACHERS, f.NO_TEACHERS, _ALL_OR_NONE),
+    Rule(f.CLIENT_STATISTICS, f.TEACHERS, _ALL_OR_NONE),
 )
 
 _NO_ENSEMBLE = "only a single teacher can continue training"
@@ -149,7 +149,7 @@ _SAMPLED = (
     Rule(f.SAMPLED, f.ORACLE_SPLITTER, _NEEDS_REAL_SAMPLES),
     Rule(f.CLASS_SUM_STATISTIC, f.SAMPLED, _NEEDS_REAL_SAMPLES),
     Rule(
-        f.PROTOTYPES,
+        f.NO_TEACHERS,
         f.SCHEMA_ROWS,
         "the clients then send nothing but predictions",
         "Set `data.transfer.from = 'synthetic'`.",
@@ -158,7 +158,6 @@ _SAMPLED = (
     Rule(f.SERVER_DATA, f.SYNTHETIC_EMBEDDINGS, "its model cannot mix them with real samples"),
     Rule(f.BACKDOOR, f.NO_WORDS, "its trigger is a word", "Choose another kind of attack."),
     Rule(f.GENERATOR_OPTIONS, f.NOT_SYNTHETIC, "no generator is fitted"),
-    Rule(f.GENERATOR_TEACHER, f.SECURE_PREDICTIONS, "it has no weight in the sum"),
     Rule(f.GENERATOR_TEACHER, f.BIAS_WEIGHTS, "its bias vector is not estimated"),
     Rule(
         f.NO_SOURCE,

@@ -26,7 +26,6 @@ from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
 from fedkd.errors import ScenarioError, rescope_error_key
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods.training import student_seed
 from fedkd.metrics.bootstrap import (
     PAIRED_BOOTSTRAP_ERROR,
     BayesianBootstrap,
@@ -46,6 +45,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
 from fedkd.models.training.checkpoints import checkpointing
+from fedkd.pipeline.student import student_seed
 
 TRANSFER_BASELINE = "student-transfer-labels"
 LOCAL_BASELINE = "local-only"

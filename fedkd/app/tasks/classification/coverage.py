@@ -31,7 +31,7 @@ def check_federation(
         if not public:
             return []
     others = {}
-    if not data.is_sampled and (scenario.data.transfer.source or not data.sites):
+    if not data.is_sampled and (scenario.plan.data.transfer.source or not data.sites):
         others[REFERENCE] = public
     if data.server is not None and scenario.server is not None and scenario.server.source:
         others["the server's data"] = data.server.train.inputs

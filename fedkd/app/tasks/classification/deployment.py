@@ -12,14 +12,13 @@ import numpy as np
 
 from fedkd._utils.seeds import teacher_seed
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.synthetic import shares_encoder
+from fedkd.app.scenario.generators import shares_encoder
 from fedkd.app.tasks.classification.label_sets import resolve_label_sets
 from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import count_queries, restrict_policy
 from fedkd.app.tasks.classification.prepare import check_pretrained_teacher
-from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
-from fedkd.app.tasks.classification.schema import data_settings, schema_warnings
+from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.server_model import check_server_model
 from fedkd.app.tasks.classification.synthetic import build_empty_federation
 from fedkd.app.tasks.classification.transfer import augment_transfer_set
@@ -45,9 +44,10 @@ from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError, Notice, PolicyError, ScenarioError
 from fedkd.federation.client_settings import ClientDataConfig, PrivateFile
-from fedkd.federation.privacy.config import PrivacyPolicy, sends_only_statistics, uses_prototypes
+from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.protocol.client_config import LABELED_FILE, ClientConfig
 from fedkd.federation.protocol.sampling import Template
+from fedkd.federation.public_facts import generator_features
 from fedkd.federation.releases import ARRAY_RELEASES
 from fedkd.federation.releases.predictions import Bias, MaskedPredictions, Probabilities
 from fedkd.federation.requests import RequestKind
@@ -85,7 +85,7 @@ class ClassifierClientSetup(ClientSetup):
     @cached_property
     def transfer(self) -> Inputs:
         """The transfer set, or placeholders if it is drawn from a generator during the run."""
-        sampling = self.scenario.sampling
+        sampling = self.scenario.plan.sampling
         if sampling is None:
             return self.public.transfer
         return Template.of(self.public.transfer).placeholders(sampling.num_samples)
@@ -153,7 +153,7 @@ class ClassifierClientSetup(ClientSetup):
         Raises:
             PolicyError: If the job needs embeddings from another encoder than the teacher's.
         """
-        sampling = self.scenario.sampling
+        sampling = self.scenario.plan.sampling
         encoder = sampling and sampling.encoder
         if encoder and not shares_encoder(self.settings.teacher, encoder):
             raise PolicyError(
@@ -167,7 +167,7 @@ class ClassifierClientSetup(ClientSetup):
 
     def describe_releases(self) -> Mapping[RequestKind, str]:
         """Describe the teacher outputs that each kind of request returns."""
-        if sends_only_statistics(self.scenario.privacy):
+        if not self.scenario.plan.has_teachers:
             return {}
         transfer = f"({len(self.transfer)} transfer samples)"
         num_test = len(self.public.test)
@@ -244,17 +244,18 @@ class ClassifierServerSetup(ServerSetup):
         student = parse_model(self.scenario.student, "student")
         student.check_inputs(self.public.transfer.inputs, "student.model")
         student.check_files()
-        if uses_prototypes(self.scenario.privacy):
+        plan = self.scenario.plan
+        if plan.generator and not plan.sampling:
             teacher = parse_teacher(self.scenario.teacher.for_client(-1, ""), "teacher")
             teacher.check_inputs(self.public.transfer.inputs, "teacher.model")
-            count_features(self.scenario, self.public.transfer.inputs)
+            generator_features(plan, self.public.transfer.inputs, self.public.transfer.inputs[:1])
         methods = parse_methods(self.scenario.method)
         build_label_spaces(self.scenario.labels, methods, self.public, folder.cache.root)
         resolve_label_sets(self.scenario.labels, self.public, ())
         server = self.scenario.server
         public = self.public
         if server is not None and self.labeled is not None:
-            evaluate = self.scenario.clients.evaluate_student
+            evaluate = self.scenario.plan.clients.evaluate_student
             check_server_model(server, student, public.class_names, (), client_evaluation=evaluate)
             self.labeled.write(folder.server)
         if public.is_sampled:
@@ -271,7 +272,7 @@ class ClassifierServerSetup(ServerSetup):
 
 def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
     """Load the transfer set and any test set. The rest of the data is not given to clients."""
-    data = data_settings(scenario)
+    data = scenario.plan.data
     labels = scenario.labels
     server = scenario.server
     labeled = None
@@ -298,7 +299,7 @@ def server_setup(scenario: Scenario, seed: int) -> ClassifierServerSetup:
         classes = (check_classes(labels.keep or ()), None, None)
         labeled, notes = load_server_data(scenario, classes[0], transfer, seed)
         warnings = (*warnings, *notes)
-    sampling = scenario.sampling
+    sampling = scenario.plan.sampling
     if sampling:
         transfer = Samples.of(Template.of(transfer.inputs).placeholders(sampling.num_samples))
     check_samples_per_round(scenario.rounds, len(transfer))

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.app.report.terminal.plan import MAX_CLASSES
+from fedkd.app.report.terminal.dry_run import MAX_CLASSES
 from fedkd.data.config import LabelsConfig
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.label_space import build_label_space

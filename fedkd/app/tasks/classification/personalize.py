@@ -14,11 +14,11 @@ from fedkd._utils.files import check_writable, read_json_or_none
 from fedkd._utils.registry import load_plugins
 from fedkd.app.deploy.settings import STATE_DIR
 from fedkd.app.tasks.classification.sites import Site, read_test_targets
+from fedkd.distillation.classifier import TrainedClassifier
+from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, ModelError, rescope_error_key
 from fedkd.federation.protocol.client_config import CLIENT_CONFIG_FILE, read_client_config
 from fedkd.federation.run_directory import completed_seeds
-from fedkd.methods.distillation.classifier import TrainedClassifier
-from fedkd.methods.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.models.personalization.classifier import KIND
 from fedkd.models.serialization import METADATA_FILE
 

@@ -17,7 +17,7 @@ from fedkd.app.tasks.classification.communication import (
     prediction_bytes,
 )
 from fedkd.app.tasks.classification.privacy_units import client_policy, public_sizes
-from fedkd.app.tasks.classification.prototypes import statistic_bytes
+from fedkd.app.tasks.classification.synthetic import statistic_bytes
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice, PolicyError
 from fedkd.federation.privacy.accountant import (
@@ -26,7 +26,12 @@ from fedkd.federation.privacy.accountant import (
     compute_unmasked_epsilon,
 )
 from fedkd.federation.privacy.budget import check_unmasked_epsilon
-from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism, sends_only_statistics
+from fedkd.federation.privacy.config import (
+    PrivacyConfig,
+    PrivacyPolicy,
+    get_mechanism,
+    sends_only_statistics,
+)
 from fedkd.federation.privacy.forecast import (
     describe_signal,
     expected_vote_accuracy,
@@ -44,9 +49,9 @@ from fedkd.federation.privacy.policy import (
 )
 from fedkd.federation.privacy.secure_aggregation.terms import max_noise_shares
 from fedkd.federation.protocol.sampling import no_statistics_error
-from fedkd.federation.releases import EVALUATION, HASHED_WORDS
+from fedkd.federation.releases import EVALUATION
 from fedkd.federation.requests import RequestKind
-from fedkd.generators.hashed_texts import NOISE_PENALTY
+from fedkd.generators.hashed_texts import NOISE_PENALTY, HashedTextKind
 from fedkd.methods import Method, needs_bias, parse_methods
 
 
@@ -55,7 +60,7 @@ class ClientPolicies:
     """Privacy policies of a simulated federation, by client name.
 
     Attributes:
-        policies: Policies with calibrated noise. Empty if there is no ``[privacy]`` table.
+        policies: Policies with calibrated noise. Empty if all privacy settings are defaults.
         refusals: Errors of the clients whose policy forbids the run.
         events: Privacy event of one seed, or None without a differential privacy guarantee.
     """
@@ -73,18 +78,18 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
             clients would participate to reach the quorum.
     """
     resolved = ClientPolicies({}, {}, {})
-    if scenario.privacy is None:
+    if scenario.plan.privacy == PrivacyConfig():
         return resolved
     _check_evaluation_share(scenario)
     seeds = seeds_per_budget(scenario)
     required = _required_requests(scenario, parse_methods(scenario.method))
     queries = count_queries(scenario, len(federation.transfer))
     num_classes = len(federation.class_names)
-    rounds = scenario.effective_rounds
+    rounds = scenario.plan.rounds
     sizes = public_sizes(scenario, federation)
     for index, client in enumerate(federation.clients):
         policy = client_policy(scenario, index, client.name)
-        error_scope = partial(scenario_error_paths, scenario.privacy, index, client.name)
+        error_scope = partial(scenario_error_paths, scenario.plan.privacy, index, client.name)
         with error_scope():
             calibrated = calibrate_policy(policy, seeds * queries, num_classes)
         setup = TeacherSetup(
@@ -104,14 +109,16 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         event = mechanism.event(queries, num_classes)
         if training is not None:
             event = replace(training, count=training.count * rounds.num_trainings)
-        if event is not None and scenario.privacy.secure_aggregation:
+        if event is not None and scenario.plan.privacy.secure_aggregation:
             event = replace(event, num_honest=max_noise_shares(policy, len(federation.clients)))
         size = sizes[index] or setup.model.settings.get("num_train_samples")
         try:
             with error_scope():
                 check_policy(policy, size)
                 check_teacher(policy, setup.model)
-                calibrated = accept_policy(policy, calibrated, scenario.privacy, deployed=False)
+                calibrated = accept_policy(
+                    policy, calibrated, scenario.plan.privacy, deployed=False
+                )
                 check_requests(policy, required)
                 _check_limits(policy, scenario, federation)
                 first = event and event_for_first_rounds(event, 1, num_rounds)
@@ -123,17 +130,17 @@ def build_policies(scenario: Scenario, federation: Federation) -> ClientPolicies
         resolved.events[client.name] = event
     _require_quorum(scenario, resolved.refusals)
     willing = [p for name, p in resolved.policies.items() if name not in resolved.refusals]
-    if scenario.privacy.generator_statistic and not any(p.generator_statistic for p in willing):
+    if scenario.plan.privacy.generator_statistic and not any(
+        p.generator_statistic for p in willing
+    ):
         raise no_statistics_error(list(resolved.policies))
     return resolved
 
 
 def _check_evaluation_share(scenario: Scenario) -> None:
     """Refuse to reserve privacy budget for an evaluation that never happens."""
-    assert scenario.privacy is not None
-    is_default = scenario.run.backend == "remote" and not scenario.data.has_test_set
-    is_evaluated = scenario.clients.evaluate_student or is_default
-    if EVALUATION in scenario.privacy.released_statistics and not is_evaluated:
+    is_evaluated = scenario.plan.clients.evaluate_student
+    if EVALUATION in scenario.plan.privacy.released_statistics and not is_evaluated:
         raise PolicyError(
             "$key lists $value, but the student is not sent to the clients.",
             key="privacy.statistics",
@@ -144,14 +151,12 @@ def _check_evaluation_share(scenario: Scenario) -> None:
 
 def check_client_sizes(scenario: Scenario, federation: Federation) -> None:
     """Raise ``PolicyError`` if fewer than a quorum of clients have enough training samples."""
-    if scenario.privacy is None:
-        return
     refusals = {}
     sizes = public_sizes(scenario, federation)
     for index, client in enumerate(federation.clients):
         try:
-            with scenario_error_paths(scenario.privacy, index, client.name):
-                check_policy(scenario.privacy.for_client(index, client.name), sizes[index])
+            with scenario_error_paths(scenario.plan.privacy, index, client.name):
+                check_policy(scenario.plan.privacy.for_client(index, client.name), sizes[index])
         except PolicyError as error:
             refusals[client.name] = error
     _require_quorum(scenario, refusals)
@@ -165,9 +170,9 @@ def _require_quorum(scenario: Scenario, refusals: Mapping[str, PolicyError]) -> 
 
 def count_queries(scenario: Scenario, num_transfer: int) -> int:
     """Count the predictions that a client sends per seed, or the statistics that replace them."""
-    if scenario.privacy is not None and sends_only_statistics(scenario.privacy):
-        return len(scenario.privacy.released_statistics)
-    rounds = scenario.effective_rounds
+    if not scenario.plan.has_teachers:
+        return len(scenario.plan.privacy.released_statistics)
+    rounds = scenario.plan.rounds
     return rounds.count * rounds.num_queries(num_transfer)
 
 
@@ -196,7 +201,7 @@ def describe_privacy_cost(
     delta = policy.delta
     num_samples = len(federation.transfer)
     num_classes = len(federation.class_names)
-    rounds = scenario.effective_rounds
+    rounds = scenario.plan.rounds
     num_rounds = rounds.count if mechanism.spends_per_release else rounds.num_trainings
     cap = "" if policy.epsilon is None else f" of a budget of {policy.epsilon:g}"
     per_seed = compute_epsilon([event], delta)
@@ -250,17 +255,17 @@ def describe_privacy_cost(
 def forecast_signal(scenario: Scenario, data: Federation, resolved: ClientPolicies) -> list[Notice]:
     """Forecast the signal-to-noise ratio if all clients use DP-SGD or class prototypes."""
     noises = [
-        event.noise / math.sqrt(1 if sends_only_statistics(scenario.privacy) else event.count)
+        event.noise / math.sqrt(1 if not scenario.plan.has_teachers else event.count)
         for name, event in resolved.events.items()
         if event and get_mechanism(resolved.policies[name]).protection != "noisy-labels"
     ]
-    privacy = scenario.privacy
+    privacy = scenario.plan.privacy
     sizes = public_sizes(scenario, data)
-    if privacy is None or len(noises) < len(sizes) or not any(sizes):
+    if len(noises) < len(sizes) or not any(sizes):
         return []
     shared = privacy.secure_aggregation and sends_only_statistics(privacy)
     noise = max(noises) if shared else median(noises)
-    if privacy.generator_statistic == HASHED_WORDS:
+    if scenario.plan.generator is HashedTextKind:
         noise *= NOISE_PENALTY
     return [describe_signal(privacy, noise, sizes, len(data.class_names), shared=shared)]
 
@@ -269,9 +274,9 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
     """Restrict a client's privacy policy to the server requests that the scenario needs."""
     required = _required_requests(scenario, parse_methods(scenario.method))
     optional: tuple[RequestKind, ...] = ("predict_test", "evaluate")  # for baselines
-    if sends_only_statistics(scenario.privacy):  # There is no teacher to compare with.
+    if not scenario.plan.has_teachers:  # There is no teacher to compare with.
         optional = ()
-    if scenario.clients.evaluate_student:
+    if scenario.plan.clients.evaluate_student:
         optional = (*optional, "send_student", "evaluate")
         if EVALUATION in policy.served_statistics:
             optional = (*optional, "statistic")
@@ -281,12 +286,12 @@ def restrict_policy(policy: PrivacyPolicy, scenario: Scenario) -> PrivacyPolicy:
 def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[RequestKind, str]:
     """Map each request kind needed for distillation to the setting that requires it."""
     kinds: dict[RequestKind, str] = {"describe": "every scenario"}
-    prototypes = sends_only_statistics(scenario.privacy)
-    if not prototypes:
+    has_teachers = scenario.plan.has_teachers
+    if has_teachers:
         kinds["train"] = "every scenario"
     if scenario.rounds is not None and scenario.rounds.count > 1:
         kinds["codistill"] = "[rounds]"
-    if scenario.privacy is not None and scenario.privacy.secure_aggregation:
+    if scenario.plan.privacy.secure_aggregation:
         secure: tuple[RequestKind, ...] = (
             "secagg_keys",
             "secagg_shares",
@@ -294,9 +299,9 @@ def _required_requests(scenario: Scenario, methods: Sequence[Method]) -> dict[Re
             "secagg_unmask",
         )
         return kinds | dict.fromkeys(secure, "privacy.secure_aggregation")
-    if scenario.privacy is not None and scenario.privacy.released_statistics:
+    if scenario.plan.privacy.released_statistics:
         kinds["statistic"] = "privacy.statistics"
-    if not prototypes:
+    if has_teachers:
         kinds["predict_transfer"] = "every scenario"
     if needs_bias(methods):
         kinds["bias"] = "weights = 'bias'"
@@ -311,10 +316,10 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     seeds = seeds_per_budget(scenario)
     num_transfer = len(federation.transfer)
     methods = parse_methods(scenario.method)
-    masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    masked = scenario.plan.privacy.secure_aggregation
     chunk_size = scenario.run.chunk_size
     num_classes = len(federation.class_names)
-    rounds = scenario.effective_rounds
+    rounds = scenario.plan.rounds
     per_round = rounds.num_queries(num_transfer)
     size = rounds.count * prediction_bytes(
         scenario.release, per_round, num_classes, chunk_size, masked=masked
@@ -322,9 +327,9 @@ def _check_limits(policy: PrivacyPolicy, scenario: Scenario, federation: Federat
     num_samples = rounds.count * per_round * (1 + len(distinct_follow_ups(scenario)))
     if not masked and needs_bias(methods):
         num_samples += rounds.count * scenario.release.num_bias_inputs
-    if not masked and scenario.needs_instance_weights and policy.permits_instance_weights:
+    if not masked and scenario.plan.instance_weights and policy.permits_instance_weights:
         size += rounds.count * instance_weight_bytes(per_round, num_classes, chunk_size)
-    if sends_only_statistics(scenario.privacy):
+    if not scenario.plan.has_teachers:
         num_samples = size = 0
     num_samples += len(policy.released_statistics)
     if policy.max_bytes:

@@ -19,11 +19,9 @@ from fedkd.app.tasks.classification.label_spaces import build_label_spaces
 from fedkd.app.tasks.classification.policies import build_policies, forecast_signal
 from fedkd.app.tasks.classification.pretrained import check_pretrained_clients
 from fedkd.app.tasks.classification.privacy_units import group_privacy_warnings
-from fedkd.app.tasks.classification.prototypes import count_features
 from fedkd.app.tasks.classification.rounds import check_samples_per_round
 from fedkd.app.tasks.classification.schema import (
     check_columns,
-    data_settings,
     draft_missing_domains,
     schema_warnings,
 )
@@ -45,14 +43,13 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ModelError, Notice, rescope_error_key
-from fedkd.federation.privacy.config import get_mechanism, sends_only_statistics, uses_prototypes
+from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.policy import write_policy
 from fedkd.federation.protocol.client_config import LABELED_FILE
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.losses.subclass.assignment import SubclassConfig
 from fedkd.methods import Method, needs_bias, parse_methods
 from fedkd.methods.feature_distillation import FeatureMethod
-from fedkd.methods.training import check_student_loss
 from fedkd.models import ModelConfig, TrainableModel, parse_model, parse_teachers
 from fedkd.models.base import EstimatorModel
 from fedkd.models.hf.hub import local_model_files
@@ -67,6 +64,7 @@ from fedkd.models.teachers.base import (
 )
 from fedkd.models.teachers.callable import CallableTeacher
 from fedkd.models.training import trainer
+from fedkd.pipeline.student import check_student_loss
 
 
 def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
@@ -79,7 +77,7 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
     for index, client in enumerate(federation.clients):
         if client.name in resolved.policies:
             write_policy(folder.client(index), resolved.policies[client.name])
-    if scenario.sampling and scenario.sampling.statistic:
+    if scenario.plan.generator:
         forecast_generator(scenario, federation)  # Refuse an impossible one before any work.
     if federation.server is not None:
         federation.server.write(folder.server)
@@ -95,7 +93,7 @@ def input_hashes(scenario: Scenario) -> dict[str, str]:
     labels = scenario.labels
     files: dict[str, Path] = {}
     commits: dict[str, str] = {}
-    splits = {"train", "test", data.transfer.from_}
+    splits = {"train", "test", data.transfer.split}
     others = [data.transfer.source]
     saved = None
     if scenario.server is not None:
@@ -152,7 +150,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     teachers = parse_teachers(scenario.teacher, names)
     student = parse_model(scenario.student, "student")
     if scenario.server is not None:
-        evaluate = scenario.clients.evaluate_student
+        evaluate = scenario.plan.clients.evaluate_student
         check_server_model(
             scenario.server, student, federation.class_names, names, client_evaluation=evaluate
         )
@@ -165,15 +163,12 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
     models = dict.fromkeys(trainable.values(), "teacher")
     models.setdefault(student, "student")
     private: dict[TrainableModel, str] = {}
-    if scenario.privacy is not None:
-        for index, model in trainable.items():
-            mechanism = get_mechanism(scenario.privacy.for_client(index, names[index]))
-            if mechanism.needs_linear_layers:
-                private[model] = mechanism.name
+    for index, model in trainable.items():
+        mechanism = get_mechanism(scenario.plan.privacy.for_client(index, names[index]))
+        if mechanism.needs_linear_layers:
+            private[model] = mechanism.name
     cache_dir = shared_cache_dir(scenario.folder().parents[1])
     _check_models(models, inputs, num_classes, private, cache_dir)
-    if uses_prototypes(scenario.privacy):
-        count_features(scenario, federation.transfer.inputs)
     for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
         estimator.check_inputs(inputs, "teacher.model")
         with rescope_error_key("model", "teacher"):
@@ -195,8 +190,7 @@ def build_federation(scenario: Scenario, seed: int) -> Federation:
         )
     ]
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
-    has_only_generator = scenario.sampling is not None and sends_only_statistics(scenario.privacy)
-    num_teachers = (1 if has_only_generator else len(names)) + has_server_teacher
+    num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
     for method in methods:
         notes += check_student_loss(method, student)
         notes += check_generator_weight(scenario, method)
@@ -214,15 +208,15 @@ def _load_federation(scenario: Scenario, seed: int) -> Federation:
         federation = build_empty_federation(scenario, seed)
     elif scenario.data.labeled:
         federation = split_federation(
-            data_settings(scenario), scenario.labels, scenario.clients, seed, scenario.server
+            scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
         )
     else:
         federation = build_unlabeled_federation(scenario, seed)
-    if scenario.sampling:
+    if scenario.plan.sampling:
         federation = draft_missing_domains(federation, scenario)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
     federation = replace(federation, warnings=(*federation.warnings, *notes))
-    return add_placeholders(federation, scenario) if scenario.sampling else federation
+    return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 
 
 def _name_client(name: str, note: str) -> Notice:
@@ -358,7 +352,7 @@ def _check_pretrained_support(pretrained: Sequence[PretrainedTeacher], scenario:
             value="predictions",
             hint="Use `weights = 'norm'` instead.",
         )
-    secagg = scenario.secure_plan
+    secagg = scenario.plan.secure_sum
     by_size = secagg is not None and secagg.weighting.weights == "size"
     if by_size and any(t.num_train_samples is None for t in pretrained):
         raise ModelError(

@@ -41,13 +41,13 @@ def _check_reported_sizes(
     private data. Without that key, it reports the latter only for a synthetic transfer set, and
     otherwise the server assumes the median of the other clients.
     """
-    statistics = set(scenario.privacy.released_statistics if scenario.privacy else ())
+    statistics = set(scenario.plan.privacy.released_statistics)
     if scenario.run.backend == "remote" or not statistics - {EVALUATION}:
         return
     people = count_people(scenario, federation)
     actual = {client.name: len(client.train) for client in federation.clients} | people
     reported: dict[str, int | None] = dict(actual)
-    is_synthetic = bool(scenario.privacy and scenario.privacy.generator_statistic)
+    is_synthetic = bool(scenario.plan.privacy.generator_statistic)
     for name, teacher in zip(actual, teachers, strict=True):
         if isinstance(teacher, PretrainedTeacher) and name not in people:
             reported[name] = teacher.num_train_samples or (actual[name] if is_synthetic else None)

@@ -7,7 +7,7 @@ from collections import Counter
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federation import Federation
 from fedkd.errors import Notice
-from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
+from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.description import describe_group_privacy
 from fedkd.federation.privacy.policy import (
     check_dialogue_context,
@@ -23,7 +23,7 @@ def client_policy(scenario: Scenario, index: int, name: str) -> PrivacyPolicy:
         PolicyError: If the client's mechanism cannot protect people, or dialogue context crosses
             the privacy unit.
     """
-    privacy = scenario.privacy or PrivacyConfig()
+    privacy = scenario.plan.privacy
     policy = privacy.for_client(index, name)
     with scenario_error_paths(privacy, index, name):
         policy = resolve_unit(policy, policy.unit, has_groups=bool(scenario.data.group_column))
@@ -33,7 +33,7 @@ def client_policy(scenario: Scenario, index: int, name: str) -> PrivacyPolicy:
 
 def count_people(scenario: Scenario, federation: Federation) -> dict[str, int]:
     """Return the number of people in the training set of each client with person-level DP."""
-    if scenario.privacy is None or not scenario.data.group_column:
+    if not scenario.data.group_column:
         return {}
     return {
         client.name: len(set(client.train.group))

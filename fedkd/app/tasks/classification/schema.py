@@ -10,7 +10,6 @@ from dataclasses import replace
 from fedkd._utils.arrays import AnyArray
 from fedkd.app.experiment.profile import is_identifier
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.config import DataConfig
 from fedkd.data.federation import Federation
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, report_findings
@@ -21,23 +20,15 @@ from fedkd.data.schema.model import MAX_CATEGORIES
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import Notice
-from fedkd.federation.privacy.config import PrivacyOverride, PrivacyPolicy
 from fedkd.federation.privacy.description import DRAFTED_SCHEMA
 
 MAX_PROFILED_ROWS = 10_000
 
 
-def data_settings(scenario: Scenario) -> DataConfig:
-    """Return ``[data]``. With DP, simulated clients repair invalid cells, like deployed ones."""
-    if scenario.data.on_bad_cells is None and uses_dp(scenario):
-        return scenario.data.model_copy(update={"on_bad_cells": "repair"})
-    return scenario.data
-
-
 def schema_warnings(scenario: Scenario) -> list[Notice]:
     """Warn if a run with DP shares a schema that was drafted from private files."""
     file = scenario.data.schema_
-    if file and uses_dp(scenario) and DataSchema.read(file).is_drafted:
+    if file and scenario.plan.privacy.uses_dp and DataSchema.read(file).is_drafted:
         remedy = "Take its values from public knowledge, then delete its `origin` property."
         notes = [Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema")]
         if scenario.labels.bins:
@@ -57,7 +48,7 @@ def draft_missing_domains(federation: Federation, scenario: Scenario) -> Federat
     Only a simulation without DP may take that from the private data. Other runs are unchanged.
     """
     rows = _training_rows(federation)
-    if rows is None or uses_dp(scenario) or scenario.run.backend == "remote":
+    if rows is None or scenario.plan.privacy.uses_dp or scenario.run.backend == "remote":
         return federation
     given = to_data_schema(rows.schema)
     undeclared = [column.name for column in given.model_columns if not has_domain(column)]
@@ -96,7 +87,7 @@ def check_columns(federation: Federation, scenario: Scenario) -> Iterator[Notice
     if not isinstance(transfer, TableRows):
         return
     schema = to_data_schema(transfer.schema)
-    for column in schema.fields if scenario.sampling else ():
+    for column in schema.fields if scenario.plan.sampling else ():
         if (count := len(column.levels or ())) > MAX_CATEGORIES:
             text = (
                 f"The column {column.name!r} has {count:,} categories, but synthetic rows have "
@@ -150,11 +141,3 @@ def _training_rows(federation: Federation) -> TableRows | None:
         return None
     rows = concat_inputs(client.train.inputs for client in federation.clients)
     return rows if isinstance(rows, TableRows) else None
-
-
-def uses_dp(scenario: Scenario) -> bool:
-    """Return whether any client has a privacy budget or a DP mechanism."""
-    if scenario.privacy is None:
-        return False
-    policies: list[PrivacyPolicy | PrivacyOverride] = [scenario.privacy, *scenario.privacy.override]
-    return any(p.epsilon or (p.mechanism and p.mechanism.resolve().unit) for p in policies)

@@ -28,11 +28,11 @@ from fedkd.federation.protocol.encoding import prediction_mask
 from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.methods.training import student_seed
 from fedkd.metrics.scores import METRIC_NAMES, compute_scores
 from fedkd.models import TrainableModel, classifier, parse_model
 from fedkd.models.determinism import single_thread
 from fedkd.models.training import trainer
+from fedkd.pipeline.student import student_seed
 
 _TRANSFER_METRICS = {
     "transfer/agreement": Metric(
@@ -115,7 +115,7 @@ def _validation_targets(
     predictions = _read_predictions(folder, len(inputs), sizes)
     if scenario.data.has_test_set:  # otherwise, the run's own evaluation is uncorrected too
         predictions = apply_aggregation_config(predictions, AggregationConfig())
-    samples = student_samples(scenario, len(inputs), folder.read_manifest().num_augmented)
+    samples = student_samples(scenario.data, len(inputs), folder.read_manifest().num_augmented)
     covered, indices = samples.split(predictions)
     student: TrainableModel = parse_model(scenario.student, "student")
     if not len(indices):

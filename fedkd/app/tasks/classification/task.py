@@ -22,14 +22,14 @@ from fedkd.app.tasks.classification.baselines import (
     check_baselines,
 )
 from fedkd.app.tasks.classification.deployment import ClassifierClientSetup, server_setup
-from fedkd.app.tasks.classification.plan import plan
+from fedkd.app.tasks.classification.dry_run import dry_run
 from fedkd.app.tasks.classification.plugins import check_plugins
 from fedkd.app.tasks.classification.prepare import input_hashes, prepare
 from fedkd.app.tasks.classification.selection import evaluate_students, selection_metrics
 from fedkd.app.tasks.classification.unlabeled import check_classes
 from fedkd.data.types.base import Inputs
+from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.methods.distillation.classifier import TrainedClassifier
 from fedkd.models import check_model_specs
 
 
@@ -39,7 +39,7 @@ class ClassificationTask:
     name = "classification"
     client_config_key = "teacher"
 
-    plan = staticmethod(plan)
+    dry_run = staticmethod(dry_run)
     input_hashes = staticmethod(input_hashes)
     prepare = staticmethod(prepare)
     add_baselines = staticmethod(add_baselines)

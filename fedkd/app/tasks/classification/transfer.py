@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from fedkd.app.scenario.config import Scenario
+from fedkd.data.config import DataConfig
 from fedkd.data.federation import Federation, PublicSets
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.transfer import held_out_start
@@ -19,10 +20,10 @@ OFF_DOMAIN_AUC = 0.9
 _Data = TypeVar("_Data", Federation, PublicSets)
 
 
-def student_samples(scenario: Scenario, num_transfer: int, num_augmented: int) -> StudentSamples:
+def student_samples(data: DataConfig, num_transfer: int, num_augmented: int) -> StudentSamples:
     """Assign the roles of ``num_transfer`` samples, including ``num_augmented`` at the end."""
     stop = num_transfer - num_augmented
-    start = stop if scenario.data.has_test_set else held_out_start(stop)
+    start = stop if data.has_test_set else held_out_start(stop)
     return StudentSamples.of(start, num_augmented, held_out=range(start, stop))
 
 
@@ -43,7 +44,7 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     """
     if data.is_sampled:
         return data
-    if scenario.secure_plan is not None:
+    if scenario.plan.secure_sum is not None:
         data = _omit_test_inputs(data, test)
     inputs: Inputs = data.transfer.inputs
     data = replace(data, warnings=(*data.warnings, *_check_domain(scenario, inputs, test)))
@@ -66,10 +67,10 @@ def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) 
     Raises:
         ScenarioError: If the scenario asks to augment inputs that cannot be augmented.
     """
-    count = scenario.data.transfer.num_augmented
+    count = scenario.plan.data.transfer.num_augmented
     if not count:
         return None
-    held_out = student_samples(scenario, len(inputs), 0).held_out
+    held_out = student_samples(scenario.data, len(inputs), 0).held_out
     augmented = augmented_samples(inputs, count, seed, num_held_out=len(held_out), exclude=test)
     if augmented is None:
         message = f"$key is $value, but {inputs.name!r} inputs cannot be augmented. Remove it."
@@ -97,7 +98,7 @@ def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:
 
 def _check_domain(scenario: Scenario, transfer: Inputs, test: Inputs) -> Iterator[str]:
     """Warn if a separate transfer set is unlike the test texts. Both are public."""
-    if not scenario.data.transfer.source:
+    if not scenario.plan.data.transfer.source:
         return
     from fedkd.data.domain_shift import domain_auc  # noqa: PLC0415  # imports scikit-learn
 

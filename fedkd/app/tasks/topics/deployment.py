@@ -164,7 +164,7 @@ class TopicClientSetup(ClientSetup):
         check_topic_policy(policy)
         if self.config.queries_words:
             return restrict_requests(policy, needed_requests(self.scenario))
-        has_rounds = self.scenario.effective_rounds.count > 1
+        has_rounds = self.scenario.plan.rounds.count > 1
         return restrict_requests(policy, (*_REQUESTS, "codistill") if has_rounds else _REQUESTS)
 
     def describe_releases(self) -> Mapping[RequestKind, str]:
@@ -217,7 +217,7 @@ class TopicServerSetup(ServerSetup):
     def public_data(self) -> PublicData:
         """Return what the job delivers to the clients. Word queries need no test documents."""
         data = super().public_data()
-        if self.scenario.queries_transfer_set:
+        if self.scenario.plan.queries_transfer_set:
             return data
         return data.model_copy(update={"test": Texts()})
 
@@ -266,7 +266,7 @@ def server_setup(scenario: Scenario, seed: int) -> TopicServerSetup:
         warnings=(*corpus.warnings, *split.warnings),
     )
     reference: Sequence[str] = corpus.texts
-    if scenario.queries_transfer_set:
+    if scenario.plan.queries_transfer_set:
         reference = [*public.transfer.text, *public.test.text]
     return TopicServerSetup(scenario, public, is_pretokenized(scenario.data.source), reference)
 

@@ -101,7 +101,7 @@ def split_corpus(scenario: Scenario, corpus: TopicCorpus, seed: int) -> CorpusSp
     topics = scenario.topics or TopicsConfig()
     count = len(corpus.texts)
     generator = make_rng(seed, "", 0, "public documents")
-    transfer = scenario.data.transfer
+    transfer = scenario.plan.data.transfer
     if not scenario.data.has_test_set:  # Only in a deployment, whose whole corpus is public.
         limit = 0 if transfer.is_sampled else transfer.max_samples
         public = np.sort(generator.permutation(count)[:limit])
@@ -272,26 +272,26 @@ def prepare(scenario: Scenario, seed: int, folder: RunDirectory) -> Federation:
 
 def needed_requests(scenario: Scenario) -> tuple[RequestKind, ...]:
     """Return the kinds of request without which one round cannot finish."""
-    if scenario.queries_transfer_set:
+    if scenario.plan.queries_transfer_set:
         return "describe", "predict_transfer", "train"
-    if scenario.privacy and scenario.privacy.secure_aggregation:
+    if scenario.plan.privacy and scenario.plan.privacy.secure_aggregation:
         return "describe", "train", "secagg_keys", "secagg_shares", "secagg_masked", "secagg_unmask"
     return "describe", "predict_transfer", "train", "statistic"
 
 
 def build_policies(scenario: Scenario, federation: Federation) -> dict[str, PrivacyPolicy]:
     """Resolve each client's privacy policy and check that it permits the run."""
-    if scenario.privacy is None:
+    if scenario.plan.privacy is None:
         return {}
     policies = {}
     requests = dict.fromkeys(needed_requests(scenario), "topic models")
-    rounds = scenario.effective_rounds.count
+    rounds = scenario.plan.rounds.count
     if rounds > 1:
         requests["codistill"] = "[rounds]"
     queries = len(distinct_queries(parse_topic_methods(scenario.method)))
     for index, client in enumerate(federation.clients):
-        policies[client.name] = scenario.privacy.for_client(index, client.name)
-        with scenario_error_paths(scenario.privacy, index, client.name):
+        policies[client.name] = scenario.plan.privacy.for_client(index, client.name)
+        with scenario_error_paths(scenario.plan.privacy, index, client.name):
             check_policy(policies[client.name], len(client.train))
             check_requests(policies[client.name], requests)
             check_statistics(policies[client.name], deployed=False)
@@ -300,8 +300,8 @@ def build_policies(scenario: Scenario, federation: Federation) -> dict[str, Priv
             )
             # A document is charged twice per query: for the topic summary and for its prediction.
             per_round = 2 * queries * len(federation.transfer)
-            if not scenario.queries_transfer_set:
-                per_round = len(scenario.privacy.statistics)
+            if not scenario.plan.queries_transfer_set:
+                per_round = len(scenario.plan.privacy.statistics)
             _check_query_limit(policies[client.name], per_round, rounds)
     return policies
 

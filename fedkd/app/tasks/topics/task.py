@@ -11,7 +11,7 @@ from fedkd.app.report.summary import Summary
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.topics import baselines, deployment, selection, word_plan
-from fedkd.app.tasks.topics.plan import plan
+from fedkd.app.tasks.topics.dry_run import dry_run
 from fedkd.app.tasks.topics.prepare import input_hashes, prepare
 from fedkd.app.tasks.topics.report.summary import headline, print_topic_table, summarize_topics
 from fedkd.models import check_model_specs
@@ -25,7 +25,7 @@ class TopicTask:
     name = "topics"
     client_config_key = "topics"
 
-    plan = staticmethod(plan)
+    dry_run = staticmethod(dry_run)
     input_hashes = staticmethod(input_hashes)
     prepare = staticmethod(prepare)
     has_baselines = staticmethod(baselines.has_baselines)
@@ -43,7 +43,7 @@ class TopicTask:
         parse_topic_methods(scenario.method)
         check_model_specs(scenario.teacher, scenario.student)  # Unused here, but catch typos.
         check_conflicts(scenario, deployed=deployed)
-        if not scenario.queries_transfer_set:
+        if not scenario.plan.queries_transfer_set:
             word_plan.check_student(scenario)
 
     def write_report(self, folder: Path) -> Path:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 
-from fedkd.app.report.terminal.plan import Plan, PlanItem
+from fedkd.app.report.terminal.dry_run import DryRun, PlanItem
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.topics.prepare import DEFAULT_CLASS_NAME, baseline_warnings, check_lsa_corpus
 from fedkd.data.federation import Federation
 from fedkd.errors import DataError, PolicyError
-from fedkd.federation.privacy.config import PrivacyConfig
+from fedkd.federation.plan import Plan
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.releases.word_queries import SKETCH, WEIGHT_PER_DOCUMENT
@@ -24,24 +24,24 @@ from fedkd.topics.word_queries import (
 )
 
 
-def num_pseudo_documents(scenario: Scenario) -> int:
+def num_pseudo_documents(plan: Plan) -> int:
     """Return how many pseudo-documents a student trains on, besides any public ones."""
-    transfer = scenario.data.transfer
+    transfer = plan.data.transfer
     if transfer.is_sampled and transfer.max_samples:
         return transfer.max_samples
-    num_topics = resolve_student(scenario.topics or TopicsConfig()).num_topics
+    num_topics = resolve_student(plan.topics or TopicsConfig()).num_topics
     return max(MIN_PSEUDO_DOCUMENTS, PSEUDO_DOCUMENTS_PER_TOPIC * num_topics)
 
 
 def response_bytes(scenario: Scenario, vocab_size: int) -> int:
     """Return the size of one client's responses, which have a value for each pair of words."""
-    is_masked = (scenario.privacy or PrivacyConfig()).secure_aggregation
+    is_masked = scenario.plan.privacy.secure_aggregation
     return vocab_size**2 * (4 if is_masked else 8)
 
 
 def upload_bytes(scenario: Scenario, vocab_size: int) -> int:
     """Return the size of one client's responses and of any masked sketch of its words."""
-    statistics = (scenario.privacy or PrivacyConfig()).released_statistics
+    statistics = scenario.plan.privacy.released_statistics
     sketch_bytes = 4 * math.prod(SKETCH.shape) if "topic_words" in statistics else 0
     return response_bytes(scenario, vocab_size) + sketch_bytes
 
@@ -49,7 +49,7 @@ def upload_bytes(scenario: Scenario, vocab_size: int) -> int:
 def check_responses(scenario: Scenario, federation: Federation, vocab_size: int) -> None:
     """Raise :class:`FedkdError` if the responses would be empty or too large."""
     topics = scenario.topics or TopicsConfig()
-    privacy = scenario.privacy or PrivacyConfig()
+    privacy = scenario.plan.privacy
     min_df = topics.vocabulary.min_client_df
     if not any(release_word_counts(c.train.text, min_df=min_df) for c in federation.clients):
         raise empty_responses_error()
@@ -71,9 +71,9 @@ def check_student(scenario: Scenario) -> None:
     """Raise :class:`FedkdError` unless the methods and the student suit word queries."""
     word_query_students(scenario.method)
     student = resolve_student(scenario.topics or TopicsConfig())
-    if student.inputs != "bow" and scenario.data.transfer.is_sampled:
+    if student.inputs != "bow" and scenario.plan.data.transfer.is_sampled:
         check_lsa_corpus(student.encoder, ())
-    count = num_pseudo_documents(scenario)
+    count = num_pseudo_documents(scenario.plan)
     if count < student.num_topics:
         message = f"$key is $value, too few pseudo-documents for {student.num_topics} topics."
         raise DataError(message, key="data.transfer.max_samples", value=count, hint="Remove it.")
@@ -81,7 +81,7 @@ def check_student(scenario: Scenario) -> None:
 
 def describe_releases(scenario: Scenario) -> tuple[PlanItem, ...]:
     """Say what the clients send, and that it has no DP guarantee."""
-    privacy = scenario.privacy or PrivacyConfig()
+    privacy = scenario.plan.privacy
     words = (scenario.topics or TopicsConfig()).vocabulary
     texts = list(describe_statistics(privacy, secure=privacy.secure_aggregation).values())
     if words.strategy != "public" and not privacy.secure_aggregation:
@@ -97,16 +97,16 @@ def describe_releases(scenario: Scenario) -> tuple[PlanItem, ...]:
 def describe_students(scenario: Scenario) -> tuple[PlanItem, ...]:
     """Name each student and the control, with their training data."""
     model = resolve_student(scenario.topics or TopicsConfig()).description
-    public = "" if scenario.data.transfer.is_sampled else " and the public documents"
-    source = f"{model}, on {num_pseudo_documents(scenario):,} pseudo-documents{public}"
+    public = "" if scenario.plan.data.transfer.is_sampled else " and the public documents"
+    source = f"{model}, on {num_pseudo_documents(scenario.plan):,} pseudo-documents{public}"
     students = [(name, source) for name in word_query_students(scenario.method)]
     return (*students, (WORD_COUNT_CONTROL, "the same from word counts alone, as a control"))
 
 
-def plan_without_source(scenario: Scenario) -> Plan:
+def plan_without_source(scenario: Scenario) -> DryRun:
     """Describe a deployment whose server has no documents at all."""
     documents = "none on the server, so it cannot compute coherence, perplexity or accuracy"
-    return Plan(
+    return DryRun(
         scenario=scenario,
         class_names=(DEFAULT_CLASS_NAME,),
         num_transfer=0,

@@ -1,4 +1,7 @@
-"""Calibration of a student from what the server already has: no labels and no further queries."""
+"""Calibration of a student from what the server already has: no labels and no further queries.
+
+All rules that choose a student's temperature and intercepts are here.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.aggregation.chunks import iter_chunks
-from fedkd.aggregation.ensemble import Ensemble
+from fedkd.aggregation.ensemble import Ensemble, EnsembleT
 from fedkd.aggregation.means import mixture
 from fedkd.aggregation.open_set import class_credibility, fit_instance_weights, reported_priors
 from fedkd.aggregation.priors import mean_predictions
@@ -18,11 +21,15 @@ from fedkd.calibration.intercepts import MAX_DEVIATION, match_prior
 from fedkd.calibration.scaling import TINY, Calibration, PriorSource, TemperatureSource
 from fedkd.calibration.temperature import (
     LOGIT_STD,
+    SYNTHETIC_LOGIT_STD,
     ensemble_temperature,
     temperature_from_reference,
     temperature_from_spread,
 )
+from fedkd.generators import TextKind
 from fedkd.methods.base import Method
+from fedkd.pipeline.queries import Queries
+from fedkd.pipeline.settings import PipelineSettings
 from fedkd.transport.ground_cost import LabelSpace
 
 MANY_CLASSES = 10
@@ -130,6 +137,52 @@ class Population:
     def _mean_soft_label(self, predictions: Ensemble) -> PooledPrior:
         soft_labels = mixture(predictions)[self.rows].astype(np.float64)
         return PooledPrior(np.average(soft_labels, axis=0, weights=self.weights), "estimated")
+
+
+def add_noise_level(view: EnsembleT, queries: Queries, settings: PipelineSettings) -> EnsembleT:
+    """Record whether DP noise or synthetic queries have set the teachers' confidence.
+
+    Args:
+        view: A method's ensemble.
+        queries: The samples that it predicts, and any generator.
+        settings: The clients' type of privacy mechanism.
+    """
+    kind = queries.generator and queries.generator.kind
+    logit_std = LOGIT_STD if settings.protection == "dp-training" else None
+    if settings.protection == "noisy-sums" and kind and kind.reads_features and kind.has_sampler:
+        logit_std = SYNTHETIC_LOGIT_STD
+    return replace(
+        view, logit_std=logit_std, is_synthetic=kind is not None and settings.has_teachers
+    )
+
+
+def add_references(
+    view: EnsembleT, clients: Ensemble, queries: Queries, settings: PipelineSettings, student: str
+) -> EnsembleT:
+    """Attach what the statistics say about the class frequencies and the right confidence.
+
+    Args:
+        view: A method's ensemble.
+        clients: The clients' own replies.
+        queries: The samples that they predict, and any generator.
+        settings: The clients' type of privacy mechanism.
+        student: The student's model type.
+    """
+    generator = queries.generator
+    if generator is None:
+        return view
+    if view.class_prior is None:
+        prior, variance = generator.class_prior
+        reported = reported_priors(clients)
+        if reported.any(axis=1).all():  # Unlike the statistics, these count all rows equally.
+            prior = clients.client_sizes @ reported
+        view = replace(view, class_prior=prior, class_prior_variance=variance)
+    # Two classes give the other rules nothing to measure, so students are sharpened toward naive
+    # Bayes. Only a bag of words qualifies, since it reads pseudo-texts as it reads real ones.
+    is_binary_text = isinstance(generator.kind, TextKind) and view.num_classes == 2
+    if is_binary_text and student == "bow" and settings.has_teachers and not settings.protection:
+        view = replace(view, reference_probs=queries.classify(queries.samples))
+    return view
 
 
 def fit_calibration(

@@ -12,8 +12,8 @@ import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.data.samples import Samples
+from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import ArgumentError, Notice
-from fedkd.methods.distillation.classifier import TrainedClassifier
 from fedkd.models import parse_teacher
 from fedkd.models.base import EstimatorModel, TrainableModel
 from fedkd.models.coverage import save_reference

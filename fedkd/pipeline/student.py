@@ -1,4 +1,4 @@
-"""Student training, shared by the server, ``fedkd.distill`` and the Flower strategy."""
+"""The last stages: tune a method, train one student on its targets and calibrate it."""
 
 from __future__ import annotations
 
@@ -23,14 +23,15 @@ from fedkd.calibration.scaling import Calibration, fit_to_labels
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.types.embedded import Embedded
 from fedkd.errors import ModelError, Notice, ScenarioError
+from fedkd.generators.prototypes import ClassPrototypes
 from fedkd.methods.base import Method, Targets, TunableMixin, checked_targets
-from fedkd.methods.calibration import Population, fit_calibration
 from fedkd.methods.feature_distillation import FeatureMethod
 from fedkd.methods.transfer import StudentSamples
 from fedkd.metrics.calibration import negative_log_likelihood
 from fedkd.metrics.risk import positive_class
 from fedkd.models import Classifier, TrainableModel, classifier
 from fedkd.models.determinism import fork_rng, single_thread
+from fedkd.models.head import output_layer
 from fedkd.models.inputs import ModelInputs, Subset
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.subclass_head import MarginalizedClassifier
@@ -54,6 +55,8 @@ from fedkd.models.training.trainer import (
     train_val_split,
     validation_indices,
 )
+from fedkd.pipeline.calibration import Population, fit_calibration
+from fedkd.pipeline.queries import Queries
 from fedkd.transport.ground_cost import LabelSpace
 
 TUNING_FRACTION = 0.25
@@ -62,6 +65,7 @@ MAX_TRIAL_SAMPLES = 1500  # of quick tuning
 MIN_CLASS_SUPPORT = 5  # a student may miss a class that the teachers predict less often
 MAX_PROBE_SAMPLES = 20  # per class
 MAX_VERIFIED_SAMPLES = 256  # on which a calibrated student is compared with the intended one
+NUM_COMPARED_SAMPLES = 4  # on which a student must equal the classifier that it starts from
 MIN_STEPS = 120  # on a few hundred samples, the default epochs and patience are too few steps
 
 
@@ -81,6 +85,7 @@ class StudentSetup:
         init_from: Directory of a saved classifier to warm-start from, if any.
         cache_dir: Directory for caching expensive features, such as embeddings.
         device: Device to move the student to. By default, the model chooses.
+        positive: Index of the positive class, for the decision rules.
         features: Datasets that are already featurized, by name. Training adds to it.
     """
 
@@ -95,6 +100,7 @@ class StudentSetup:
     init_from: Path | None = None
     cache_dir: Path | None = None
     device: str | torch.device | None = None
+    positive: int = 1
     features: dict[str, ModelInputs] = field(default_factory=dict, repr=False)
 
     @property
@@ -214,6 +220,22 @@ def default_positive(predictions: Ensemble, samples: StudentSamples) -> int:
     return positive_class(population.prior.frequencies)
 
 
+def start_from_prototypes(setup: StudentSetup, queries: Queries) -> Classifier | None:
+    """Return a student that equals the class prototypes, if it is linear on the same features."""
+    generator = queries.generator
+    if not isinstance(generator, ClassPrototypes) or setup.init_from is not None:
+        return None
+    head = {name: torch.from_numpy(generator.parameters[name]) for name in ("weight", "bias")}
+    student = setup.build()
+    layer = output_layer(student.module)
+    if layer is None or layer.bias is None or layer.in_features != head["weight"].shape[1]:
+        return None
+    layer.load_state_dict(head)
+    samples = queries.samples[:NUM_COMPARED_SAMPLES]
+    is_same = np.allclose(predict_proba(student, samples), queries.classify(samples), atol=1e-3)
+    return student if is_same else None
+
+
 def train_student(
     method: Method, predictions: Ensemble, space: LabelSpace, setup: StudentSetup
 ) -> TrainedStudent:
@@ -277,7 +299,7 @@ def _calibrate(
             notices = (*trained.history.warnings, Notice(str(error), code="calibration_failed"))
             trained = replace(trained, history=replace(trained.history, warnings=notices))
     rule = DecisionRule.fit(probs, space.cost, population.weights)
-    return replace(trained, rule=rule)
+    return replace(trained, rule=replace(rule, positive=setup.positive))
 
 
 def _tuning_scores(

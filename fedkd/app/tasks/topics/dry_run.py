@@ -9,7 +9,12 @@ import numpy as np
 
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.report.formatting import format_bytes
-from fedkd.app.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
+from fedkd.app.report.terminal.dry_run import (
+    DryRun,
+    PlanItem,
+    PlannedClient,
+    describe_client_sampling,
+)
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.topics import word_plan
 from fedkd.app.tasks.topics.advice import advise
@@ -58,7 +63,7 @@ SMALL_CORPUS = 1000  # Below this many documents, the partition of every seed is
 _MAX_NOISE = 10  # In Laplace scales. The noise exceeds this for about one word in 40,000.
 
 
-def plan(scenario: Scenario) -> Plan:
+def dry_run(scenario: Scenario) -> DryRun:
     """Validate a topic scenario without training and describe the run for its first random seed."""
     if not scenario.data.has_source:
         return word_plan.plan_without_source(scenario)
@@ -67,7 +72,7 @@ def plan(scenario: Scenario) -> Plan:
     seed, *other_seeds = scenario.seeds
     methods = parse_topic_methods(scenario.method)
     queries = len(distinct_queries(methods))
-    rounds = scenario.effective_rounds
+    rounds = scenario.plan.rounds
     run = scenario.run
     engine = plan_placement(scenario)
     corpus, documents = _load_corpus(scenario, seed)
@@ -107,7 +112,7 @@ def plan(scenario: Scenario) -> Plan:
             ("privacy", _describe_privacy(topics.vocabulary)),
         )
         students = tuple((method.key, _describe_targets(method)) for method in methods)
-    return Plan(
+    return DryRun(
         scenario=scenario,
         class_names=corpus_class_names(corpus),
         num_transfer=len(documents.public),
@@ -168,7 +173,7 @@ def _check_bytes(
 ) -> None:
     top_k = (scenario.topics or TopicsConfig()).upload.effective_top_k
     num_queries = len(distinct_queries(parse_topic_methods(scenario.method)))
-    limit = None if scenario.privacy is None else scenario.privacy.max_bytes
+    limit = None if scenario.plan.privacy is None else scenario.plan.privacy.max_bytes
     row = max(TopicOutputs.of(vocab_size, t.num_topics, top_k).payload_bytes(1) for t in teachers)
     required = num_queries * len(federation.transfer) * row
     if limit is not None and limit < required:
@@ -219,7 +224,7 @@ def _plan_clients(
     for client, teacher, queries in zip(federation.clients, teachers, query_counts, strict=True):
         release = TopicOutputs.of(vocab_size, teacher.num_topics, top_k)
         sent_bytes = queries * len(federation.transfer) * release.payload_bytes(1)
-        if not scenario.queries_transfer_set:
+        if not scenario.plan.queries_transfer_set:
             sent_bytes = word_plan.upload_bytes(scenario, vocab_size)
         yield PlannedClient.of(
             client,

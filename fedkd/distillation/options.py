@@ -17,9 +17,9 @@ from fedkd._utils.validation import suggest
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.data.config import LabelsConfig
 from fedkd.data.label_space import build_label_space
+from fedkd.distillation.teachers import Names, as_names, by_teacher
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.methods import METHODS, Method
-from fedkd.methods.distillation.teachers import Names, as_names, by_teacher
 from fedkd.methods.subclass.query import FollowUpQuery, follow_up_response
 from fedkd.methods.validation import check_custom_method
 from fedkd.transport.ground_cost import LabelSpace

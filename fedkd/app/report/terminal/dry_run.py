@@ -1,4 +1,4 @@
-"""The dry-run plan of a scenario, as printed by ``fedkd check``."""
+"""The dry run of a scenario, as printed by ``fedkd check``."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from fedkd.app.report.formatting import format_bytes, shorten
 from fedkd.app.report.terminal.table import format_table
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.federation import ClientDataset
+from fedkd.federation.plan import Choice
 from fedkd.federation.privacy.description import describe_disclosure
 from fedkd.federation.rounds import RoundsConfig
 
@@ -30,7 +31,7 @@ class PlannedClient:
         teacher: Description of the client's teacher model.
         num_samples: Number of private training samples.
         num_test: Number of private test samples.
-        label_counts: Training samples per class, in the order of ``Plan.class_names``.
+        label_counts: Training samples per class, in the order of ``DryRun.class_names``.
         sent_bytes: Upper bound on the size of the predictions that the client sends.
     """
 
@@ -65,8 +66,8 @@ class PlannedClient:
 
 
 @dataclass(frozen=True)
-class Plan:
-    """A dry-run summary of a scenario. ``print(plan)`` gives the output of ``fedkd check``.
+class DryRun:
+    """What a scenario's plan means for its data. Printing it gives the output of ``fedkd check``.
 
     Attributes:
         num_transfer: Number of unlabeled public samples, before augmentation.
@@ -91,9 +92,14 @@ class Plan:
     cached: dict[str, int] = field(default_factory=dict)
 
     @property
+    def choices(self) -> tuple[Choice, ...]:
+        """The automatic choices of the scenario's plan, with their reasons."""
+        return self.scenario.plan.choices
+
+    @property
     def num_disclosed(self) -> int:
         """Number of training samples that the run would make public as the transfer set."""
-        return self.num_transfer if self.scenario.data.discloses_samples else 0
+        return self.num_transfer if self.scenario.plan.data.discloses_samples else 0
 
     def __repr__(self) -> str:
         return format_plan(self)
@@ -105,13 +111,14 @@ def describe_client_sampling(rounds: RoundsConfig, num_clients: int) -> str:
     return "all clients" if sampled == num_clients else f"{sampled} of {num_clients} clients"
 
 
-def format_plan(plan: Plan, width: int | None = None) -> str:
+def format_plan(plan: DryRun, width: int | None = None) -> str:
     """Format a plan, wrapping sentences at ``width`` if given. Tables always fit 80 columns."""
     scenario = plan.scenario
     seeds = ", ".join(str(seed) for seed in scenario.seeds)
     before = [
         ("scenario", f"{scenario.name}, seeds {seeds}, configuration {scenario.config_hash}"),
         ("results", str(scenario.folder())),
+        *(("" if index else "chosen", str(choice)) for index, choice in enumerate(plan.choices)),
         *plan.data,
     ]
     disclosed = [("disclosed", describe_disclosure(plan.num_disclosed))]
@@ -131,7 +138,7 @@ def _lines(items: Sequence[PlanItem], width: int | None) -> list[str]:
     return [fill(line, width, subsequent_indent=" " * _INDENT) for line in lines]
 
 
-def _client_tables(plan: Plan) -> Iterator[str]:
+def _client_tables(plan: DryRun) -> Iterator[str]:
     """Yield the client table, split into several tables if it is too wide."""
     if not plan.clients:
         return

@@ -17,13 +17,13 @@ from fedkd._utils.files import write_json
 from fedkd._utils.registry import parse_config
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
+from fedkd.distillation.inputs import read_inputs, read_typed
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError, rescope_error_key
-from fedkd.methods.distillation.inputs import read_inputs, read_typed
-from fedkd.methods.training import min_epochs
 from fedkd.models import MODELS, Classifier, TrainableModel
 from fedkd.models.base import Epochs, LearningRate, Patience
 from fedkd.models.serialization import METADATA_FILE, WEIGHTS_FILE
 from fedkd.models.training.trainer import EVAL_BATCH_SIZE
+from fedkd.pipeline.student import min_epochs
 
 TRANSFORMER_STUDENT = "`{'model': 'transformer', 'name': DIRECTORY_OR_HUB_ID}`"
 

@@ -14,8 +14,8 @@ import torch
 from fedkd._utils.frames import to_pandas
 from fedkd.data.types import to_inputs
 from fedkd.data.types.base import Inputs
+from fedkd.distillation.inputs import default_columns, read_inputs
 from fedkd.errors import ArgumentError
-from fedkd.methods.distillation.inputs import default_columns, read_inputs
 from fedkd.methods.transfer import augmented_samples
 
 DEFAULT_RATIO = 4  # new samples per original one

@@ -23,10 +23,10 @@ from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
 from fedkd.data.types.spec import InputSpec, select_samples
+from fedkd.distillation.inputs import read_inputs
+from fedkd.distillation.masking import TableMasker
+from fedkd.distillation.students import ModuleClassifier
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
-from fedkd.methods.distillation.inputs import read_inputs
-from fedkd.methods.distillation.masking import TableMasker
-from fedkd.methods.distillation.students import ModuleClassifier
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
 from fedkd.models.base import ClassifierWrapper, SoftLabelClassifier

@@ -9,8 +9,8 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import AnyArray, Int64Array
+from fedkd.distillation.teachers import NamedProbs, Names, as_names
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, closest
-from fedkd.methods.distillation.teachers import NamedProbs, Names, as_names
 
 MIN_PREDICTIONS = 5  # A teacher that predicts a class less often may not know it.
 MIN_SAMPLES = 50

@@ -9,8 +9,12 @@ import numpy as np
 
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.report.formatting import format_bytes
-from fedkd.app.report.terminal.plan import Plan, PlanItem, PlannedClient, describe_client_sampling
-from fedkd.app.scenario.compatibility import check_conflicts
+from fedkd.app.report.terminal.dry_run import (
+    DryRun,
+    PlanItem,
+    PlannedClient,
+    describe_client_sampling,
+)
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.tasks.classification.communication import (
     follow_up_bytes,
@@ -27,16 +31,18 @@ from fedkd.app.tasks.classification.policies import (
     forecast_signal,
 )
 from fedkd.app.tasks.classification.prepare import build_federation
-from fedkd.app.tasks.classification.prototypes import statistic_bytes
-from fedkd.app.tasks.classification.schema import data_settings
-from fedkd.app.tasks.classification.synthetic import describe_samples, describe_sampling
+from fedkd.app.tasks.classification.synthetic import (
+    describe_samples,
+    describe_sampling,
+    statistic_bytes,
+)
 from fedkd.data.federation import Federation, split_federation
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.server_data import ServerDataset
 from fedkd.data.transfer import held_out_start
-from fedkd.errors import FedkdError, Notice, add_seed_to_errors
+from fedkd.errors import Notice, add_seed_to_errors
 from fedkd.federation.adversaries import attacks_by_client
-from fedkd.federation.privacy.config import PrivacyPolicy, sends_only_statistics
+from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy
 from fedkd.federation.privacy.description import (
     describe_guarantee,
     describe_statistics,
@@ -54,14 +60,14 @@ SMALL_TRANSFER_SIZE = 1000
 SMALL_CLIENT_SIZE = 100  # a smaller client may get no training samples with another seed
 
 
-def plan(scenario: Scenario) -> Plan:
+def dry_run(scenario: Scenario) -> DryRun:
     """Partition the data for the first seed and summarize the run without training.
 
     Raises:
         FedkdError: For any problem that can be detected before training.
     """
     methods = parse_methods(scenario.method)
-    secagg = scenario.secure_plan
+    secagg = scenario.plan.secure_sum
     first, *others = scenario.seeds
     federation = build_federation(scenario, first)
     _check_other_seeds(scenario, federation, others)
@@ -71,14 +77,14 @@ def plan(scenario: Scenario) -> Plan:
     policies = list(resolved.policies.values()) or [PrivacyPolicy()]
     num_transfer = len(federation.transfer)
     num_original = num_transfer - federation.num_augmented
-    rounds = scenario.effective_rounds
+    rounds = scenario.plan.rounds
     num_test = sum(len(client.test) for client in federation.clients)
     predicts_test = any("predict_test" in policy.effective_requests for policy in policies)
     if federation.is_sampled and scenario.run.backend == "remote":
         predicts_test = False  # Such a job has no samples at all.
     num_classes = len(federation.class_names)
     run = scenario.run
-    masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
+    masked = scenario.plan.privacy.secure_aggregation
     byte_counts = {
         purpose: prediction_bytes(
             scenario.release, size, num_classes, run.chunk_size, masked=masked
@@ -92,9 +98,9 @@ def plan(scenario: Scenario) -> Plan:
         byte_counts["for the bias vector"] = release_bytes({"bias": np.zeros(num_classes, "f4")})
     weighted = [
         client.name
-        for client in (federation.clients if scenario.needs_instance_weights else ())
+        for client in (federation.clients if scenario.plan.instance_weights else ())
         if len(client.train)
-        and not sends_only_statistics(scenario.privacy)
+        and scenario.plan.has_teachers
         and resolved.policies.get(client.name, policies[0]).permits_instance_weights
     ]
     if weighted and not masked:
@@ -103,12 +109,12 @@ def plan(scenario: Scenario) -> Plan:
             for size in (rounds.num_queries(num_transfer), num_test * predicts_test)
         )
     queries = _describe_queries(federation, byte_counts["for the transfer set"])
-    prototypes = sends_only_statistics(scenario.privacy)
-    if prototypes:
+    has_teachers = scenario.plan.has_teachers
+    if not has_teachers:
         byte_counts.clear()
         queries = iter(())
-    if scenario.privacy is not None and scenario.privacy.released_statistics:
-        names = " and ".join(scenario.privacy.released_statistics).replace("_", " ")
+    if scenario.plan.privacy.released_statistics:
+        names = " and ".join(scenario.plan.privacy.released_statistics).replace("_", " ")
         byte_counts[f"for {names}"] = statistic_bytes(scenario, federation)
     clients = tuple(_plan_clients(scenario, federation, sum(byte_counts.values())))
     extra = max(client.sent_bytes for client in clients) - sum(byte_counts.values())
@@ -122,9 +128,9 @@ def plan(scenario: Scenario) -> Plan:
         byte_counts.pop("for the test set", None)
         num_queried = rounds.num_queries(num_original)
         num_held_out = num_queried - held_out_start(num_queried)
-        metric = f"agreement with {stand_in}" if prototypes else "teacher agreement"
+        metric = "teacher agreement" if has_teachers else f"agreement with {stand_in}"
         evaluation = f"no test set, so {num_held_out} are held out to measure {metric}"
-    return Plan(
+    return DryRun(
         scenario=scenario,
         class_names=federation.class_names,
         num_transfer=num_original,
@@ -147,13 +153,13 @@ def plan(scenario: Scenario) -> Plan:
             *(
                 ("not claimed", sentence)
                 for sentence in disclaimers(
-                    scenario.privacy, has_groups=bool(scenario.data.group_column)
+                    scenario.plan.privacy, has_groups=bool(scenario.data.group_column)
                 )
             ),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
         students=tuple(
-            (m.key, stand_in if prototypes else _describe_targets(m, secagg)) for m in methods
+            (m.key, _describe_targets(m, secagg) if has_teachers else stand_in) for m in methods
         ),
         warnings=(
             *federation.warnings,
@@ -164,7 +170,7 @@ def plan(scenario: Scenario) -> Plan:
                 for name, error in resolved.refusals.items()
             ),
             *_bag_of_words_advice(scenario, num_original),
-            *(() if prototypes else _label_skew_advice(scenario, methods, federation)),
+            *(_label_skew_advice(scenario, methods, federation) if has_teachers else ()),
         ),
     )
 
@@ -172,7 +178,7 @@ def plan(scenario: Scenario) -> Plan:
 def _check_other_seeds(scenario: Scenario, federation: Federation, seeds: Sequence[int]) -> None:
     """Check the partitions of further seeds, if they could fail although the first one passed."""
     smallest = min(len(client.train) for client in federation.clients)
-    at_risk = scenario.privacy is not None or smallest < SMALL_CLIENT_SIZE
+    at_risk = scenario.plan.privacy != PrivacyConfig() or smallest < SMALL_CLIENT_SIZE
     by = scenario.clients.partition.by
     varies = by in ("dirichlet", "custom") or (by in ("domain", "source") and at_risk)
     if not varies or not scenario.data.has_source:
@@ -180,7 +186,7 @@ def _check_other_seeds(scenario: Scenario, federation: Federation, seeds: Sequen
     for seed in seeds:
         with add_seed_to_errors(seed):
             other = split_federation(
-                data_settings(scenario), scenario.labels, scenario.clients, seed, scenario.server
+                scenario.plan.data, scenario.labels, scenario.clients, seed, scenario.server
             )
             scenario.check_clients([client.name for client in other.clients])
             check_client_sizes(scenario, other)
@@ -240,7 +246,7 @@ def _label_skew_advice(
         return
     skew = f"Clients have {mean_classes:.0f} of {len(federation.class_names)} classes on average."
     keys = [m.key for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]
-    if keys and len(federation.clients) >= 3 and not scenario.needs_instance_weights:
+    if keys and len(federation.clients) >= 3 and not scenario.plan.instance_weights:
         yield Notice(
             f"{skew} The objective of {', '.join(keys)} follows the median teacher, which has not "
             "seen the class (accuracy 0.20 instead of 0.68 on 77 intents). "
@@ -263,10 +269,8 @@ def _describe_privacy(
     scenario: Scenario, federation: Federation, resolved: ClientPolicies
 ) -> Iterator[PlanItem]:
     """Describe the guarantee and the privacy cost of each distinct client policy."""
-    if scenario.privacy is None:
+    if not resolved.policies:
         yield "privacy", f"every client: {describe_guarantee(PrivacyPolicy())}"
-    elif scenario.privacy.selection:
-        yield "mechanism", scenario.privacy.selection
     groups: dict[PrivacyPolicy, list[str]] = {}
     for client, policy in resolved.policies.items():
         groups.setdefault(policy, []).append(client)
@@ -298,26 +302,23 @@ def _describe_uploads(
     scenario: Scenario, byte_counts: Mapping[str, int], policies: Sequence[PrivacyPolicy]
 ) -> Iterator[PlanItem]:
     """Describe each client's uploads, given their size in bytes by purpose."""
-    masked = scenario.privacy is not None and scenario.privacy.secure_aggregation
-    encoding = (
-        "int64" if sends_only_statistics(scenario.privacy) else str(scenario.release.encoding)
-    )
+    masked = scenario.plan.privacy.secure_aggregation
+    encoding = "int64" if not scenario.plan.has_teachers else str(scenario.release.encoding)
     encoding = "masked, 4 bytes per value" if masked else encoding
     parts = ", ".join(f"{format_bytes(count)} {purpose}" for purpose, count in byte_counts.items())
     total = format_bytes(sum(byte_counts.values()))
     extra = "metadata" if all(policy.protected_unit for policy in policies) else "metrics"
     yield "sends", f"{total} per client ({encoding}): {parts}; plus a few bytes of {extra}"
-    if scenario.privacy is not None:
-        for name, text in describe_statistics(scenario.privacy, secure=masked).items():
-            yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
-    if scenario.privacy is not None and masked:
+    for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
+        yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
+    if masked:
         yield (
             "",
             "With secure aggregation, the server only learns the sum of the releases, not those "
-            f"of a single client, unless over {scenario.privacy.max_colluding:.0%} of the clients "
-            "collude with it.",
+            f"of a single client, unless over {scenario.plan.privacy.max_colluding:.0%} of the "
+            "clients collude with it.",
         )
-    rounds = scenario.effective_rounds
+    rounds = scenario.plan.rounds
     if rounds.count > 1:
         sampling = describe_client_sampling(rounds, scenario.clients.count)
         yield (
@@ -325,7 +326,7 @@ def _describe_uploads(
             f"repeated in each of {rounds.count} rounds, with {sampling}; between rounds, "
             "teachers train on the consensus of all predictions",
         )
-    if _sends_student(scenario):
+    if scenario.plan.clients.evaluate_student:
         yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
     yield "", "Clients send nothing else: no texts, model weights or private sample values."
     averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
@@ -335,20 +336,6 @@ def _describe_uploads(
             "these sizes and the privacy settings do not cover."
         )
         yield "baseline", Notice(text, code="baseline_sends_weights", baselines=averaging)
-
-
-def _sends_student(scenario: Scenario) -> bool:
-    """Return whether clients get the student, as a job without a test set arranges by default."""
-    clients = scenario.clients
-    is_unset = "evaluate_student" not in clients.model_fields_set
-    if not (is_unset and scenario.run.backend == "remote" and not scenario.data.has_test_set):
-        return clients.evaluate_student
-    evaluated = clients.model_copy(update={"evaluate_student": True})
-    try:
-        check_conflicts(scenario.model_copy(update={"clients": evaluated}), deployed=True)
-    except FedkdError:  # Not every student can be sent to clients.
-        return False
-    return True
 
 
 def _describe_client_evaluation(method: str, policies: Sequence[PrivacyPolicy]) -> Notice:

@@ -17,60 +17,45 @@ from torch import Tensor
 
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import Float32Array, Float64Array
-from fedkd._utils.progress import disable_progress, track
-from fedkd.aggregation.ensemble import Ensemble
+from fedkd._utils.progress import disable_progress
+from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.functional import as_ensemble
 from fedkd.aggregation.robust import check_variation
 from fedkd.calibration.scaling import Calibration
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
-from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.base import Inputs
-from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
-from fedkd.methods import Method
-from fedkd.methods.aggregation import apply_aggregation_config
-from fedkd.methods.base import follow_up_queries
-from fedkd.methods.distillation.augmentation import (
+from fedkd.distillation.augmentation import (
     AugmentedSet,
     augment,
     unwrap,
 )
-from fedkd.methods.distillation.classifier import TrainedClassifier
-from fedkd.methods.distillation.inputs import (
+from fedkd.distillation.classifier import TrainedClassifier
+from fedkd.distillation.inputs import (
     default_columns,
     read_declared,
     read_inputs,
     read_typed,
 )
-from fedkd.methods.distillation.label_maps import check_class_order, rename_classes
-from fedkd.methods.distillation.options import FollowUp, label_space, local_follow_up, parse_method
-from fedkd.methods.distillation.students import (
+from fedkd.distillation.options import FollowUp, label_space, local_follow_up, parse_method
+from fedkd.distillation.querying import query_teachers
+from fedkd.distillation.students import (
     ModuleClassifier,
     ModuleConfig,
     parse_student,
 )
-from fedkd.methods.distillation.teachers import (
-    Names,
-    align_classes,
-    align_label_set,
+from fedkd.distillation.teachers import (
     as_names,
     by_teacher,
     check_columns,
-    check_numbering,
     find_label_type,
-    infer_classes,
-    predict_teacher,
 )
+from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
+from fedkd.generators import Generator
+from fedkd.methods import Method
 from fedkd.methods.lelp import LELP, NUM_AXES
-from fedkd.methods.training import (
-    StudentSetup,
-    TrainedStudent,
-    check_student_loss,
-    default_positive,
-    student_seed,
-    train_student,
-)
+from fedkd.methods.subclass.query import FollowUpQuery
 from fedkd.methods.transfer import StudentSamples
 from fedkd.models import TrainableModel
 from fedkd.models.coverage import TextUse, check_coverage, save_reference
@@ -80,6 +65,16 @@ from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
 from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
 from fedkd.models.training.trainer import History
+from fedkd.pipeline.queries import Queries, QuerySource
+from fedkd.pipeline.run import Collector, LocalTrainer, run_pipeline
+from fedkd.pipeline.settings import PipelineSettings, choose_generator_teacher
+from fedkd.pipeline.student import (
+    StudentSetup,
+    TrainedStudent,
+    check_student_loss,
+    student_seed,
+)
+from fedkd.pipeline.targets import Replies
 
 MAX_CHECKED_SAMPLES = 256
 
@@ -121,6 +116,27 @@ class DistillResult(TrainedClassifier):
         save_calibration(folder, self.class_names, self.calibration, self.rule)
 
 
+class _MemoryCollector(Collector[ArrayEnsemble]):
+    """Gives the pipeline the predictions that are already in memory."""
+
+    def __init__(self, ensemble: ArrayEnsemble, respond: FollowUp | None) -> None:
+        self.ensemble = ensemble
+        self.respond = respond
+        self.notices: list[Notice] = []
+
+    def predict(self, queries: Queries) -> Replies[ArrayEnsemble]:
+        return Replies(self.ensemble)
+
+    def follow_up(
+        self, views: Mapping[str, ArrayEnsemble], queries: Sequence[FollowUpQuery]
+    ) -> Mapping[str, ArrayEnsemble]:
+        responses = {query.name: self.respond(query) for query in queries if self.respond}
+        return {key: replace(view, follow_ups=responses) for key, view in views.items()}
+
+    def warn(self, notice: Notice) -> None:
+        self.notices.append(notice)
+
+
 def distill(
     teachers: Any,
     transfer: Any,
@@ -136,6 +152,8 @@ def distill(
     odds: Any = None,
     class_counts: Any = None,
     class_prior: Any = None,
+    generator: Generator | None = None,
+    generator_teacher: bool | None = None,
     bias: Any = None,
     label_maps: Mapping[Any, Mapping[Any, Any]] | None = None,
     label_sets: Mapping[Any, Any] | None = None,
@@ -154,7 +172,7 @@ def distill(
 ) -> DistillResult:
     """Train a student on the teachers' predictions for unlabeled data, in memory.
 
-    This runs the same code as a scenario's server, with the same defaults.
+    This runs the same pipeline as a scenario's server, with the same defaults.
 
     Args:
         teachers: One teacher, a list or dict of them, or probabilities of shape (num_samples,
@@ -184,6 +202,10 @@ def distill(
         class_prior: Class counts or frequencies of all teachers' data together, shape
             (num_classes,). Without these or ``class_counts``, the student is calibrated to
             frequencies estimated from the teachers' predictions.
+        generator: The fitted generator that ``transfer`` was drawn from, if any. Its statistics
+            then help to calibrate the student.
+        generator_teacher: Whether its classifier joins the teachers, with as much weight as all of
+            them. By default, it does for tables, unless ``robust`` is set.
         bias: Mean predictions on random inputs, shape (num_teachers, num_classes), for the
             ``bias`` weights or prior correction.
         label_maps: For each teacher that names the classes differently, by name or index, their
@@ -238,10 +260,11 @@ def distill(
     inputs = read_inputs(transfer, columns, "transfer")
     if not len(inputs):
         raise ArgumentError("$key must not be empty.", key="transfer")
-    training = {"epochs": epochs, "learning_rate": learning_rate, "batch_size": batch_size}
     data = transfer if isinstance(transfer, Inputs) else inputs
     data = data if schema is None else read_declared(transfer, columns, schema, "transfer")
-    config, samples, spec = parse_student(student, data, columns, **training)
+    config, samples, spec = parse_student(
+        student, data, columns, epochs=epochs, learning_rate=learning_rate, batch_size=batch_size
+    )
     _check_device(device, config)
     reference = _check_transfer(samples[: len(samples) - num_generated], config)
     _warn(check_columns(teachers, transfer, columns))
@@ -257,8 +280,12 @@ def distill(
         class_names = cost.columns
     _check_before_queries(arrays, (len(inputs), len(teachers)), class_names, pos_label)
 
+    _check_generator(generator, generator_teacher, class_names)
+    if generator is not None and generator_teacher is None:
+        generator_teacher, _ = choose_generator_teacher(type(generator.kind), [method], aggregation)
+
     with fork_rng(seed), nullcontext() if progress else disable_progress():
-        classes, probs, groups = _query(
+        classes, probs, groups = query_teachers(
             teachers,
             inputs,
             transfer,
@@ -284,31 +311,35 @@ def distill(
             num_augmented=num_generated,
             class_prior=_check_prior(class_prior, classes),
         )
-        ensemble = apply_aggregation_config(ensemble, aggregation)
-        space = label_space(cost, classes)
-        if follow_up is not None:
-            responses = {q.name: follow_up(q) for q in follow_up_queries(method, ensemble, space)}
-            ensemble = replace(ensemble, follow_ups=responses)
+        settings = PipelineSettings(
+            [method],
+            aggregation,
+            {method.key: label_space(cost, classes)},
+            generator_teacher=bool(generator_teacher),
+            positive=None if pos_label is None else pos_label_index(pos_label, classes),
+        )
+        source = QuerySource(classes, _generator_inputs(generator, transfer, samples), generator)
+        collector = _MemoryCollector(ensemble, follow_up)
         roles = StudentSamples.of(len(inputs) - num_generated, num_generated)
-        positive = _positive(pos_label, classes, ensemble, roles)
         setup = StudentSetup(
             config, len(classes), samples, student_seed(seed), roles, device=device
         )
         with rescope_error_key("model", "student"):
-            trained = train_student(method, ensemble, space, setup)
+            outcome = run_pipeline(source, settings, collector, LocalTrainer(setup))
+    trained = outcome.students[method.key]
     result = DistillResult(
         trained.classifier,
         classes,
         spec,
         reference=reference,
-        rule=replace(trained.rule, positive=positive),
+        rule=trained.rule,
         labels=LabelSpec(type=find_label_type(class_names, teachers.values())),
         soft_labels=trained.targets.probs.numpy()[: len(inputs) - added.num_augmented],
         history=trained.history,
         method=trained.method,
         calibration=trained.calibration,
     )
-    _warn([*trained.warnings, *_check_trained(trained, result, samples)])
+    _warn([*collector.notices, *trained.warnings, *_check_trained(trained, result, samples)])
     return result
 
 
@@ -399,10 +430,26 @@ def _check_before_queries(
         pos_label_index(pos_label, as_names(class_names, "class_names"))
 
 
-def _positive(pos_label: Any, classes: Names, ensemble: Ensemble, roles: StudentSamples) -> int:
-    if pos_label is None:
-        return default_positive(ensemble, roles)
-    return pos_label_index(pos_label, classes)
+def _check_generator(generator: Any, is_teacher: bool | None, class_names: Any) -> None:
+    if generator is None:
+        if is_teacher:
+            raise ArgumentError("`generator_teacher` requires $key.", key="generator")
+    elif not (isinstance(generator, Generator) and generator.has_classifier):
+        message = "$key must be a `Generator` that was fitted to statistics."
+        raise ArgumentTypeError(message, key="generator")
+    elif class_names is None or len(class_names) != generator.kind.num_classes:
+        message = "$key must list the generator's $value classes, in its order."
+        raise ArgumentError(message, key="class_names", value=generator.kind.num_classes)
+
+
+def _generator_inputs(generator: Generator | None, transfer: Any, samples: Any) -> Any:
+    """Return the transfer set as a generator reads it. A module's samples are plain arrays."""
+    schema = getattr(generator and generator.kind, "schema", None)
+    if schema is None or isinstance(transfer, Inputs):
+        return transfer if isinstance(transfer, Inputs | np.ndarray) else samples
+    if not isinstance(transfer, pd.DataFrame):
+        transfer = pd.DataFrame(np.asarray(transfer), columns=schema.names)
+    return read_declared(transfer, list(schema.names), schema, "transfer")
 
 
 def _check_prior(class_prior: Any, classes: Sequence[Any] | None) -> Float64Array | None:
@@ -465,49 +512,6 @@ def _augment(
             hint = "Add them to `input_column`, or remove `num_augmented`."
             raise ArgumentError(message, key="num_augmented", value=count, hint=hint)
     return augment(transfer, count, input_column=columns, seed=seed)
-
-
-def _query(
-    teachers: Mapping[Any, Any],
-    inputs: Any,
-    transfer: Any,
-    *,
-    class_names: Any,
-    label_maps: Mapping[Any, Any],
-    label_sets: Mapping[Any, Any],
-    order_matters: bool,
-) -> tuple[Names, Float32Array, dict[str, tuple[int, ...]]]:
-    """Run all teachers; return classes, probabilities [sample, teacher, class] and label sets."""
-    for key, given in (("label_maps", label_maps), ("label_sets", label_sets)):
-        if unknown := [name for name in given if name not in teachers]:
-            hint = f"Its keys must be among {format_truncated(list(map(repr, teachers)))}."
-            message = "$key names the unknown teachers $value."
-            raise ArgumentError(message, key=key, value=unknown, hint=hint)
-        if given and class_names is None:
-            raise ArgumentError(f"$key is required with `{key}`.", key="class_names")
-    classes = () if class_names is None else as_names(class_names, "class_names")
-    outputs = {}
-    for name, teacher in track(teachers.items(), "teachers"):
-        key = f"teachers[{name!r}]"
-        outputs[key] = predict_teacher(teacher, inputs, transfer, key)
-        if name in label_maps:
-            outputs[key] = rename_classes(outputs[key], label_maps[name], f"label_maps[{name!r}]")
-    relabeled = {f"teachers[{name!r}]" for name in label_sets}
-    _warn(check_numbering({k: v for k, v in outputs.items() if k not in relabeled}), stacklevel=4)
-    classes = classes or infer_classes(outputs, order_matters=order_matters)
-    aligned = {}
-    groups = {}
-    for name, (key, output) in zip(teachers, outputs.items(), strict=True):
-        if name in label_sets:
-            probs, groups[str(name)] = align_label_set(
-                output, classes, label_sets[name], f"label_sets[{name!r}]"
-            )
-        else:
-            probs = align_classes(output, classes, key)
-        aligned[key] = probs
-    comparable = {key: probs for key, probs in aligned.items() if key not in relabeled}
-    _warn(check_class_order(outputs, comparable, classes), stacklevel=4)
-    return classes, np.stack(list(aligned.values()), axis=1), groups
 
 
 def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:

@@ -1,0 +1,95 @@
+"""Choose the generator of a synthetic transfer set from a scenario's public settings."""
+
+from __future__ import annotations
+
+from pathlib import PurePath
+from typing import Any
+
+from fedkd.data.config import DataConfig
+from fedkd.errors import ScenarioError
+from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
+from fedkd.generators import GENERATORS, GeneratorKind
+from fedkd.models.spec import ModelSpec, TeacherSpec
+
+_ENCODER_KEYS = ("model", "name", "max_length", "image_size", "dtype")
+_INPUT_TYPE_OF_MODEL = {"mlp": "table", "cnn": "image", "backbone": "image"}
+
+
+def input_type(data: DataConfig, student: ModelSpec) -> str:
+    """Return what the samples are. Arrays and image folders declare no type: the student tells."""
+    return data.input_type or _INPUT_TYPE_OF_MODEL.get(student.model, "text")
+
+
+def frozen_encoder(model: ModelSpec) -> ModelSpec | None:
+    """Return the settings that determine a model's frozen embeddings, or None if it has none."""
+    settings = model.settings
+    if model.model not in ("encoder", "backbone") or settings.get("fine_tune"):
+        return None
+    return ModelSpec(**{key: settings[key] for key in _ENCODER_KEYS if key in settings})
+
+
+def shares_encoder(teacher: ModelSpec, student: ModelSpec) -> bool:
+    """Return whether both are heads on one frozen model, which each may keep in its own place."""
+
+    def identity(model: ModelSpec) -> dict[str, Any] | None:
+        encoder = frozen_encoder(model)
+        name = PurePath(str(model.settings.get("name"))).name
+        return None if encoder is None else encoder.settings | {"name": name, "dtype": None}
+
+    return identity(student) is not None and identity(teacher) == identity(student)
+
+
+def choose_generator(
+    data: DataConfig, teacher: TeacherSpec, student: ModelSpec, privacy: PrivacyConfig
+) -> type[GeneratorKind] | None:
+    """Return the kind in ``data.transfer.generator``, or else the first suitable built-in one.
+
+    A plugin is never chosen by default, since the server and the clients may have different ones.
+
+    Args:
+        data: The ``[data]`` table.
+        teacher: The ``[teacher]`` table. Only heads on the student's encoder can read embeddings.
+        student: The ``[student]`` table.
+        privacy: The ``[privacy]`` table. Under DP, words are only collected as hashes.
+
+    Raises:
+        ScenarioError: If the named kind is unknown or unsuitable.
+    """
+    name = data.transfer.generator
+    key = "data.transfer.generator"
+    for candidate in [name] if name else GENERATORS.builtin_paths:
+        kind = GENERATORS.require(candidate, key)
+        obstacle = _obstacle(kind, input_type(data, student), teacher, student, privacy)
+        if not obstacle:
+            return kind
+        if name:
+            message = f"$key cannot be $value: {obstacle}."
+            raise ScenarioError(message, key=key, value=name, hint="Remove the key.")
+    return None
+
+
+def _obstacle(
+    kind: type[GeneratorKind],
+    inputs: str,
+    teacher: TeacherSpec,
+    student: ModelSpec,
+    privacy: PrivacyConfig,
+) -> str:
+    """Say why a kind cannot generate a scenario's transfer set, or return ""."""
+    is_noisy = privacy.needs_selection or get_mechanism(privacy).protection == "noisy-sums"
+    if not kind.has_sampler:
+        return "it draws no samples"
+    if kind.input_types and inputs not in kind.input_types:
+        return f"it does not describe {inputs!r} inputs"
+    if kind.needs_vocabulary and is_noisy:
+        return "its vocabulary cannot be released under DP"
+    if kind.needs_dp and not is_noisy:
+        return "only DP noise protects its statistics"
+    teachers = [teacher.for_client(-1, "")]
+    for client in (client for table in teacher.override for client in table.clients):
+        index, name = (client, "") if isinstance(client, int) else (-1, client)
+        teachers.append(teacher.for_client(index, name))
+    readers = [student] if is_noisy or privacy.statistics_only else teachers
+    if kind.reads_features and not all(shares_encoder(model, student) for model in readers):
+        return "teachers and student must be heads on one frozen encoder"
+    return kind.check_student(student.settings)

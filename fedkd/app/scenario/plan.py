@@ -1,0 +1,248 @@
+"""Make a scenario's automatic choices, each in one function, from public settings alone.
+
+A deployed client runs this on the approved job, so the server cannot send it another plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from fedkd.app.scenario.compatibility import features, keys_ruling_out
+from fedkd.app.scenario.compatibility.base import Tables
+from fedkd.app.scenario.generators import choose_generator, frozen_encoder, input_type
+from fedkd.data.config import SAMPLED_ORIGINS
+from fedkd.errors import ScenarioError
+from fedkd.federation.plan import Choice, Plan, RequestSettings
+from fedkd.federation.privacy.config import MechanismSpec, PrivacyConfig, sends_only_statistics
+from fedkd.federation.protocol.client_config import Sampling
+from fedkd.federation.releases import CLASS_SUMS, TOPIC_STATISTICS, WORD_ANSWERS, WORDS
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.methods import parse_methods
+from fedkd.pipeline.settings import choose_generator_teacher
+
+
+class _Draft:
+    """A scenario whose open settings are being filled in. The original is not changed."""
+
+    def __init__(self, scenario: Tables) -> None:
+        self.tables = scenario.model_copy(update={"privacy": scenario.privacy or PrivacyConfig()})
+        self.choices: list[Choice] = []
+
+    @property
+    def privacy(self) -> PrivacyConfig:
+        assert self.tables.privacy is not None
+        return self.tables.privacy
+
+    def set(self, key: str, value: object) -> None:
+        """Set a dotted key, given by the names of its attributes."""
+
+        def updated(table: Any, name: str, *rest: str) -> Any:
+            inner = updated(getattr(table, name), *rest) if rest else value
+            return table.model_copy(update={name: inner})
+
+        self.tables = updated(self.tables, *key.split("."))
+
+    def choose(self, key: str, value: str | bool, reason: str, cause: str = "") -> None:
+        """Set a key that the user left open, and record why."""
+        self.set(key, value)
+        self.choices.append(Choice(key.removesuffix("_"), value, reason, cause))
+
+    def release(self, *statistics: str) -> None:
+        """Have the clients also release these statistics."""
+        self.set("privacy", self.privacy.with_statistics(statistics))
+
+
+def resolve_plan(scenario: Tables) -> Plan:
+    """Return the plan of a scenario. Use ``scenario.plan``, which does this only once.
+
+    Raises:
+        ScenarioError: If a choice is impossible, or depends on an invalid ``[[method]]`` table.
+    """
+    draft = _Draft(scenario)
+    for step in _TOPIC_STEPS if scenario.topics else _CLASSIFICATION_STEPS:
+        step(draft)
+    tables = draft.tables
+    run = tables.run
+    has_rounds = tables.rounds is not None and tables.rounds.count > 1
+    return Plan(
+        name=tables.name,
+        data=tables.data,
+        labels=tables.labels,
+        clients=tables.clients,
+        teacher=tables.teacher,
+        student=tables.student,
+        server=tables.server,
+        topics=tables.topics,
+        method=tables.method,
+        aggregation=tables.aggregation,
+        privacy=draft.privacy,
+        release=tables.release,
+        # A single round always uses every client and the whole transfer set.
+        rounds=tables.rounds if tables.rounds and has_rounds else RoundsConfig(count=1),
+        sampling=_sampling(draft),
+        requests=RequestSettings(
+            run.chunk_size, run.max_retries, run.timeout, run.backoff, run.baselines
+        ),
+        code_version=run.code_version,
+        choices=tuple(draft.choices),
+    )
+
+
+def _choose_transfer_set(draft: _Draft) -> None:
+    """Without public data, generate the transfer set from the clients' statistics."""
+    tables = draft.tables
+    data = tables.data
+    transfer = data.transfer
+    if transfer.from_ is None and (transfer.source or not data.labeled):
+        draft.set("data.transfer.from_", "train")  # the only split of those samples
+    if draft.tables.data.transfer.from_ not in (None, "synthetic"):
+        return
+    kind = choose_generator(data, tables.teacher, tables.student, draft.privacy)
+    if transfer.from_ is None:
+        draft.choose("data.transfer.from_", "synthetic", "no public samples are given")
+    if kind is not None:
+        draft.release(*([WORDS] if kind.needs_vocabulary else []), kind.statistic)
+        if transfer.generator is None:
+            reason = f"it is the first that suits {input_type(data, tables.student)!r} inputs"
+            draft.choose("data.transfer.generator", kind.name, f"{reason} and these models")
+    elif transfer.from_ is None and data.has_source:
+        raise ScenarioError(
+            "These inputs have no generator, so $key must say where the transfer set is from.",
+            key="data.transfer.from",
+            code="missing_key",
+            hint="Provide public samples in `data.transfer.source`, or set it to 'train' to treat "
+            "`data.transfer.max_samples` training samples as public. Text pairs need real samples, "
+            "as do images without a frozen backbone and fine-tuning under DP.",
+        )
+
+
+def _choose_mechanism(draft: _Draft) -> None:
+    """Select the mechanism for a budget."""
+    privacy = draft.privacy
+    if not privacy.needs_selection:
+        return
+    teacher = draft.tables.teacher.settings
+    is_head = teacher["model"] in ("bow", "encoder", "backbone") and not teacher.get("fine_tune")
+    own = {
+        "privacy.override": any(override.mechanism for override in privacy.override),
+        "privacy.allowed_requests": "train" in (privacy.allowed_requests or ()),
+        "privacy.allowed_mechanisms": "gaussian" not in privacy.allowed_mechanisms,
+    }
+    ruling_out = [*keys_ruling_out(features.NO_TEACHERS, draft.tables), *filter(own.get, own)]
+    name = "gaussian"
+    if privacy.unit == "client":
+        name = "client-gaussian"
+        reason = "no other mechanism gives client-level DP"
+    elif privacy.generator_statistic:
+        reason = "there is no public data, so the whole budget goes to the statistics"
+    elif privacy.statistics or privacy.statistics_only:
+        reason = "no other mechanism protects statistics"
+    elif ruling_out:
+        name = "dp-sgd"
+        reason = f"`{ruling_out[0]}` rules out class prototypes"
+    elif teacher["model"] == "sklearn":
+        reason = "DP-SGD cannot train an estimator, and noisy class sums beat 'pate'"
+    elif privacy.secure_aggregation and (is_head or teacher["model"] == "mlp"):
+        reason = "secure aggregation lets the clients share its noise"
+    elif is_head and not teacher.get("hidden_size"):
+        reason = "noisy class sums suit a linear model on frozen features"
+    else:
+        name = "dp-sgd"
+        reason = "the teacher is not a linear model on frozen features"
+    draft.set("privacy.mechanism", MechanismSpec(name=name))
+    draft.choices.append(Choice("privacy.mechanism", name, reason, "privacy.epsilon"))
+
+
+def _choose_teachers(draft: _Draft) -> None:
+    """Decide whether the generator's classifier replaces the teachers, joins them or neither."""
+    transfer = draft.tables.data.transfer
+    if draft.privacy.statistics_only and transfer.from_ not in SAMPLED_ORIGINS:
+        draft.release(CLASS_SUMS)
+    kind = draft.privacy.generator
+    if kind is None:
+        return
+    if sends_only_statistics(draft.privacy):
+        reason = f"students learn from the classifier of the {kind.statistic!r} alone"
+        draft.choices.append(Choice("teachers", "are not trained", reason))
+    elif transfer.use_as_teacher is None and kind.joins_teachers:
+        methods = parse_methods(draft.tables.method)
+        joins, reason = choose_generator_teacher(kind, methods, draft.tables.aggregation)
+        draft.choose("data.transfer.use_as_teacher", joins, reason)
+
+
+def _choose_instance_weights(draft: _Draft) -> None:
+    """Turn off what needs more than the clients send, and say so."""
+    tables = draft.tables
+    privacy = draft.privacy
+    is_default = "instance_weights" not in tables.aggregation.model_fields_set
+    if sends_only_statistics(privacy):
+        return
+    if tables.data.transfer.from_ == "schema" and is_default:
+        reason = "they include class counts, and rows from the schema need no statistics"
+        draft.choose("aggregation.instance_weights", "none", reason, "data.transfer.from")
+    is_weighted = draft.tables.aggregation.instance_weights != "none"
+    if privacy.secure_aggregation and is_weighted and privacy.permits_instance_weights:
+        reason = "comparing clients needs their own predictions, which secure aggregation hides"
+        draft.choices.append(Choice("defenses against false instance weights", "are off", reason))
+
+
+def _choose_client_evaluation(draft: _Draft) -> None:
+    """A deployment without a test set gets its metrics from the clients, if that is possible."""
+    tables = draft.tables
+    is_open = "evaluate_student" not in tables.clients.model_fields_set
+    is_needed = tables.run.backend == "remote" and not tables.data.has_test_set
+    if not (is_open and is_needed):
+        return
+    if not keys_ruling_out(features.CLIENT_EVALUATION, tables, deployed=True):
+        draft.choose("clients.evaluate_student", True, "the server has no test set")
+
+
+def _choose_cell_repair(draft: _Draft) -> None:
+    """Under DP, simulated clients repair invalid table cells, like deployed ones."""
+    data = draft.tables.data
+    has_cells = data.schema_ or input_type(data, draft.tables.student) == "table"
+    if has_cells and data.on_bad_cells is None and draft.privacy.uses_dp:
+        reason = "under DP, an error must not depend on one record"
+        draft.choose("data.on_bad_cells", "repair", reason, "privacy.epsilon")
+
+
+def _choose_documents(draft: _Draft) -> None:
+    """Declare the statistics of word queries, and treat no document as public by default."""
+    topics = draft.tables.topics
+    data = draft.tables.data
+    assert topics is not None
+    if topics.queries_words:
+        masks_words = draft.privacy.secure_aggregation and topics.vocabulary.strategy != "public"
+        draft.release(*(TOPIC_STATISTICS if masks_words else (WORD_ANSWERS,)))
+    if data.transfer.from_ is not None:
+        return
+    # Only a deployment can lack a test set. Its source is then a public corpus.
+    takes_documents = (topics.public_fraction or not data.has_test_set) and data.has_source
+    if takes_documents or not topics.queries_words:
+        draft.choose("data.transfer.from_", "train", "these settings need public documents")
+    else:
+        draft.choose("data.transfer.from_", "synthetic", "word queries need no public document")
+
+
+def _sampling(draft: _Draft) -> Sampling | None:
+    tables = draft.tables
+    transfer = tables.data.transfer
+    if tables.topics or not transfer.is_sampled:  # Only the server draws pseudo-documents.
+        return None
+    statistic = draft.privacy.generator_statistic
+    kind = draft.privacy.generator
+    encoder = frozen_encoder(tables.student) if kind and kind.reads_features else None
+    return Sampling(transfer.num_sampled, statistic, encoder if statistic else None)
+
+
+# Each step may depend on the choices of those before it.
+_CLASSIFICATION_STEPS: tuple[Callable[[_Draft], None], ...] = (
+    _choose_transfer_set,
+    _choose_mechanism,
+    _choose_teachers,
+    _choose_instance_weights,
+    _choose_client_evaluation,
+    _choose_cell_repair,
+)
+_TOPIC_STEPS = (_choose_documents,)

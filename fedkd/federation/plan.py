@@ -1,0 +1,177 @@
+"""The :class:`Plan`: what a run will do, with every automatic choice made.
+
+``fedkd/app/scenario/plan.py`` derives it from a scenario, on the server and on every client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+from fedkd.aggregation.config import AggregationConfig
+from fedkd.config import BaseConfig
+from fedkd.data.clients_config import ClientsConfig
+from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.server_config import ServerConfig
+from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism, sends_only_statistics
+from fedkd.federation.privacy.secure_aggregation.plan import (
+    SecureAggregationPlan,
+    adapt_to_secure_aggregation,
+    plan_secure_aggregation,
+)
+from fedkd.federation.protocol.client_config import Sampling
+from fedkd.federation.protocol.config import ReleaseConfig
+from fedkd.federation.rounds import RoundsConfig
+from fedkd.generators.base import GeneratorKind
+from fedkd.methods import Method, parse_methods
+from fedkd.methods.spec import MethodSpec
+from fedkd.models.spec import ModelSpec, TeacherSpec
+from fedkd.pipeline.settings import PipelineSettings
+from fedkd.topics.config import TopicsConfig
+from fedkd.transport.ground_cost import LabelSpace
+
+
+class Choice(NamedTuple):
+    """Something that fedkd decided because the scenario does not say.
+
+    Attributes:
+        key: The scenario key that would have said it, or a noun if there is no such key.
+        value: What was chosen.
+        reason: Why, as a clause.
+        cause: The key that led to the choice, which a refusal names if the user wrote it.
+    """
+
+    key: str
+    value: str | bool
+    reason: str
+    cause: str = ""
+
+    def __str__(self) -> str:
+        value = str(self.value).lower() if isinstance(self.value, bool) else repr(self.value)
+        subject = f"{self.key} = {value}" if "." in self.key else f"{self.key} {self.value}"
+        return f"{subject}, because {self.reason}"
+
+
+@dataclass(frozen=True)
+class RequestSettings:
+    """How the server asks the clients. The attributes are those of the ``[run]`` table."""
+
+    chunk_size: int
+    max_retries: int
+    timeout: float
+    backoff: float
+    baselines: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """The settings with which a scenario will run. ``scenario.plan`` returns it.
+
+    The tables are the scenario's, completed by the ``choices``. Code below ``fedkd/app/`` reads
+    only this.
+
+    Attributes:
+        name: The scenario's name.
+        rounds: The ``[rounds]`` table if there are several, or else a single round.
+        sampling: How the transfer set is drawn from a generator, or None if it has real samples.
+        code_version: The user's version of custom code, for cache keys.
+        choices: The automatic choices, with their reasons.
+
+    Example:
+        >>> from fedkd import load_scenario
+        >>> scenario = load_scenario("heart-disease", ["privacy.epsilon=8"])
+        >>> scenario.privacy.mechanism.name, scenario.plan.privacy.mechanism.name
+        ('none', 'gaussian')
+    """
+
+    name: str
+    data: DataConfig
+    labels: LabelsConfig
+    clients: ClientsConfig
+    teacher: TeacherSpec
+    student: ModelSpec
+    server: ServerConfig | None
+    topics: TopicsConfig | None
+    method: tuple[MethodSpec, ...]
+    aggregation: AggregationConfig
+    privacy: PrivacyConfig
+    release: ReleaseConfig
+    rounds: RoundsConfig
+    sampling: Sampling | None
+    requests: RequestSettings
+    code_version: str | None
+    choices: tuple[Choice, ...]
+
+    @property
+    def tables(self) -> dict[str, BaseConfig]:
+        """The tables that can differ from the scenario's, by name."""
+        return {name: getattr(self, name) for name in ("data", "clients", "aggregation", "privacy")}
+
+    @cached_property
+    def generator(self) -> type[GeneratorKind] | None:
+        """The kind of generator that is fitted to the clients' statistics, if any."""
+        return self.privacy.generator
+
+    @cached_property
+    def has_teachers(self) -> bool:
+        """Whether clients send predictions. If not, the generator's classifier is distilled."""
+        return not sends_only_statistics(self.privacy)
+
+    @property
+    def queries_transfer_set(self) -> bool:
+        """Whether teachers see the transfer set. Topic models are queried with words by default."""
+        return self.topics is None or not self.topics.queries_words
+
+    @cached_property
+    def instance_weights(self) -> bool:
+        """Whether any method uses instance weights and the privacy settings may allow them."""
+        if not (self.privacy.override or self.privacy.permits_instance_weights):
+            return False
+        tables = [(method.model_extra or {}).get("aggregation", {}) for method in self.method]
+        configs = [self.aggregation.for_method(AggregationConfig(**table)) for table in tables]
+        return self.topics is None and any(c.instance_weights == "open-set" for c in configs)
+
+    @cached_property
+    def secure_sum(self) -> SecureAggregationPlan | None:
+        """How predictions are summed securely, or None if they are not."""
+        if self.topics is not None or not self.privacy.secure_aggregation:
+            return None
+        return plan_secure_aggregation(
+            parse_methods(self.method),
+            self.aggregation,
+            self.privacy,
+            self.clients.count,
+            server_teacher=self.server is not None and self.server.use_as_teacher,
+        )
+
+    @property
+    def methods(self) -> tuple[Method, ...]:
+        """The distillation methods, without the steps that clients take before a secure sum."""
+        methods = parse_methods(self.method)
+        if self.secure_sum is None:
+            return methods
+        return adapt_to_secure_aggregation(methods, self.aggregation, self.secure_sum)
+
+    def pipeline(self, spaces: Mapping[str, LabelSpace], positive: int | None) -> PipelineSettings:
+        """Return the settings of :func:`fedkd.pipeline.run.run_pipeline`.
+
+        Args:
+            spaces: The classes and ground cost for each geometry.
+            positive: Index of ``labels.pos_label``, if it is set.
+        """
+        methods = self.methods
+        overrides = self.privacy.override
+        protection: str | None = get_mechanism(self.privacy).protection
+        if any(table.mechanism or (table.epsilon and not protection) for table in overrides):
+            protection = "mixed"
+        return PipelineSettings(
+            methods,
+            self.aggregation,
+            {m.key: spaces[m.requirements.geometry or self.labels.geometry] for m in methods},
+            has_teachers=self.has_teachers,
+            generator_teacher=self.has_teachers and bool(self.data.transfer.use_as_teacher),
+            protection=protection,
+            positive=positive,
+        )

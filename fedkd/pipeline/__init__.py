@@ -1,0 +1,11 @@
+"""The one path from statistics to a calibrated student, which every entry point runs.
+
+==================================  ======================================================
+:mod:`~fedkd.pipeline.run`          ``run_pipeline``, and the collector that it asks
+:mod:`~fedkd.pipeline.settings`     what to run, with every automatic choice already made
+:mod:`~fedkd.pipeline.queries`      statistics, the generator and the queries
+:mod:`~fedkd.pipeline.targets`      the teachers of each method, and their aggregation
+:mod:`~fedkd.pipeline.calibration`  the student's temperature and intercepts
+:mod:`~fedkd.pipeline.student`      tuning and training of one student
+==================================  ======================================================
+"""

@@ -1,0 +1,157 @@
+"""The function that turns the clients' replies into calibrated students."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Generic, Protocol, TypeVar
+
+from fedkd.aggregation.ensemble import Ensemble, EnsembleT
+from fedkd.methods.base import Method, follow_up_queries
+from fedkd.methods.subclass.query import FollowUpQuery
+from fedkd.models import Classifier
+from fedkd.pipeline.queries import Queries, QuerySource, StatisticsCollector, draw_queries
+from fedkd.pipeline.settings import PipelineSettings
+from fedkd.pipeline.student import (
+    StudentSetup,
+    TrainedStudent,
+    default_positive,
+    start_from_prototypes,
+    train_student,
+)
+from fedkd.pipeline.targets import Replies, aggregate, check_untaught_classes
+from fedkd.transport.ground_cost import LabelSpace
+
+StudentT = TypeVar("StudentT")
+StudentT_co = TypeVar("StudentT_co", covariant=True)
+EnsembleT_contra = TypeVar("EnsembleT_contra", bound=Ensemble, contravariant=True)
+
+
+class Collector(StatisticsCollector, ABC, Generic[EnsembleT]):
+    """Collects and validates the clients' replies. This is all in which entry points differ."""
+
+    @abstractmethod
+    def predict(self, queries: Queries) -> Replies[EnsembleT]:
+        """Return the teachers' predictions for the queries."""
+
+    @abstractmethod
+    def follow_up(
+        self, views: Mapping[str, EnsembleT], queries: Sequence[FollowUpQuery]
+    ) -> Mapping[str, EnsembleT]:
+        """Return ``views`` with the teachers' embeddings or pseudo-subclasses, if any are asked."""
+
+
+class Trainer(Protocol[EnsembleT_contra, StudentT_co]):
+    """Decides where :func:`~fedkd.pipeline.student.train_student` runs, and keeps its results."""
+
+    @property
+    def setup(self) -> StudentSetup:
+        """The model and data of the students."""
+
+    def train(
+        self,
+        methods: Sequence[Method],
+        views: Mapping[str, EnsembleT_contra],
+        spaces: Mapping[str, LabelSpace],
+        *,
+        positive: int,
+        start: Classifier | None,
+    ) -> Mapping[str, StudentT_co]:
+        """Train one student per method.
+
+        Args:
+            methods: The distillation methods.
+            views: Each one's ensemble, by its key.
+            spaces: Each one's classes and ground cost.
+            positive: Index of the positive class.
+            start: A classifier to continue training, if any.
+        """
+
+
+@dataclass(frozen=True)
+class LocalTrainer:
+    """A :class:`Trainer` in this process. Only ``setup.init_from`` can give it a warm start."""
+
+    setup: StudentSetup
+
+    def train(
+        self,
+        methods: Sequence[Method],
+        views: Mapping[str, Ensemble],
+        spaces: Mapping[str, LabelSpace],
+        *,
+        positive: int,
+        start: Classifier | None,
+    ) -> dict[str, TrainedStudent]:
+        """Train the students one after the other.
+
+        Args:
+            methods: The distillation methods.
+            views: Each one's ensemble, by its key.
+            spaces: Each one's classes and ground cost.
+            positive: Index of the positive class.
+            start: Must be None.
+        """
+        assert start is None, "only a scenario has class prototypes"
+        setup = replace(self.setup, positive=positive)
+        return {m.key: train_student(m, views[m.key], spaces[m.key], setup) for m in methods}
+
+
+@dataclass(frozen=True)
+class Outcome(Generic[EnsembleT, StudentT]):
+    """The result of :func:`run_pipeline`.
+
+    Attributes:
+        queries: The samples that were predicted, and any generator.
+        replies: The predictions for them.
+        views: The ensemble that each method distilled, by its key.
+        students: What the trainer returned for each.
+    """
+
+    queries: Queries
+    replies: Replies[EnsembleT]
+    views: Mapping[str, EnsembleT]
+    students: Mapping[str, StudentT]
+
+
+def run_pipeline(
+    source: QuerySource | Queries,
+    settings: PipelineSettings,
+    collector: Collector[EnsembleT],
+    trainer: Trainer[EnsembleT, StudentT],
+) -> Outcome[EnsembleT, StudentT]:
+    """Run one round: statistics, generator, queries, predictions, targets, student, calibration.
+
+    The server, ``fedkd.distill`` and through it the Flower strategy all call this function.
+
+    Args:
+        source: Where the queries come from. Statistics are released only once, so with several
+            rounds, pass the result of :func:`~fedkd.pipeline.queries.draw_queries` to each.
+        settings: The methods and their aggregation settings.
+        collector: The connection to the clients.
+        trainer: Where the students are trained.
+
+    Raises:
+        FedkdError: If the collector gets too few valid replies, or a student cannot be trained.
+    """
+    queries = source if isinstance(source, Queries) else draw_queries(source, collector)
+    replies = collector.predict(queries)
+    methods = settings.methods
+    spaces = settings.spaces
+    setup = trainer.setup
+
+    views: Mapping[str, EnsembleT] = aggregate(replies, queries, settings, setup.model.model)
+    trusting = [view for view in views.values() if view.trust_weights is not None]
+    for view in (replies.predictions, *trusting):
+        for notice in check_untaught_classes(view, spaces[methods[0].key].names):
+            collector.warn(notice)
+    follow_ups = [q for m in methods for q in follow_up_queries(m, views[m.key], spaces[m.key])]
+    views = collector.follow_up(views, follow_ups)
+
+    positive = settings.positive
+    if positive is None:  # All students share it, so that their metrics are comparable.
+        positive = default_positive(views[methods[0].key], setup.samples)
+    start = start_from_prototypes(setup, queries)
+    students = trainer.train(methods, views, spaces, positive=positive, start=start)
+    return Outcome(queries, replies, views, students)

@@ -1,0 +1,181 @@
+"""From the clients' replies to the ensemble that each method builds its targets from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Generic
+
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
+from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.ensemble import Ensemble, EnsembleT, Teacher, correct_bias, smooth_probs
+from fedkd.aggregation.open_set import reported_priors
+from fedkd.aggregation.priors import cap_client_sizes, prior_correction_factors
+from fedkd.aggregation.robust import AgreementScores
+from fedkd.aggregation.weights import WeightingScheme, scheme_weights
+from fedkd.data.samples import format_truncated
+from fedkd.data.server_config import GENERATOR_TEACHER
+from fedkd.errors import Notice
+from fedkd.methods.aggregation import apply_aggregation_config
+from fedkd.methods.base import Method
+from fedkd.pipeline.calibration import add_noise_level, add_references
+from fedkd.pipeline.queries import Queries
+from fedkd.pipeline.settings import PipelineSettings
+
+
+@dataclass(frozen=True)
+class SecureSum:
+    """How the clients weighted their predictions, if only the weighted mean is known.
+
+    Attributes:
+        weights: The sum of their weights, shape (num_samples,). Size weights are fractions.
+        scheme: The weighting scheme.
+        prior_strength: Strength of the prior correction that each applied.
+        server_share: The size weight that they left for a teacher on the server.
+        is_capped: Whether ``max_client_weight`` lowered anyone's weight.
+    """
+
+    weights: Float64Array
+    scheme: WeightingScheme
+    prior_strength: float
+    server_share: float
+    is_capped: bool
+
+
+@dataclass(frozen=True)
+class Replies(Generic[EnsembleT]):
+    """The validated predictions for one set of samples.
+
+    Attributes:
+        predictions: The clients' predictions, or their secure sum as one teacher.
+        secure_sum: The weights behind that sum.
+        server_teacher: The predictions of a model trained on the server's data, if it teaches.
+        has_excluded: Whether the user removed clients whose statistics are in the generator.
+        agreement: The agreement between the clients, if it is already computed.
+    """
+
+    predictions: EnsembleT
+    secure_sum: SecureSum | None = None
+    server_teacher: Teacher | None = None
+    has_excluded: bool = False
+    agreement: AgreementScores | None = None
+
+
+def aggregate(
+    replies: Replies[EnsembleT], queries: Queries, settings: PipelineSettings, student: str
+) -> dict[str, EnsembleT]:
+    """Return each method's teachers with its aggregation settings applied, by its key.
+
+    Args:
+        replies: The predictions for ``queries``.
+        queries: The samples, and any generator.
+        settings: The methods and their aggregation settings.
+        student: The student's model type.
+    """
+    clients = replies.predictions
+    teachers = add_teachers(replies, queries, settings)
+    fitted: dict[tuple[bool, AggregationConfig], EnsembleT] = {}
+    views = {}
+    for method in settings.methods:
+        config, is_limited = _effective_config(method, replies, settings)
+        # Only the clients receive follow-up queries.
+        only_clients = teachers is clients or bool(method.requirements.follow_ups)
+        if (only_clients, config) not in fitted:
+            view = clients if only_clients else teachers
+            agreement = replies.agreement if only_clients else None
+            view = apply_aggregation_config(view, config, agreement)
+            view = add_noise_level(view, queries, settings)
+            # The statistics count every client in full, so they would bypass a limit.
+            if not (is_limited and settings.has_teachers):
+                view = add_references(view, clients, queries, settings, student)
+            fitted[only_clients, config] = view
+        statistics = {name: clients.statistics[name] for name in method.requirements.statistics}
+        views[method.key] = replace(fitted[only_clients, config], statistics=statistics)
+    return views
+
+
+def _effective_config(
+    method: Method, replies: Replies[EnsembleT], settings: PipelineSettings
+) -> tuple[AggregationConfig, bool]:
+    """Return a method's settings, and whether they limit clients that the statistics count."""
+    config = settings.aggregation.for_method(method.aggregation)
+    if not settings.has_teachers and config.prior_strength == "tuned":
+        # A classifier from the statistics of all clients has the true prior.
+        config = config.model_copy(update={"prior_strength": 0.0})
+    sizes = replies.predictions.client_sizes
+    if replies.server_teacher is not None:
+        sizes = np.append(sizes, replies.server_teacher.num_samples)
+    is_capped = not np.array_equal(cap_client_sizes(sizes, config.max_client_weight), sizes)
+    if replies.secure_sum is not None:
+        is_capped = replies.secure_sum.is_capped
+    if not is_capped:  # A cap that binds no client must not bind the generator either.
+        config = config.model_copy(update={"max_client_weight": 1.0})
+    return config, is_capped or config.robust != "none" or replies.has_excluded
+
+
+def add_teachers(
+    replies: Replies[EnsembleT], queries: Queries, settings: PipelineSettings
+) -> EnsembleT:
+    """Add the server's model and the generator's classifier to the clients, as far as wanted.
+
+    The classifier weighs as much as all clients behind it.
+
+    Args:
+        replies: The predictions for ``queries.samples``, which may also be a test set.
+        queries: The samples, and any generator.
+        settings: Whether its classifier is a teacher.
+    """
+    predictions = replies.predictions
+    num_samples = float(predictions.client_sizes.sum())
+    secure_sum = replies.secure_sum
+    added = []
+    if replies.server_teacher is not None:
+        added.append((replies.server_teacher, secure_sum.server_share if secure_sum else 0.0))
+    if settings.generator_teacher and not replies.has_excluded:
+        size = queries.num_private or num_samples
+        teacher = Teacher(GENERATOR_TEACHER, queries.classify(queries.samples), size)
+        mean_weight = float(secure_sum.weights.mean()) if secure_sum else 0.0
+        added.append((teacher, mean_weight * size / num_samples))
+    if added and secure_sum is not None:
+        factors = np.ones((1, predictions.num_classes)) if secure_sum.prior_strength else None
+        weights = secure_sum.weights[None].astype(np.float32)
+        predictions = replace(predictions, instance_weights=weights, prior_factors=factors)
+    for teacher, share in added:
+        term = teacher if secure_sum is None else _as_term(teacher, secure_sum, share)
+        predictions = predictions.with_teacher(term)
+    return predictions
+
+
+def _as_term(teacher: Teacher, secure_sum: SecureSum, share: float) -> Teacher:
+    """Give a teacher the weights and prior correction that it would have had inside the sum."""
+    factors = None
+    if secure_sum.prior_strength:
+        prior = smooth_probs(teacher.probs).mean(axis=0)
+        factors = prior_correction_factors(prior, secure_sum.prior_strength, len(teacher.probs))
+    weights = np.full(len(teacher.probs), share)
+    if secure_sum.scheme != "size":
+        probs = smooth_probs(teacher.probs, factors)[None]
+        bias = correct_bias(teacher.bias, factors)
+        biases = None if bias is None else bias[None]
+        weights = scheme_weights(secure_sum.scheme, probs, np.ones(1), biases, normalize=False)[0]
+    return replace(teacher, weights=weights, prior_factors=factors)
+
+
+def check_untaught_classes(predictions: Ensemble, class_names: Sequence[str]) -> Iterator[Notice]:
+    """Name the classes that no trusted client labels, if all sent their class frequencies."""
+    present = reported_priors(predictions) > 1e-9
+    if not present.any(axis=1).all():
+        return
+    if predictions.groups is not None:  # A coarse label is no example of a class that it covers.
+        present &= np.array([(row[:, None] == row).sum(axis=1) == 1 for row in predictions.groups])
+    clients = "participating client"
+    trust = predictions.trust_weights
+    if trust is not None and not trust.all():
+        present = present[trust > 0]
+        clients = "client that `aggregation.robust` keeps"
+    names = [class_names[index] for index in np.flatnonzero(~present.any(axis=0)).tolist()]
+    if names:
+        text = f"No {clients} has samples with these labels: {format_truncated(names)}."
+        yield Notice(text, code="untaught_classes", classes=names)

@@ -1,0 +1,176 @@
+"""Collect a run's statistics, and store them with the generator and its samples."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from fedkd._utils.arrays import GenericArray
+from fedkd._utils.files import atomic_open, read_arrays, write_arrays
+from fedkd.data.types import to_inputs
+from fedkd.data.types.base import Inputs
+from fedkd.data.types.storage import write_dataset
+from fedkd.errors import DataError, Notice
+from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.sampling import Template, no_statistics_error
+from fedkd.federation.public_facts import Census, public_facts, take_census
+from fedkd.federation.releases import EVALUATION, WORDS
+from fedkd.federation.releases.generators import GeneratorStatistic, Words
+from fedkd.federation.releases.statistic import Query
+from fedkd.generators import Generator, GeneratorKind, PublicFacts, WordSketch, load_generator
+from fedkd.pipeline.queries import StatisticsCollector, SummedStatistics
+
+from ..statistics import collect, discover_contributors, planned_noise
+from ..task import RunContext
+from .secure_aggregation import eligible_members
+
+
+class StatisticStore(StatisticsCollector):
+    """Requests each statistic once, and keeps its sum in ``statistics/NAME.npz``.
+
+    Besides the statistic's arrays, a file has metadata whose names start with an underscore.
+    """
+
+    def __init__(self, context: RunContext) -> None:
+        self.context = context
+        self._statistics = context.plan.privacy.released_statistics
+        self._num_classes = len(context.manifest.class_names)
+
+    def public_facts(self, kind: type[GeneratorKind]) -> PublicFacts:
+        """Ask the clients for their sizes and words, or recall them if the statistic is stored."""
+        context = self.context
+        return public_facts(
+            context.plan,
+            to_inputs(context.transfer.inputs),
+            self._num_classes,
+            self._census(kind.statistic),
+            vocabulary=self._vocabulary() if kind.needs_vocabulary else (),
+            cache_dir=context.folder.cache.root,
+        )
+
+    def sum_statistics(self, kind: GeneratorKind) -> SummedStatistics:
+        """Collect the generator's statistic and then all others, as far as they are not stored.
+
+        Raises:
+            QuorumError: If too few clients deliver their statistics.
+            PolicyError: If all of them decline to.
+        """
+        statistic = self._statistics[kind.statistic]
+        assert isinstance(statistic, GeneratorStatistic)
+        total = self._total(kind.statistic, statistic.parameters(kind))
+        self.collect_remaining()
+        return SummedStatistics(
+            total,
+            float(total["_noise"]),
+            has_dp=bool(total["_stddev"]),
+            num_clients=len(total["_clients"]),
+            num_samples=int(total["_num_samples"]),
+        )
+
+    def collect_remaining(self) -> None:
+        """Collect the statistics that no generator needs, such as those of plugins."""
+        for name in self._statistics:
+            if name != EVALUATION:
+                self._total(name, {})
+
+    def keep_generator(self, kind: GeneratorKind, fit: Callable[[], Generator]) -> Generator:
+        """Store a generator that clients will receive, since they accept only one per run."""
+        if not kind.has_sampler:
+            return fit()
+        folder = self.context.folder
+        if not folder.generator.is_file():
+
+            def write() -> None:
+                with atomic_open(folder.generator) as file:
+                    file.write(fit().to_bytes())
+
+            total = read_arrays(folder.statistic(kind.statistic))
+            inputs = [type(kind), kind.to_dict(), [total[key] for key in (*kind.shapes, "_noise")]]
+            output = str(folder.generator.relative_to(folder.root))
+            folder.cache.run("generators", inputs, folder.root, [output], write)
+        return load_generator(folder.generator.read_bytes())
+
+    def keep_samples(self, samples: Any, transfer_id: str) -> Inputs:
+        """Store the samples, and make them the subject of all further requests."""
+        context = self.context
+        file = context.folder.public / "transfer.jsonl"
+        if not file.is_file():
+            write_dataset(file, Template.read(context.folder.public).wrap(samples))
+        # Students of a run that moves to another machine keep training on the same bits.
+        inputs = context.folder.public_inputs("transfer")
+        context.transfer = replace(context.transfer, inputs=inputs, sampled_id=transfer_id)
+        return inputs
+
+    def warn(self, notice: Notice) -> None:
+        """Record a warning in the run directory."""
+        self.context.folder.warn(notice)
+
+    @cached_property
+    def _sizes(self) -> dict[str, int]:
+        """The training set size of each client that is willing to send statistics."""
+        sizes = discover_contributors(self.context)
+        declining = self.context.dispatcher.without_statistics
+        willing = {client: size for client, size in sizes.items() if client not in declining}
+        if not willing:
+            raise no_statistics_error(list(sizes))
+        return willing
+
+    def _census(self, name: str) -> Census:
+        """Return the clients that a statistic was planned for, or else ask them now."""
+        if self.context.folder.statistic(name).is_file():
+            return Census(*json.loads(str(self._total(name, {})["_census"])))
+        noise = planned_noise(self.context, self._sizes)
+        return take_census(self.context.plan.privacy, list(self._sizes.values()), noise)
+
+    def _vocabulary(self) -> list[str]:
+        """Return the clients' words, the most widespread first."""
+        census = self._census(WORDS)
+        sketch = WordSketch.plan(census.num_samples, census.num_clients)
+        found, is_complete = sketch.decode(self._total(WORDS, Words().parameters(sketch))["sketch"])
+        if not is_complete:
+            text = (
+                f"Only {len(found):,} of the clients' words could be decoded, because they are too "
+                "many or a client sent invalid ones. Try an 'encoder', or provide public texts."
+            )
+            self.warn(Notice(text, code="incomplete_vocabulary", count=len(found)))
+        return list(found)
+
+    def _total(self, name: str, parameters: Fields) -> Mapping[str, GenericArray]:
+        """Return the stored sum of a statistic, after collecting it if there is none."""
+        file = self.context.folder.statistic(name)
+        if not file.is_file():
+            with self.context.folder.stage("statistics"):
+                write_arrays(file, self._collect(name, parameters))
+        total = read_arrays(file)
+        if "_census" not in total:
+            message = "$value was written by an earlier version of fedkd."
+            raise DataError(message, value=str(file), hint="Repeat the run, or submit a new job.")
+        return total
+
+    def _collect(self, name: str, parameters: Fields) -> dict[str, GenericArray]:
+        context = self.context
+        plan = context.plan
+        census = self._census(name)
+        secure = plan.privacy.secure_aggregation
+        sizes = eligible_members(context.folder, self._sizes) if secure else self._sizes
+        query = Query(self._num_classes, context.transfer.inputs, parameters)
+        if plan.sampling and plan.sampling.statistic:  # Statistics come before the transfer set.
+            query = Template.read(context.folder.public).query(self._num_classes, parameters)
+        total = collect(context, self._statistics[name], query, sizes, secure=secure)
+        absent = [client for client in context.clients if client not in total.clients]
+        if absent:
+            text = f"The summed statistics lack those of {', '.join(absent)}."
+            self.warn(Notice(text, code="missing_statistics", clients=absent))
+        return {
+            **total.arrays,
+            "_stddev": np.array(total.stddev),
+            "_noise": np.array(total.noise),
+            "_clients": np.array(total.clients),
+            "_num_samples": np.array(sum(sizes[client] for client in total.clients)),
+            "_census": np.array(json.dumps(census)),
+        }
