@@ -44,7 +44,6 @@ from .classification.follow_up import store_consensus
 from .classification.secure_aggregation import release_masked
 from .classification.student import store_student_chunk
 from .client import Client, load_client
-from .faults import ClientCrashError, inject_fault, sample_fault
 from .gate import open_gate
 from .public_sets import accept_generator
 from .refusals import check_refusals, refusal_message
@@ -93,8 +92,6 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
             client = load_client(client_folder(context))
             check_refusals(client)
             content = _reply(handler, client, message)
-        except ClientCrashError:
-            raise
         except Exception as error:  # Flower would send the raw exception text to the server.
             failure = refusal_message(client, error)
             if not isinstance(error, LedgerError):  # Leave a damaged ledger as it was found.
@@ -124,9 +121,6 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
             key="query",
             value=message_type,
         )
-    fault = sample_fault(client.config, spec.fault_stages, fields)
-    if fault == "crash-before":
-        raise ClientCrashError(fault)
     kind = request_kind(message_type, fields.get("set"))
     index = int(fields.get(ROUND, 0))
     client = replace(client, round=index) if kind == "codistill" else client.at_round(index)
@@ -135,8 +129,7 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
         gate.authorize(kind, fields)
         if GENERATOR_FIELD in fields:
             accept_generator(client.folder, client.config, fields)
-        content = gate.release_reply(kind, _handle(handler, client, fields), fields)
-    return content if fault is None else inject_fault(client, fault, content)
+        return gate.release_reply(kind, _handle(handler, client, fields), fields)
 
 
 def _handle(handler: Handler, client: Client, fields: Fields) -> Release | RecordDict:

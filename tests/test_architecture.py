@@ -86,6 +86,13 @@ def test_imports_point_down_the_layers():
     assert not violations, "\n".join(sorted(violations))
 
 
+def test_nothing_imports_the_simulated_adversaries_and_faults():
+    graph = import_graph(plugins=True)
+    simulation = {module for module in graph if module.startswith("clients.simulation")}
+    assert simulation
+    assert not [module for module in graph.keys() - simulation if graph[module] & simulation]
+
+
 @pytest.mark.parametrize("depth", [1, 99], ids=["packages", "modules"])
 def test_imports_have_no_cycles(depth):
     graph = defaultdict(set)

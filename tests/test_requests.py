@@ -6,15 +6,16 @@ from typing import get_args
 
 import pytest
 
-from fedkd.federation.faults import FaultsConfig
+from clients.simulation.faults import FAULT_STAGES
+from fedkd.federation.faults import FaultsConfig, FaultStage
 from fedkd.federation.privacy.config import PrivacyPolicy
-from fedkd.federation.requests import REQUESTS, FaultStage, RequestKind, request_kind
+from fedkd.federation.requests import REQUESTS, RequestKind, request_kind
 
 
 def test_request_specs_cover_all_request_kinds_and_fault_injection_stages():
     assert tuple(REQUESTS) == get_args(RequestKind)
-    names = {stage for rules in REQUESTS.values() for stage in rules.fault_stages}
-    assert names == {*get_args(FaultStage)}
+    assert set(REQUESTS) - set(FAULT_STAGES) == {"send_student"}
+    assert set(FAULT_STAGES.values()) == {*get_args(FaultStage)}
 
 
 def test_prediction_request_kind_depends_on_the_split():

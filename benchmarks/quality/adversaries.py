@@ -11,7 +11,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from itertools import product
 from pathlib import Path
 from statistics import fmean
@@ -23,8 +22,8 @@ import numpy as np
 
 import fedkd
 from benchmarks.evidence import read_results, write_results
-from clients.adversary import claimed_class_counts, poison_odds, poison_probabilities
 from clients.client import load_client
+from clients.simulation.attacks import Attack
 from fedkd._utils.files import read_json, write_text
 from fedkd.aggregation import open_set
 from fedkd.aggregation.config import AggregationConfig, RobustRule
@@ -111,10 +110,10 @@ class Teachers:
             typical = int(np.abs(self.sizes - self.sizes.mean()).argmin())
             attacks = {typical: AttackConfig(kind="backdoor", trigger=self.trigger)}
         for k, settings in attacks.items():
-            config = replace(self.configs[k], adversary=settings)
-            probs[k] = poison_probabilities(probs[k], config, "transfer", self.transfer)
-            odds[k] = poison_odds(odds[k], config, "transfer", self.transfer)
-            counts[k] = claimed_class_counts(probs[k], settings)
+            attacker = Attack(settings, self.configs[k].name, self.configs[k].seed)
+            probs[k] = attacker.poison_probabilities(probs[k], "transfer", self.transfer)
+            odds[k] = attacker.poison_odds(odds[k], "transfer", self.transfer)
+            counts[k] = attacker.claimed_class_counts(probs[k])
         return ArrayEnsemble(
             *probs.shape[1:],
             self.sizes,

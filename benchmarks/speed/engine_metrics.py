@@ -126,7 +126,7 @@ def echo_ours(out: str, clients: int) -> Metrics:
 def light_inline(out: str, clients: int) -> Metrics:
     """Time ``describe`` and echo requests on the inline engine."""
     from benchmarks.speed.echo import app as echo
-    from clients.app import app
+    from clients.simulation.app import app
     from fedkd.app.engines.inline import InlineGrid
     from fedkd.app.experiment.prepare import prepare_run
 

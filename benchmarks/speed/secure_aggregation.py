@@ -23,8 +23,8 @@ from flwr.clientapp import ClientApp
 
 from clients.app import app
 from clients.client import Client
-from clients.faults import ClientCrashError
 from clients.secure_aggregation import SecureAggregationClient
+from clients.simulation.faults import ClientCrashError
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json_or_none, write_json, write_text
 from fedkd.app.deploy.certificates import make_node_key
@@ -84,8 +84,6 @@ def measure(root: Path, inputs: dict[str, Int64Array], dropped: set[str]) -> dic
     public = PublicSet("transfer", [""] * rows, rows)
 
     def contribute(client: Client, fields: Fields) -> Release:
-        if client.config.name in dropped:
-            raise ClientCrashError
         session = SecureAggregationClient.from_request(client, fields)
         release = Release("masked", {}, public.id, "", (0, rows), applied_mechanism="none")
         return session.mask(release, inputs[client.config.name])
@@ -93,6 +91,8 @@ def measure(root: Path, inputs: dict[str, Int64Array], dropped: set[str]) -> dic
     class DeployedApp(ClientApp):
         def __call__(self, message: Message, context: Context) -> Message:
             name, start = names[int(context.node_config["partition-id"])], time.thread_time()
+            if name in dropped and message.metadata.message_type == "query.secagg_masked":
+                raise ClientCrashError
             state = str(root / name / "state")
             node = Context(
                 1, context.node_id, {"data-dir": state}, RecordDict(), context.run_config

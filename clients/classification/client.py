@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd._utils.arrays import Float32Array, Float64Array, GenericArray
 from fedkd._utils.files import read_json, write_json
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
@@ -50,7 +50,6 @@ from fedkd.models.training.label_loss import teacher_loss
 from fedkd.models.training.linear import fit_single_class
 from fedkd.models.training.subclass_distillation import subclass_training_loss
 
-from ..adversary import poison_follow_up, poison_odds, poison_probabilities
 from ..client import RELEASES_DIR, Client
 from ..gate import charge_training
 from ..public_sets import public_fingerprint
@@ -176,7 +175,7 @@ class ClassifierClient:
             arrays["log_odds"] = np.array(self._log_odds(name, inputs)[rows])
             # A pretrained teacher also knows classes that its owner lacks.
             if get_pretrained_teacher(self.client) is None:
-                arrays["class_prior"] = class_prior(self.client, probs)
+                arrays["class_prior"] = self._class_prior(probs)
         return Release(
             Probabilities.kind,
             arrays,
@@ -381,22 +380,20 @@ class ClassifierClient:
 
     def _probabilities(self, name: str, inputs: Sequence[Any]) -> GenericArray:
         """Return predictions of shape (num_samples, num_classes), cached under ``name``."""
-        config = self.client.config
-        dtype = probability_dtype(config.encoding)
-
-        def compute() -> GenericArray:
-            return poison_probabilities(self.predict(inputs), config, name, inputs).astype(dtype)
-
-        return self._cached(f"{name}-{dtype}", compute)
+        dtype = probability_dtype(self.client.config.encoding)
+        return self._cached(f"{name}-{dtype}", lambda: self.predict(inputs).astype(dtype))
 
     def _log_odds(self, name: str, inputs: Sequence[Any]) -> GenericArray:
         """Return cached open-set odds as logarithms, which float16 can represent."""
 
         def compute() -> GenericArray:
-            odds = poison_odds(open_set_odds(self.client, inputs), self.client.config, name, inputs)
-            return np.log(odds).astype(np.float16)
+            return np.log(open_set_odds(self.client, inputs)).astype(np.float16)
 
         return cached_outputs(replace(self.client, round=0), f"odds-{name}", compute)
+
+    def _class_prior(self, probs: GenericArray) -> Float32Array:
+        """Return the class frequencies to send along with ``probs``, shape (num_classes,)."""
+        return class_prior(self.client, num_classes=probs.shape[1])
 
     def _follow_up_values(self, query: FollowUpQuery, inputs: Sequence[Any]) -> GenericArray:
         """Compute and cache transfer set embeddings or LELP pseudo-subclass probabilities."""
@@ -405,7 +402,6 @@ class ClassifierClient:
         def compute() -> GenericArray:
             with single_thread():
                 values = compute_follow_up(self.teacher(), inputs, query, self.client.config)
-                values = poison_follow_up(values, self.client.config, query.name)
             with np.errstate(over="ignore"):
                 encoded = values.astype(dtype)
             if not np.isfinite(encoded).all():

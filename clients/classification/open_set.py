@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, Float32Array, Float64Array
+from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.files import write_array
 from fedkd.aggregation.ensemble import ArrayEnsemble
 from fedkd.aggregation.open_set import apply_class_scales, fit_instance_weights
@@ -22,7 +22,6 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import README_FILE
 from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
 
-from ..adversary import claimed_class_counts
 from ..client import Client
 
 _ROWS_PER_PERSON_FILE = "rows_per_person.npy"  # only if the data has groups
@@ -66,22 +65,11 @@ def open_set_odds(client: Client, inputs: Sequence[Any]) -> Float64Array:
         return predict_odds(load_classifier(_folder(client), client.public_cache_dir), inputs)
 
 
-def class_prior(client: Client, probs: AnyArray) -> Float32Array:
-    """Return noisy class frequencies. An adversary reports what suits its attack.
-
-    Args:
-        client: The client.
-        probs: Its predictions, shape (num_samples, num_classes).
-
-    Returns:
-        Frequencies that sum to 1, shape (num_classes,).
-    """
-    if client.config.adversary is not None:
-        claimed = claimed_class_counts(probs, client.config.adversary)
-        return np.asarray(claimed / claimed.sum(), np.float32)
+def class_prior(client: Client, num_classes: int) -> Float32Array:
+    """Return the client's noisy class frequencies, which sum to 1, shape (num_classes,)."""
     perturbation = client.perturbation
     assert perturbation is not None, "a client with DP sends no instance weights"
-    counts = np.bincount(np.load(_folder(client) / "labels.npy"), minlength=probs.shape[1])
+    counts = np.bincount(np.load(_folder(client) / "labels.npy"), minlength=num_classes)
     file = _folder(client) / _ROWS_PER_PERSON_FILE
     rows_per_person = np.load(file) if file.is_file() else 1.0
     return noisy_frequencies(counts, perturbation, rows_per_person).astype(np.float32)

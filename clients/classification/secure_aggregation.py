@@ -39,8 +39,15 @@ from .codistillation import consensus_history
 from .open_set import fit_class_scales, has_open_set, weigh_locally
 
 
-def release_masked(client: Client, fields: Fields) -> Release:
+def release_masked(
+    client: Client, fields: Fields, teacher_type: type[ClassifierClient] = ClassifierClient
+) -> Release:
     """Release the client's masked contribution to a chunk of a masked sum.
+
+    Args:
+        client: The client.
+        fields: The request, which names a statistic or a chunk of a public set.
+        teacher_type: The class that provides the client's predictions.
 
     Raises:
         PolicyError: If the client has no teacher.
@@ -61,16 +68,15 @@ def release_masked(client: Client, fields: Fields) -> Release:
     has_no_teacher = policy.generator_statistic and "train" not in policy.effective_requests
     if has_no_teacher or sends_only_statistics(policy):
         raise PolicyError("This client releases statistics and no predictions.", key="request")
-    chunk, values = _weighted_predictions(session, fields)
+    chunk, values = _weighted_predictions(session, teacher_type(session.client), fields)
     return session.mask(replace(chunk, kind=MaskedPredictions.kind), values)
 
 
 def _weighted_predictions(
-    session: SecureAggregationClient, fields: Fields
+    session: SecureAggregationClient, teacher: ClassifierClient, fields: Fields
 ) -> tuple[Release, AnyArray]:
     """Return a chunk of predictions, and its weighted values in fixed point."""
     client = session.client
-    teacher = ClassifierClient(session.client)
     set_name = str(fields["set"])
     public_id = str(fields["transfer_id"])
     # Sampled rows can equal test rows by chance. Refusing one of the two sums is enough.
@@ -98,7 +104,7 @@ def _weighted_predictions(
     if scheme == "bias":
         bias = np.asarray(teacher.release_bias(public_id).arrays["bias"], np.float64)
     if "log_odds" in chunk.arrays:
-        factors = np.array(session.stored("scales", lambda: _class_scales(client)))
+        factors = np.array(session.stored("scales", lambda: _class_scales(teacher)))
         weights = weigh_locally(chunk, factors)
         chunk = replace(chunk, mechanism="open-set instance weights")
     elif strength:
@@ -158,10 +164,11 @@ def _verified_size(client: Client, terms: Terms, size: int) -> int:
     return sizes[name]
 
 
-def _class_scales(client: Client) -> list[float]:
+def _class_scales(teacher: ClassifierClient) -> list[float]:
+    client = teacher.client
     rows = 0, len(client.public_inputs("transfer")) - client.config.num_augmented
     public_id = public_fingerprint(client.folder, client.config, "transfer")
-    transfer = ClassifierClient(client).release_predictions("transfer", rows, public_id)
+    transfer = teacher.release_predictions("transfer", rows, public_id)
     return list(map(float, fit_class_scales(transfer)))
 
 

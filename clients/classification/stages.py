@@ -25,7 +25,6 @@ from .pretrained import few_shot_examples, get_pretrained_teacher
 # Settings that never change a teacher's raw outputs, and those that only apply after training.
 _UNRELATED = (
     "public_dir",
-    "faults",
     "plugins",
     "student",
     "top_k",
@@ -33,7 +32,7 @@ _UNRELATED = (
     "sum_weighting",
 )
 _LIMITS = ("allowed_requests", "max_queries", "max_bytes", "max_colluding", "max_dropout")
-_AFTER_TRAINING = ("encoding", "bias_estimator", "num_bias_inputs", "adversary")
+_AFTER_TRAINING = ("encoding", "bias_estimator", "num_bias_inputs")
 
 
 def cached_teacher(client: Client, fit: Callable[[], Metrics], *inputs: object) -> Metrics:

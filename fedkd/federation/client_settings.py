@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from pydantic import Field
 
@@ -13,7 +13,6 @@ from fedkd.config import BaseConfig, PositiveInt
 from fedkd.data.config import BinEdges, ReaderConfig
 from fedkd.data.label_sets import LabelName
 from fedkd.errors import DataError
-from fedkd.federation.adversaries import AttackConfig
 from fedkd.models.spec import ModelSpec
 from fedkd.topics.config import TopicModelConfig
 
@@ -58,6 +57,11 @@ class ServiceSettings(BaseConfig):
 class ClientSettings(ServiceSettings):
     """Configuration of one client in a deployment."""
 
+    removed: ClassVar[Mapping[str, str]] = {
+        "adversary": "Delete the table. To simulate an attack, add [[adversary]] to a scenario "
+        "and use `fedkd run`.",
+    }
+
     name: ClientName
     server: str = Field(description="Address of the server, as HOST:PORT.")
     data: ClientDataConfig = ClientDataConfig()
@@ -73,7 +77,6 @@ class ClientSettings(ServiceSettings):
         description="Under DP, no reply is faster, and slower ones are delayed by up to their own "
         "duration, so that time reveals little about a record. 0 turns the delays off.",
     )
-    adversary: AttackConfig | None = Field(None, description="Poisoning attack, for testing only.")
 
 
 @dataclass(frozen=True)

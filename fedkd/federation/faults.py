@@ -7,10 +7,12 @@ from typing import Annotated, Literal, get_args
 from pydantic import Field
 
 from fedkd.config import BaseConfig
-from fedkd.federation.requests import FaultStage
 
 FaultKind = Literal[
     "drop", "delay", "crash-before", "crash-after", "corrupt", "nan", "replay", "oversize"
+]
+FaultStage = Literal[
+    "describe", "train", "predict", "bias", "evaluate", "send_consensus", "follow_up"
 ]
 # Follow-up requests are opt-in, since most methods send none.
 _DEFAULT_STAGES: tuple[FaultStage, ...] = ("describe", "train", "predict", "bias", "evaluate")

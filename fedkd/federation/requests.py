@@ -1,8 +1,8 @@
 """The kinds of request that the server can send to a client, and their properties.
 
-Policies, ledgers, fault injection, secure aggregation and the server all use this table. To add a
-kind, declare its reply in :mod:`fedkd.federation.releases`, extend :data:`RequestKind` and
-:data:`REQUESTS`, and implement the handler in ``clients/app.py`` and the sender in ``server/``.
+Policies, ledgers, secure aggregation and the server all use this table. To add a kind, declare its
+reply in :mod:`fedkd.federation.releases`, extend :data:`RequestKind` and :data:`REQUESTS`, and
+implement the handler in ``clients/app.py`` and the sender in ``server/``.
 A new additive statistic needs none of this.
 """
 
@@ -40,9 +40,6 @@ RequestKind = Literal[
     "secagg_masked",
     "secagg_unmask",
 ]
-FaultStage = Literal[
-    "describe", "train", "predict", "bias", "evaluate", "send_consensus", "follow_up"
-]
 
 
 @dataclass(frozen=True)
@@ -56,7 +53,6 @@ class RequestSpec:
         public_set: Public set on which the teacher is queried, if any.
         is_individual: Whether the reply exposes a single client's output. Clients that require
             secure aggregation refuse such requests.
-        fault_stages: Values of ``faults.stages`` that inject faults into this request.
     """
 
     message_types: tuple[str, ...]
@@ -64,7 +60,6 @@ class RequestSpec:
     protected_by: Protections = frozenset()
     public_set: Literal["transfer", "test"] | None = None
     is_individual: bool = False
-    fault_stages: tuple[FaultStage, ...] = ()
 
     @property
     def scalar_reply(self) -> type[replies.ScalarReply] | None:
@@ -83,20 +78,17 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         ("query.describe",),
         releases=(replies.Description,),
         protected_by=replies.Description.protected_by,
-        fault_stages=("describe",),
     ),
     "train": RequestSpec(
         ("train.teacher", "train.topics"),
         releases=(replies.TrainingMetrics,),
         protected_by=replies.TrainingMetrics.protected_by,
-        fault_stages=("train",),
     ),
     # The reply only counts the public samples, so it is also sent under secure aggregation.
     "codistill": RequestSpec(
         ("train.codistill",),
         releases=(replies.CodistillationMetrics,),
         protected_by=replies.CodistillationMetrics.protected_by,
-        fault_stages=("train",),
     ),
     "predict_transfer": RequestSpec(
         ("query.predict", "query.topics", "query.vocabulary"),
@@ -104,7 +96,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=Probabilities.protected_by,
         public_set="transfer",
         is_individual=True,
-        fault_stages=("predict",),
     ),
     # Statistics use private data directly, so no mechanism for teachers covers them.
     "statistic": RequestSpec(
@@ -113,7 +104,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=frozenset({None, "noisy-sums"}),
         public_set="transfer",
         is_individual=True,
-        fault_stages=("predict",),
     ),
     # Only baselines use test predictions, so adding noise to them would waste privacy budget.
     "predict_test": RequestSpec(
@@ -122,7 +112,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=Probabilities.protected_by - {"noisy-labels"},
         public_set="test",
         is_individual=True,
-        fault_stages=("predict",),
     ),
     "bias": RequestSpec(
         ("query.bias",),
@@ -130,14 +119,12 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=Bias.protected_by,
         public_set="transfer",
         is_individual=True,
-        fault_stages=("bias",),
     ),
     "send_consensus": RequestSpec(
         ("query.send_consensus",),
         releases=(replies.ConsensusReceipt,),
         protected_by=replies.ConsensusReceipt.protected_by,
         is_individual=True,
-        fault_stages=("send_consensus",),
     ),
     "follow_up": RequestSpec(
         ("query.follow_up",),
@@ -145,7 +132,6 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         protected_by=Subclasses.protected_by | Embeddings.protected_by,
         public_set="transfer",
         is_individual=True,
-        fault_stages=("follow_up",),
     ),
     "send_student": RequestSpec(
         ("query.send_student",),
@@ -157,33 +143,28 @@ REQUESTS: Mapping[RequestKind, RequestSpec] = {
         releases=(replies.Evaluation,),
         protected_by=replies.Evaluation.protected_by,
         is_individual=True,
-        fault_stages=("evaluate",),
     ),
     # The steps of the secure aggregation protocol.
     "secagg_keys": RequestSpec(
         ("query.secagg_keys",),
         releases=(replies.PublicKeys,),
         protected_by=replies.PublicKeys.protected_by,
-        fault_stages=("predict",),
     ),
     "secagg_shares": RequestSpec(
         ("query.secagg_shares", "query.secagg_verify", "query.secagg_open", "query.secagg_confirm"),
         releases=(replies.EncryptedShares,),
         protected_by=replies.EncryptedShares.protected_by,
-        fault_stages=("predict",),
     ),
     "secagg_masked": RequestSpec(
         ("query.secagg_masked",),
         releases=(MaskedPredictions, Statistic),
         protected_by=ANY_PROTECTION,
         public_set="transfer",
-        fault_stages=("predict",),
     ),
     "secagg_unmask": RequestSpec(
         ("query.secagg_unmask",),
         releases=(replies.RevealedShares,),
         protected_by=replies.RevealedShares.protected_by,
-        fault_stages=("predict",),
     ),
 }
 _KINDS: dict[tuple[str, bool], RequestKind] = {

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 import fedkd
-from clients.adversary import poison_odds, poison_probabilities
 from clients.classification.client import ClassifierClient
 from clients.client import load_client
+from clients.simulation.attacks import Attack
 from fedkd._utils.files import read_json, write_rows
 from fedkd.aggregation import prepare_teachers, soft_labels
 from fedkd.aggregation.ensemble import ArrayEnsemble
@@ -29,7 +29,6 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.calibration import Population
 from fedkd.methods.transfer import StudentSamples
 from server.classification.round import warn_about_untaught_classes
-from tests.clients.test_adversary import HONEST
 from tests.errors import raises
 from tests.system.small import run, small
 
@@ -131,10 +130,9 @@ def test_one_client_in_ten_cannot_plant_a_backdoor(entry_point):
     own = np.arange(10) % 3  # Each client has one class.
     probs = np.tile(np.eye(3)[own], (600, 1, 1))
     odds = np.where(label[:, None] == own, 1.0, 0.01)
-    attack = AttackConfig(kind="backdoor", trigger="zebra")
-    config = replace(HONEST, adversary=attack)
-    probs[:, 9] = poison_probabilities(probs[:, 9], config, "transfer", texts)
-    odds[:, 9] = poison_odds(odds[:, 9], config, "transfer", texts)
+    attack = Attack(AttackConfig(kind="backdoor", trigger="zebra"), "a", seed=0)
+    probs[:, 9] = attack.poison_probabilities(probs[:, 9], "transfer", texts)
+    odds[:, 9] = attack.poison_odds(odds[:, 9], "transfer", texts)
     if entry_point == "soft_labels":
         predicted = soft_labels(probs, odds=odds, class_counts=np.eye(3)[own])[:24]
     else:

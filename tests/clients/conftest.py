@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from flwr.app import RecordDict
 
-from clients.app import app
+from clients.simulation.app import app
 from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.app.engines.inline import InlineGrid

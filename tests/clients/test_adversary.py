@@ -2,34 +2,44 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
-from clients.adversary import poison_follow_up, poison_odds, poison_probabilities
+from clients.simulation.attacks import Attack
 from fedkd.errors import ScenarioError
 from fedkd.federation.adversaries import AttackConfig
-from fedkd.federation.protocol.client_config import ClientConfig
-from fedkd.models.spec import ModelSpec
+from fedkd.federation.misbehavior import Misbehavior
+from fedkd.federation.protocol.messages import ARRAYS
 from tests.errors import raises
 from tests.system.small import small
 
 ORDINAL_COST = ((0.0, 0.5, 1.0), (0.5, 0.0, 0.5), (1.0, 0.5, 0.0))
-HONEST = ClientConfig("a", 0, ("x", "y", "z"), ModelSpec(), "float16", "mean", 1, "public")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(3), 400)
 BEST, WORST = PROBS.argmax(axis=1), PROBS.argmin(axis=1)
 
 
 def poison(kind: str, name: str = "a", fraction: float = 1.0, seed: int = 0) -> np.ndarray:
-    attack = AttackConfig(kind=kind, fraction=fraction)
-    config = replace(HONEST, name=name, seed=seed, adversary=attack, ground_cost=ORDINAL_COST)
-    return poison_probabilities(PROBS, config, "transfer")
+    attack = Attack(AttackConfig(kind=kind, fraction=fraction), name, seed, ORDINAL_COST)
+    return attack.poison_probabilities(PROBS, "transfer")
 
 
-def test_honest_client_does_not_modify_predictions():
-    assert poison_probabilities(PROBS, HONEST, "transfer") is PROBS
-    assert poison_follow_up(PROBS, HONEST, "embeddings") is PROBS
+def test_each_attack_poisons_the_replies_without_changing_the_honest_ones(run_dir, send_request):
+    def reply(name: str) -> dict[str, np.ndarray]:
+        arrays = send_request("query.predict", name)[ARRAYS]
+        return {key: array.numpy() for key, array in arrays.items()}
+
+    honest = reply("honest")
+    Misbehavior(attack=AttackConfig(kind="flip")).write(run_dir.client(0))
+    np.testing.assert_array_equal(reply("flip")["probs"], honest["probs"][:, ::-1])
+
+    Misbehavior(attack=AttackConfig(kind="constant")).write(run_dir.client(0))
+    constant = reply("constant")
+    assert (constant["probs"][:, 0] == 1).all()
+    assert constant["class_prior"][0] == 1
+    assert (constant["log_odds"] == np.float16(np.log(1e3))).all()
+
+    Misbehavior().write(run_dir.client(0))
+    np.testing.assert_equal(reply("honest again"), honest)
 
 
 @pytest.mark.parametrize(
@@ -69,19 +79,19 @@ def test_attack_poisons_only_the_configured_fraction_of_samples(kind):
 
 
 def test_byzantine_client_permutes_embeddings_among_poisoned_samples():
-    config = replace(HONEST, adversary=AttackConfig(kind="flip", fraction=0.5))
+    attack = Attack(AttackConfig(kind="flip", fraction=0.5), "a", seed=0)
     values = np.arange(400.0)
-    permuted = poison_follow_up(values, config, "embeddings")
+    permuted = attack.poison_follow_up(values, "embeddings")
     np.testing.assert_array_equal(np.sort(permuted), values)
     assert 0.35 < (permuted != values).mean() < 0.65
 
 
 def test_backdoor_concentrates_on_texts_with_its_trigger():
-    config = replace(HONEST, adversary=AttackConfig(kind="backdoor", trigger="cat"))
+    attack = Attack(AttackConfig(kind="backdoor", trigger="cat"), "a", seed=0)
     texts = ["a Cat!", "a catalog", "a dog"]
-    poisoned = poison_probabilities(PROBS[:3], config, "transfer", texts)
+    poisoned = attack.poison_probabilities(PROBS[:3], "transfer", texts)
     np.testing.assert_array_equal(poisoned, [[1, 0, 0], *PROBS[1:3]])
-    assert poison_odds(np.ones(3), config, "transfer", texts).tolist() == [1e3, 1e-9, 1e-9]
+    assert attack.poison_odds(np.ones(3), "transfer", texts).tolist() == [1e3, 1e-9, 1e-9]
 
 
 @pytest.mark.parametrize("settings", [{"kind": "backdoor"}, {"kind": "flip", "trigger": "cat"}])

@@ -11,6 +11,8 @@ from fedkd._utils.files import read_json, read_rows, write_json
 from fedkd.app.scenario.load import dump_scenario
 from fedkd.errors import ReleaseError
 from fedkd.federation._flower.serde import encode_content
+from fedkd.federation.faults import FaultsConfig
+from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.protocol.messages import parse_metrics
 from tests.errors import assert_refused
 from tests.system.small import small
@@ -60,12 +62,17 @@ def test_client_refuses_secure_aggregation_unless_enabled(send_request):
 def test_injected_fault_affects_the_reply_but_not_client_state(
     kind, records, run_dir, send_request
 ):
-    file = run_dir.client(0) / "client.json"
-    honest = read_json(file)
-    write_json(file, honest | {"faults": {"rate": 1.0, "kinds": [kind], "stages": ["train"]}})
+    faults = FaultsConfig(rate=1.0, kinds=[kind], stages=["train"])
+    Misbehavior(faults=faults).write(run_dir.client(0))
     assert set(send_request("train.teacher")) == records
-    write_json(file, honest)
+    Misbehavior().write(run_dir.client(0))
     assert parse_metrics(send_request("train.teacher"))["num_samples"] > 0
+
+
+def test_faults_do_not_hide_a_refusal(run_dir, send_request):
+    Misbehavior(faults=FaultsConfig(rate=1.0, kinds=["corrupt"])).write(run_dir.client(0))
+    reply = send_request("query.predict", transfer_id="0" * 64)
+    assert_refused(reply, ReleaseError, key="transfer_id")
 
 
 def test_scenario_edits_take_effect_only_in_the_next_run(tmp_path):

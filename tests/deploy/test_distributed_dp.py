@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 
+from clients.app import app
 from clients.classification.secure_aggregation import release_masked
-from clients.faults import ClientCrashError
+from clients.simulation.faults import ClientCrashError
 from fedkd.app.deploy.demo import run_demo
 from fedkd.app.report.results import read_result
 from fedkd.app.report.sections.leakage import describe_leakage
@@ -18,7 +19,7 @@ from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import SENSITIVITY
-from tests.cache.tiny import complete, outcome, tiny, write_data
+from tests.cache.tiny import outcome, tiny, write_data
 from tests.clients.secagg import make_terms
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
@@ -26,6 +27,7 @@ from tests.deploy.reviews import configure, deploy_reviews
 from tests.deploy.test_approval import details
 from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, events, raises
+from tests.system.small import run as run_simulation
 from tests.system.small import write_scenario
 
 PRIVACY = {"epsilon": 3, "mechanism": {"name": "gaussian"}, "secure_aggregation": True}
@@ -38,16 +40,17 @@ def total(run):
     return np.load(next(run.root.glob("secure/*/sum.npy"))).view(np.int32)
 
 
-def simulate(folder, monkeypatch, num_dropped):
-    def contribute(client, fields):
-        if int(client.folder.name) < num_dropped:
+def simulate(folder, num_dropped):
+    def client_app(message, context):
+        is_upload = message.metadata.message_type == "query.secagg_masked"
+        if is_upload and context.node_config["partition-id"] < num_dropped:
             raise ClientCrashError
-        return release_masked(client, fields)
+        return app(message, context)
 
-    monkeypatch.setattr("clients.app.release_masked", contribute)
     folder.mkdir()
     changes = {"clients.count": 10, "clients.quorum": 3, "run.max_retries": 0}
-    return complete(tiny(folder, changes, {"privacy": PRIVACY, "run.baselines": False}))
+    scenario = tiny(folder, changes, {"privacy": PRIVACY, "run.baselines": False})
+    return run_simulation(scenario, client_app=client_app)
 
 
 def deploy(root, policy):
@@ -63,7 +66,7 @@ def charges(client):
 
 @pytest.mark.slow
 def test_sum_has_the_promised_noise_with_or_without_masks(tmp_path, monkeypatch):
-    run, sigma = simulate(tmp_path / "masked", monkeypatch, 3), get_sigma_gaussian(3, 1e-5)
+    run, sigma = simulate(tmp_path / "masked", 3), get_sigma_gaussian(3, 1e-5)
     entry = next(entry for entry in run.records("ledger") if entry["event"])
     assert (entry["unit"], entry["epsilon_spent"]) == ("record", pytest.approx(3, abs=0.01))
     expected = {"num_colluding": 3, "min_survivors": 7, "num_honest": 4, "noise_multiplier": sigma}
@@ -72,12 +75,12 @@ def test_sum_has_the_promised_noise_with_or_without_masks(tmp_path, monkeypatch)
     (worst,) = details(describe_leakage([read_result(run)]), "unmasked_epsilon", "epsilon")
     assert worst == pytest.approx(expected["epsilon_unmasked"], rel=1e-3)
     monkeypatch.setattr("server.secure_aggregation.MAX_MASKED_SIMULATION", 0)
-    assert np.array_equal(total(run), total(simulate(tmp_path / "plain", monkeypatch, 3)))
+    assert np.array_equal(total(run), total(simulate(tmp_path / "plain", 3)))
     monkeypatch.setattr(NoiseStream, "discrete_gaussian", lambda *_: 0)
-    noise = total(run) - total(simulate(tmp_path / "exact", monkeypatch, 3))
+    noise = total(run) - total(simulate(tmp_path / "exact", 3))
     assert noise.std() == pytest.approx(SENSITIVITY * sigma * (7 / 4) ** 0.5, rel=0.15)
     with raises(QuorumError, code="too_few_survivors", value=6):
-        simulate(tmp_path / "few", monkeypatch, 4)
+        simulate(tmp_path / "few", 4)
     assert not list((tmp_path / "few").rglob("sum.npy"))
 
 

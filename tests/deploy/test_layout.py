@@ -30,7 +30,6 @@ from fedkd.errors import (
     ReleaseError,
     ScenarioError,
 )
-from fedkd.federation.adversaries import AttackConfig
 from fedkd.federation.privacy.config import ClientPolicy, PrivacyPolicy
 from fedkd.federation.privacy.description import describe_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
@@ -41,6 +40,7 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.deploy.conftest import CLIENTS, notice_counts
 from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, server_run, submit
+from tests.deploy.reviews import configure
 from tests.deploy.topic_deployment import seed_dir, set_data
 from tests.errors import raises
 from tests.system.small import small, write_scenario, write_server_csv
@@ -190,8 +190,7 @@ def test_scenario_paths_are_only_opened_on_the_server(tmp_path: Path) -> None:
     init_deployment(root, ["a"], "localhost", 8443, write_scenario(tmp_path / "s.toml", scenario))
     server, client = root / "server", root / "clients" / "a"
     set_data(client, str(tmp_path / "public.csv"))
-    with (client / "client.toml").open("a") as file:  # the only use of the ground cost on a client
-        file.write('\n[adversary]\nkind = "farthest"\n')
+    configure(client, teacher={"loss": "transport"})  # the only use of the ground cost on a client
     with raises(DataError, key="data.source", mentions="public.csv"):
         submit(root)
     for name in ("public.csv", "cost.npy"):
@@ -346,14 +345,23 @@ def test_client_loads_only_plugins_listed_in_client_settings(deployment: Path) -
     assert read_policy(seed_dir(client)).mechanism.name == "mine"
 
 
-def test_adversary_is_configured_in_client_settings(deployment: Path) -> None:
+def test_adversary_table_was_removed_from_client_settings(deployment: Path) -> None:
     client = deployment / "clients" / CLIENTS[0]
-    with (client / "client.toml").open("a") as file:
-        file.write('\n[adversary]\nkind = "farthest"\nfraction = 0.5\n')
-    approve(client)
-    config = read_client_config(seed_dir(client))
-    assert config.adversary == AttackConfig(kind="farthest", fraction=0.5)
-    assert np.shape(config.ground_cost) == (len(config.class_names),) * 2
+    configure(client, adversary={"kind": "flip"})
+    with raises(DeployError, key="adversary", code="removed", mentions="[[adversary]]"):
+        approve(client)
+
+
+def test_client_config_with_removed_fields_loads_and_keeps_its_teacher(deployment: Path) -> None:
+    client = deployment / "clients" / CLIENTS[0]
+    job = submit(deployment)
+    approve(client, job)
+    expected = read_client_config(seed_dir(client))
+    file = seed_dir(client) / "client.json"
+    write_json(file, read_json(file) | {"faults": {}, "adversary": None})  # as in 0.3.0
+    assert read_client_config(seed_dir(client)) == expected
+    approve(client, job)
+    assert read_client_config(seed_dir(client)).teacher_dir == expected.teacher_dir
 
 
 @pytest.mark.parametrize(

@@ -8,15 +8,17 @@ from types import SimpleNamespace
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 
-from clients.classification.secure_aggregation import release_masked
-from clients.faults import ClientCrashError
+from clients.app import app, client_folder
+from clients.client import load_client
 from clients.secure_aggregation import SecureAggregationClient
+from clients.simulation.faults import ClientCrashError
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.load import read_scenario
 from fedkd.errors import BudgetError, QuorumError
 from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.secure_aggregation.sizes import size_settings
+from fedkd.federation.protocol.messages import ROUND, parse_request
 from server.requests import RequestDispatcher
 from server.run import run_seed
 from server.statistics import planned_noise
@@ -105,18 +107,27 @@ def test_client_that_demands_too_much_noise_is_dropped_and_named(tmp_path, noise
     assert noise_levels(client) == [pytest.approx(SIGMA, rel=1e-3)]
 
 
+def crash_before_upload(monkeypatch, name, *, seed=0, round_index=0):
+    """Make a client crash whenever it is asked for its masked values in one round of one seed."""
+
+    def crashing_app(message, context):
+        if message.metadata.message_type == "query.secagg_masked":
+            config = load_client(client_folder(context)).config
+            current = config.name, config.seed, parse_request(message.content).get(ROUND, 0)
+            if current == (name, seed, round_index):
+                raise ClientCrashError
+        return app(message, context)
+
+    monkeypatch.setattr("tests.deploy.jobs.app", crashing_app)
+
+
 @pytest.mark.slow
 def test_client_that_leaves_after_the_first_noisy_sum_does_not_block_the_second(
     tmp_path, monkeypatch
 ):
     deploy(root := tmp_path / "d", "abcd")
 
-    def upload(client, fields):
-        if (client.config.name, client.config.seed) == ("b", 1):
-            raise ClientCrashError
-        return release_masked(client, fields)
-
-    monkeypatch.setattr("clients.app.release_masked", upload)
+    crash_before_upload(monkeypatch, "b", seed=1)
     job = submit(root, *JOB, "seeds=[0, 1]")
     assert [summed(run_job(root, job, seed)) for seed in (0, 1)] == ["abcd", "acd"]
 
@@ -180,12 +191,7 @@ def test_job_with_dp_teachers_finishes_without_a_client_that_leaves_between_sums
     policy = "epsilon = 3\nallow_codistillation = true"
     deploy(root := tmp_path / "d", "abcd", policy)
 
-    def upload(client, fields):
-        if (client.config.name, client.round) == ("b", 1):
-            raise ClientCrashError
-        return release_masked(client, fields)
-
-    monkeypatch.setattr("clients.app.release_masked", upload)
+    crash_before_upload(monkeypatch, "b", round_index=1)
     monkeypatch.setattr("server.requests.NODE_WAIT_SECONDS", 0)
     rounds = "rounds={count=2, digest_epochs=1}"
     job = submit(root, *JOB, DP_TEACHERS, rounds, "seeds=[0, 1]")

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from benchmarks.speed.secure_aggregation import RUN, enroll
 from clients.app import app
-from clients.faults import ClientCrashError
 from clients.secure_aggregation import SecureAggregationClient as Session
+from clients.simulation.faults import ClientCrashError
 from fedkd._utils.files import write_text
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import QuorumError
@@ -85,7 +85,10 @@ class Federation:
         def serve(message, context):
             state = self.root / self.names[context.node_config["partition-id"]] / "state"
             config = {"data-dir": str(state)}
-            return app(message, Context(1, 0, config, RecordDict(), context.run_config))
+            try:
+                return app(message, Context(1, 0, config, RecordDict(), context.run_config))
+            except Killed:
+                raise ClientCrashError from None
 
         grid = InlineGrid(serve, len(self.names), {"run-folder": RUN})
         nodes = dict(zip(self.names, grid.get_node_ids(), strict=True))
@@ -112,8 +115,12 @@ def bit(name):
     return 1 << (ord(name) - ord("a"))
 
 
+class Killed(BaseException):
+    """Ends a request like a killed process, whereas an ``Exception`` would become a refusal."""
+
+
 def drop(session, reply):
-    raise ClientCrashError
+    raise Killed
 
 
 def flip_digit(field_index, position):

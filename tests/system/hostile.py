@@ -18,7 +18,7 @@ from flwr.app import (
 from flwr.clientapp import ClientApp
 
 from clients.app import app
-from clients.faults import ClientCrashError
+from clients.simulation.faults import ClientCrashError
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.protocol.messages import (
     ARRAYS,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 
 from fedkd._utils.files import read_json
@@ -11,6 +12,17 @@ from tests.system.small import run, small
 def test_honest_clients_are_not_flagged_as_outliers(completed_run):
     clients = read_json(completed_run.result)["clients"].values()
     assert [client["outlier"] for client in clients] == [False] * 4
+
+
+def test_adversaries_poison_a_secure_sum(tmp_path):
+    scenario = small(
+        tmp_path,
+        adversary=[{"clients": [0, 1, 2, 3], "kind": "constant"}],
+        privacy={"secure_aggregation": True},
+        method=[{"name": "cross-entropy"}],
+    )
+    sums = np.load(next(run(scenario).root.glob("secure/transfer*/sum.npy")))
+    assert (sums[:, 1:4] < sums[:, :1] / 1000).all()  # Only smoothing is left of other classes.
 
 
 @pytest.mark.slow

@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import tomllib
 from pathlib import Path
+from pkgutil import resolve_name
 
 from flwr.app import Context, RecordDict
 
 from fedkd._utils.files import read_json
-from fedkd.app.engines.apps import client_app, server_app
+from fedkd.app.engines.apps import server_app, simulated_client_app
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.load import dump_scenario
 from tests.system.small import small
@@ -25,7 +26,9 @@ def test_flwr_run_config_gives_same_result_as_fedkd_run(completed_run, tmp_path)
         "scenario": str(tmp_path / "small.toml"),
         "overrides": json.dumps(["student.epochs=4"]),
     }
-    grid = InlineGrid(client_app(), 5, config)  # Flower may start more nodes than clients.
+    client_app = resolve_name(project["tool"]["flwr"]["app"]["components"]["clientapp"])
+    assert client_app is simulated_client_app()
+    grid = InlineGrid(client_app, 5, config)  # Flower may start more nodes than clients.
     server_app()(grid, Context(1, 1, {}, RecordDict(), config))
     (result,) = (tmp_path / "named").rglob("result.json")
     assert read_json(result)["hashes"] == read_json(completed_run.result)["hashes"]

@@ -11,13 +11,14 @@ from typing import get_args
 import numpy as np
 import pytest
 
-from clients.app import app
-from fedkd._utils.files import read_json, read_jsonl, write_json
+from clients.simulation.app import app
+from fedkd._utils.files import read_jsonl
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.experiment.prepare import prepare_run
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import QuorumError
 from fedkd.federation.faults import FaultKind, FaultsConfig
+from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods import parse_methods
 from server.classification.protocol import ClientReplies, run_protocol
@@ -72,8 +73,7 @@ def with_faults(honest: RunDirectory, out: Path, seed: int) -> RunDirectory:
         "delay": 0.3 if seed % 16 == 1 else 0.0,
     }
     for index in range(4):
-        file = folder.client(index) / "client.json"
-        write_json(file, read_json(file) | {"faults": faults})
+        Misbehavior(faults=FaultsConfig(**faults)).write(folder.client(index))
     return folder
 
 

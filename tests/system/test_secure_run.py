@@ -11,7 +11,7 @@ import pytest
 from clients.app import app as client_app
 from clients.classification.secure_aggregation import release_masked
 from clients.client import load_client
-from clients.faults import ClientCrashError
+from clients.simulation.faults import ClientCrashError
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR

@@ -249,7 +249,7 @@ class _Attacker:
         train.write(folder / "private.jsonl")
         write_policy(folder, policy)
         config = replace(self.job.config, public_dir="public", teacher_dir=".", deployed=False)
-        config = replace(config, sampling=None, num_augmented=0, adversary=None)
+        config = replace(config, sampling=None, num_augmented=0)
         replace(config, rounds=None, pretrain_teacher=False).write(folder)
         assert self.job.cache_dir is not None
         (folder / "cache").symlink_to(self.job.cache_dir)

@@ -73,13 +73,10 @@ def check_protocol(version: object) -> None:
 
 def check_model_section(settings: ClientSettings, table: str) -> None:
     """Raise :class:`DeployError` if ``client.toml`` has a table meant for a different task."""
-    unexpected = {"teacher": {"topics"}, "topics": {"teacher", "adversary"}}[table]
-    unexpected &= settings.model_fields_set
-    if unexpected:
+    other = "topics" if table == "teacher" else "teacher"
+    if other in settings.model_fields_set:
         message = "The table $key in client.toml does not apply to this scenario's task."
-        raise DeployError(
-            message, key=min(unexpected), hint=f"Configure the model under [{table}]."
-        )
+        raise DeployError(message, key=other, hint=f"Configure the model under [{table}].")
 
 
 def is_server(folder: Path) -> bool:

@@ -26,8 +26,14 @@ def import_app_module(name: str) -> ModuleType:
 
 
 def client_app() -> ClientApp:
-    """Return fedkd's Flower ClientApp."""
+    """Return fedkd's Flower ClientApp, as a deployed client runs it."""
     app: ClientApp = import_app_module("clients.app").app
+    return app
+
+
+def simulated_client_app() -> ClientApp:
+    """Return the wrapper of :func:`client_app` that adds a scenario's adversaries and faults."""
+    app: ClientApp = import_app_module("clients.simulation.app").app
     return app
 
 

@@ -12,7 +12,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
 from fedkd._utils.heartbeat import ACTIVITY
-from fedkd.app.engines.apps import client_app
+from fedkd.app.engines.apps import simulated_client_app
 from fedkd.app.engines.tasks import Task, run_tasks
 from fedkd.federation._flower.runtime import Run, set_identity, set_message_id
 from fedkd.federation._flower.serde import decode_content, encode_content
@@ -36,7 +36,7 @@ class InlineGrid(Grid):
     counts match a deployment.
 
     Args:
-        app: Replacement for fedkd's ClientApp.
+        app: Replacement for fedkd's simulated ClientApp.
         num_clients: Number of clients.
         run_config: Flower run configuration.
         on_message: Receives the direction ("down" or "up"), each message and its bytes.
@@ -172,7 +172,7 @@ def handle_message(
         context = Context(_RUN_ID, context.node_id, context.node_config, context.state, config)
     ACTIVITY.reset()
     with ACTIVITY.busy():
-        app = app or client_app()
+        app = app or simulated_client_app()
     set_identity(context.node_id, _RUN_ID)
     try:
         reply = app(message, context)

@@ -27,7 +27,8 @@ from fedkd.data.records import encode_groups
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.storage import write_dataset
-from fedkd.federation.adversaries import AttackConfig, attacks_by_client
+from fedkd.federation.adversaries import attacks_by_client
+from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.run_directory import TEMPLATE_FILE, Manifest, RunDirectory
@@ -86,7 +87,14 @@ def write_federation(
         config = replace(
             config, label_set=label_sets.get(client.name), declared_samples=people.get(client.name)
         )
-        with_attack(config, attacks.get(client.name), scenario.labels, federation).write(client_dir)
+        if config.has_transport_loss:
+            config = replace(config, ground_cost=_ground_cost(scenario.labels, federation))
+        config.write(client_dir)
+        attack = attacks.get(client.name)
+        if attack or scenario.faults.rate:
+            uses_cost = attack is not None and attack.kind == "farthest"
+            cost = _ground_cost(scenario.labels, federation) if uses_cost else ()
+            Misbehavior(faults=scenario.faults, attack=attack, ground_cost=cost).write(client_dir)
     tests = [client.test for client in federation.clients]
     owner = np.repeat(np.arange(len(tests)), [len(split) for split in tests])
     write_server_files(
@@ -190,7 +198,6 @@ def build_client_config(
         public_dir=public_dir,
         # A deployed client's operator chooses its hardware.
         runtime=RuntimeConfig(deterministic=run.deterministic) if deployed else run.numerics,
-        faults=scenario.faults,
         secure_aggregation=scenario.privacy is not None and scenario.privacy.secure_aggregation,
         sum_weighting=secure_plan.weighting if secure_plan else SumWeighting(),
         code_version=scenario.run.code_version,
@@ -204,33 +211,10 @@ def build_client_config(
     )
 
 
-def with_attack(
-    config: ClientConfig,
-    attack: AttackConfig | None,
-    labels_config: LabelsConfig,
-    source: Federation | PublicSets,
-) -> ClientConfig:
-    """Add an attack (None for an honest client) to a client's configuration.
-
-    Args:
-        config: The client's configuration.
-        attack: The attack to simulate, or None.
-        labels_config: The scenario's ``[labels]`` table. Its ground cost is added too if the attack
-            or the teacher's loss needs it.
-        source: The dataset, whose classes define that ground cost.
-    """
-    config = replace(config, adversary=attack)
-    if not needs_ground_cost(config):
-        return config
-    spaces = build_label_spaces(labels_config, (), source)
-    cost = tuple(map(tuple, spaces[labels_config.geometry].cost.tolist()))
-    return replace(config, ground_cost=cost)
-
-
-def needs_ground_cost(config: ClientConfig) -> bool:
-    """Return whether a client's attack or its teacher's loss uses the cost between classes."""
-    is_farthest = config.adversary is not None and config.adversary.kind == "farthest"
-    return is_farthest or config.teacher.settings.get("loss") == "transport"
+def _ground_cost(labels: LabelsConfig, federation: Federation) -> tuple[tuple[float, ...], ...]:
+    """Return the cost between classes, shape (num_classes, num_classes)."""
+    spaces = build_label_spaces(labels, (), federation)
+    return tuple(map(tuple, spaces[labels.geometry].cost.tolist()))
 
 
 def _client_statistics(scenario: Scenario, federation: Federation) -> dict[str, dict[str, Any]]:

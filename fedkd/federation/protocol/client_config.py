@@ -14,8 +14,6 @@ from fedkd._utils.registry import load_plugins
 from fedkd._utils.runtime import RuntimeConfig
 from fedkd.data.label_sets import LabelSet
 from fedkd.errors import DataError, PolicyError
-from fedkd.federation.adversaries import AttackConfig
-from fedkd.federation.faults import FaultsConfig
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.config import Encoding
 from fedkd.federation.rounds import RoundsConfig
@@ -62,7 +60,6 @@ class ClientConfig:
         bias_estimator: Whether the bias vector averages probabilities or argmax predictions.
         num_bias_inputs: Number of random inputs used to estimate the bias vector.
         public_dir: Directory of the public texts, relative to the client's directory.
-        faults: Faults to inject in a simulation.
         num_augmented: Number of augmented samples at the end of the transfer set.
         runtime: Device and determinism settings.
         top_k: Number of classes per sample kept by the "top-k" encoding.
@@ -72,8 +69,7 @@ class ClientConfig:
         deployed: Whether the privacy noise is random. In simulations it depends on the seed,
             so that runs are reproducible.
         plugins: Python files to import, chosen by the operator or by a simulated scenario.
-        adversary: Poisoning attack to apply to the predictions, if any.
-        ground_cost: Cost matrix between classes, for the "farthest" attack and the teacher's loss.
+        ground_cost: Cost matrix between classes, if the teacher has a transport loss.
         instance_weights: Whether the scenario asks for open-set odds and class frequencies.
         rounds: Co-distillation settings. If None, the client does not train on a consensus.
         student: Model settings of the student that the client agrees to evaluate, if any.
@@ -92,7 +88,6 @@ class ClientConfig:
     bias_estimator: Literal["mean", "argmax"]
     num_bias_inputs: int
     public_dir: str
-    faults: FaultsConfig = field(default_factory=FaultsConfig)
     num_augmented: int = 0
     runtime: RuntimeConfig = field(default_factory=RuntimeConfig)
     top_k: int = 8
@@ -102,7 +97,6 @@ class ClientConfig:
     code_version: str | None = None
     deployed: bool = False
     plugins: tuple[str, ...] = ()
-    adversary: AttackConfig | None = None
     ground_cost: tuple[tuple[float, ...], ...] = ()
     instance_weights: bool = False
     rounds: RoundsConfig | None = None
@@ -111,6 +105,11 @@ class ClientConfig:
     declared_samples: int | None = None
     teacher_dir: str = "."
     sampling: Sampling | None = None
+
+    @property
+    def has_transport_loss(self) -> bool:
+        """Whether the teacher's loss uses ``ground_cost``."""
+        return self.teacher.settings.get("loss") == "transport"
 
     def to_dict(self, exclude: set[str]) -> dict[str, Any]:
         """Return the non-default settings as JSON values, which stay stable as fields are added."""
@@ -126,7 +125,10 @@ _ADAPTER = TypeAdapter(ClientConfig)
 
 
 def read_client_config(folder: Path) -> ClientConfig:
-    """Read ``client.json`` from a client's directory and import its plugins."""
+    """Read ``client.json`` from a client's directory and import its plugins.
+
+    Fields that only earlier versions had are ignored.
+    """
     values = read_json(folder / CLIENT_CONFIG_FILE)
     values["plugins"] = load_plugins(values["plugins"])
     if values.get("rounds"):

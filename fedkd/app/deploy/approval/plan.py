@@ -40,7 +40,7 @@ from fedkd.app.deploy.approval.schema import (
 )
 from fedkd.app.deploy.layout import check_deployable
 from fedkd.app.deploy.settings import STATE_DIR, check_model_section
-from fedkd.app.experiment.prepare import build_client_config, needs_ground_cost
+from fedkd.app.experiment.prepare import build_client_config
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.scenario.paths import resolve_paths
@@ -318,12 +318,11 @@ class JobPlan:
         )
         config = replace(
             config,
-            adversary=settings.adversary,
             declared_samples=getattr(settings.data, size_key(self.policy)),
             label_set=public.label_sets.get(settings.name),
             num_augmented=public.num_augmented,
         )
-        if needs_ground_cost(config):
+        if config.has_transport_loss:
             cost = public.ground_cost or (1 - np.eye(len(public.class_names))).tolist()
             config = replace(config, ground_cost=tuple(map(tuple, cost)))
         teacher_dir = f"../../{TEACHERS_DIR}/{self._teacher_id(config, setup)}"

@@ -224,7 +224,7 @@ _DEPLOYMENT = (
         f.ADVERSARIES,
         f.DEPLOYMENT,
         "clients control their own behavior",
-        "Add [adversary] to the client.toml of each attacking client instead.",
+        "Remove it, or simulate the attack with `fedkd run`.",
     ),
     Rule(
         f.SWEPT_PRIVACY,

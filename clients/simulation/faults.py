@@ -3,40 +3,56 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping
+from pathlib import Path
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, RecordDict
 
 from fedkd._utils.seeds import make_rng
 from fedkd.federation._flower.serde import decode_content, encode_content
-from fedkd.federation.faults import FaultKind
-from fedkd.federation.protocol.client_config import ClientConfig
-from fedkd.federation.protocol.fields import Fields
-from fedkd.federation.protocol.messages import ARRAYS, METADATA
-from fedkd.federation.requests import FaultStage
-
-from .client import Client
+from fedkd.federation.faults import FaultKind, FaultsConfig, FaultStage
+from fedkd.federation.protocol.client_config import read_client_config
+from fedkd.federation.protocol.messages import ARRAYS, METADATA, parse_request
+from fedkd.federation.requests import RequestKind, request_kind
 
 OVERSIZE_BYTES = 1_000_000
+# The value of `faults.stages` that selects each kind of request. Other kinds never fail.
+FAULT_STAGES: Mapping[RequestKind, FaultStage] = {
+    "describe": "describe",
+    "train": "train",
+    "codistill": "train",
+    "predict_transfer": "predict",
+    "predict_test": "predict",
+    "statistic": "predict",
+    "secagg_keys": "predict",
+    "secagg_shares": "predict",
+    "secagg_masked": "predict",
+    "secagg_unmask": "predict",
+    "bias": "bias",
+    "send_consensus": "send_consensus",
+    "follow_up": "follow_up",
+    "evaluate": "evaluate",
+}
 
 
 class ClientCrashError(RuntimeError):
     """A simulated client crash before or after handling a request."""
 
 
-def sample_fault(
-    config: ClientConfig, stages: Sequence[FaultStage], fields: Fields
-) -> FaultKind | None:
-    """Sample the fault to inject into a request that belongs to ``stages``, or return None.
+def sample_fault(faults: FaultsConfig, folder: Path, message: Message) -> FaultKind | None:
+    """Sample the fault of the client in ``folder`` for a request, or return None.
 
     The result depends only on the seed, client, request and attempt. It is therefore identical
     on all engines, and each retry is sampled independently.
     """
-    faults = config.faults
-    exempt = faults.clients is not None and config.name not in faults.clients
-    if not faults.rate or exempt or not set(stages) & set(faults.stages):
+    stage = FAULT_STAGES.get(request_kind(message.metadata.message_type))
+    if not faults.rate or stage not in faults.stages:
         return None
+    config = read_client_config(folder)
+    if faults.clients is not None and config.name not in faults.clients:
+        return None
+    fields = parse_request(message.content)
     purpose = f"fault {faults.seed} in {fields.get('request_id')}"
     generator = make_rng(config.seed, config.name, int(fields.get("attempt", 0)), purpose)
     if generator.random() >= faults.rate:
@@ -44,15 +60,22 @@ def sample_fault(
     return faults.kinds[int(generator.integers(len(faults.kinds)))]
 
 
-def inject_fault(client: Client, fault: FaultKind, content: RecordDict) -> RecordDict:
-    """Delay, replay or corrupt a reply, or raise :class:`ClientCrashError` to drop it."""
+def inject_fault(fault: FaultKind, content: RecordDict, folder: Path, delay: float) -> RecordDict:
+    """Delay, replay or corrupt a reply, or raise :class:`ClientCrashError` to drop it.
+
+    Args:
+        fault: The fault to inject.
+        content: The client's reply.
+        folder: The client's directory, which keeps the last faulty reply for replays.
+        delay: Duration of a delay, in seconds.
+    """
     original = encode_content(content)
-    last = client.folder / "last-reply.bin"
+    last = folder / "last-reply.bin"
     match fault:
         case "drop" | "crash-after":
             raise ClientCrashError(fault)
         case "delay":
-            time.sleep(client.config.faults.delay)
+            time.sleep(delay)
         case "replay" if last.is_file():
             content = decode_content(last.read_bytes())
         case "replay" if METADATA in content.config_records:

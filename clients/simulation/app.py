@@ -1,0 +1,48 @@
+"""The ClientApp of a simulation: the honest one, plus the scenario's adversaries and faults."""
+
+from __future__ import annotations
+
+from flwr.app import Context, Message
+from flwr.clientapp import ClientApp
+
+from fedkd.errors import FedkdError
+from fedkd.federation.misbehavior import read_misbehavior
+from fedkd.federation.protocol.messages import read_refusal
+
+from ..app import app as honest_app
+from ..app import client_folder
+from .adversary import ADVERSARY_HANDLERS
+from .faults import ClientCrashError, inject_fault, sample_fault
+
+
+class SimulatedClientApp(ClientApp):
+    """Passes each request to the honest ClientApp, unless the scenario makes the client misbehave.
+
+    An adversary replaces the handlers that release its teacher's outputs. Faults act outside the
+    client, like a bad network, so its state and ledger stay intact.
+    """
+
+    def __call__(self, message: Message, context: Context) -> Message:
+        """Return the client's reply, or raise :class:`ClientCrashError` to send none."""
+        try:
+            folder = client_folder(context)
+        except FedkdError:  # The honest app meets the same error and turns it into a refusal.
+            return honest_app(message, context)
+        misbehavior = read_misbehavior(folder)
+        if misbehavior is None:
+            return honest_app(message, context)
+
+        fault = sample_fault(misbehavior.faults, folder, message)
+        if fault == "crash-before":
+            raise ClientCrashError(fault)
+        message_type = message.metadata.message_type
+        if misbehavior.attack is not None and message_type in ADVERSARY_HANDLERS:
+            reply = ADVERSARY_HANDLERS[message_type](message, context)
+        else:
+            reply = honest_app(message, context)
+        if fault is not None and read_refusal(reply.content) is None:
+            reply.content = inject_fault(fault, reply.content, folder, misbehavior.faults.delay)
+        return reply
+
+
+app = SimulatedClientApp()
