@@ -222,8 +222,7 @@ def parse_scenario(
     try:
         scenario.plan  # noqa: B018  # An impossible choice is an error in this file.
     except ScenarioError as error:
-        for leaf in error.flatten():
-            _locate(leaf, origin, text, overrides)
+        _locate(error, origin, text, overrides)
         raise
     return scenario
 
