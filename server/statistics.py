@@ -13,7 +13,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.errors import Notice, PolicyError, ReleaseError
-from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
+from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.secure_aggregation.terms import max_spare_clients
 from fedkd.federation.protocol.fields import Scalar
@@ -178,7 +178,7 @@ def planned_noise(context: RunContext, clients: Iterable[str]) -> float:
 def _privacy_unit(context: RunContext, client: str) -> str | None:
     """Return the unit of the DP that the job requires of a client, or None if it requires none."""
     privacy = context.scenario.privacy or PrivacyConfig()
-    return get_mechanism(privacy.for_client(context.clients.index(client), client)).unit
+    return privacy.for_client(context.clients.index(client), client).protected_unit
 
 
 def _num_units(context: RunContext, client: str, num_samples: int) -> int:
@@ -240,7 +240,7 @@ def _collect_masked(
     terms = server.terms  # A resumed run keeps its first terms.
     noise = float(terms.settings["noise_multiplier"])
     share = NoiseShare(noise, statistic.sent_sensitivity(query), terms.tolerance.num_honest)
-    is_client_level = get_mechanism(privacy).unit == "client"
+    is_client_level = privacy.protected_unit == "client"
     num_units = len(members) if is_client_level else sum(sizes[client] for client in members)
     share.check_range(num_units * share.sensitivity, len(members))
     total, survivors = server.run(context.label_id, statistic.num_values(query))

@@ -22,24 +22,25 @@ RESULTS = Path(__file__).parents[1] / "results" / "privacy.json"
 DATASETS = ("banking77", "clinc150", "ag_news", "sst2")
 MODEL = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 PARTITIONS = {"iid": {"by": "iid"}, "dirichlet": {"by": "dirichlet", "alpha": 0.1}}
-# Mechanism, secure aggregation, number of clients and epsilons.
+# Mechanism, privacy unit, secure aggregation, number of clients and epsilons.
 SETTINGS = {
-    "local": ("gaussian", False, 10, (1, 3, 8)),
-    "distributed": ("gaussian", True, 10, (1, 3, 8)),
-    "dp-sgd": ("dp-sgd", False, 10, (1, 3, 8)),
-    "client": ("client-gaussian", True, 1000, (3,)),
+    "local": ("gaussian", "record", False, 10, (1, 3, 8)),
+    "distributed": ("gaussian", "record", True, 10, (1, 3, 8)),
+    "dp-sgd": ("dp-sgd", "record", False, 10, (1, 3, 8)),
+    "client": ("gaussian", "client", True, 1000, (3,)),
 }
 
 
 def scenarios() -> Iterator[tuple[str, dict[str, Any]]]:
     for seed, dataset, setting, partition in product(range(3), DATASETS, SETTINGS, PARTITIONS):
-        mechanism, secure, count, epsilons = SETTINGS[setting]
-        if mechanism != "gaussian" and seed:
+        mechanism, unit, secure, count, epsilons = SETTINGS[setting]
+        sums_records = mechanism == "gaussian" and unit == "record"
+        if not sums_records and seed:
             continue
-        if mechanism == "gaussian" and partition != "iid":
+        if sums_records and partition != "iid":
             continue  # A sum over records does not depend on the partition.
         for epsilon in epsilons:
-            privacy = {"mechanism": {"name": mechanism}, "secure_aggregation": secure}
+            privacy = {"mechanism": {"name": mechanism}, "unit": unit, "secure_aggregation": secure}
             scenario = {
                 "name": "privacy",
                 "seeds": [seed],

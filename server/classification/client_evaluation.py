@@ -15,7 +15,7 @@ from flwr.app import RecordDict
 from fedkd._utils.files import hash_file
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
-from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
+from fedkd.federation.privacy.config import PrivacyConfig
 from fedkd.federation.privacy.metric_noise import could_be_honest, scores_with_noise
 from fedkd.federation.protocol.fields import Fields, Scalar
 from fedkd.federation.protocol.messages import parse_metrics
@@ -96,7 +96,7 @@ def evaluate_on_clients(
         return ClientEvaluation(tuple(received), absent)
     positive = DecisionRule.load(student).positive
     scores, errors = scores_with_noise(total.arrays, total.stddev, positive)
-    if get_mechanism(context.scenario.privacy or PrivacyConfig()).unit == "client":
+    if (context.scenario.privacy or PrivacyConfig()).protected_unit == "client":
         scores.pop("num_samples")  # Each client scaled its sums.
     parts = {} if total.stddev else total.parts
     return ClientEvaluation(

@@ -43,9 +43,9 @@ def test_each_client_spends_its_budget_on_one_release(tmp_path):
     assert not (run.client(0) / "teacher").exists()
 
 
-@pytest.mark.parametrize("name", ["gaussian", "client-gaussian"])
-def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypatch, name):
-    privacy = {"epsilon": 1, "mechanism": {"name": name}}
+@pytest.mark.parametrize("unit", ["record", "client"])
+def test_canary_audit_passes_but_catches_a_third_of_the_noise(tmp_path, monkeypatch, unit):
+    privacy = {"epsilon": 1, "unit": unit, "mechanism": {"name": "gaussian"}}
     run = complete(tiny(tmp_path, {"privacy": privacy, "run.baselines": False}))
     result = audit_seed(run)
     (bounds,) = (result.epsilon[c] for c, found in result.membership.items() if "canary" in found)

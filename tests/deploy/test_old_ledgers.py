@@ -19,7 +19,7 @@ from tests.deploy.reviews import configure, deploy_reviews
 from tests.errors import raises
 
 JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
-UNIT_POLICY = {"gaussian": "", "client-gaussian": "unit = 'client'\n"}  # A job cannot choose this.
+UNIT_POLICY = {"record": "", "client": "unit = 'client'\n"}  # A job cannot choose this.
 
 
 def upgraded_client(root: Path, mechanism: str, policy: str) -> Path:
@@ -31,30 +31,30 @@ def upgraded_client(root: Path, mechanism: str, policy: str) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("mechanism", "successor"),
-    [("prototypes", "gaussian"), ("client-prototypes", "client-gaussian")],
+    ("mechanism", "level"), [("prototypes", "record"), ("client-prototypes", "client")]
 )
-def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism, successor):
-    job = (*JOB, f"privacy.mechanism.name='{successor}'")
-    unit = UNIT_POLICY[successor]
+def test_new_job_only_gets_what_old_class_sums_left(tmp_path, mechanism, level):
+    job = (*JOB, f"privacy.unit='{level}'")
+    unit = UNIT_POLICY[level]
     client = upgraded_client(root := tmp_path / "d", mechanism, f"{unit}epsilon = 3")
     with raises(BudgetError, key="epsilon"):
         approve(client, submit(root, *job))
     (client / "policy.toml").write_text(f"{unit}epsilon = 4\napproval.max_job_epsilon = 4")
     run_job(root, submit(root, *job))
     old, new = (entry for entry in read_ledger(client / "state/ledger.jsonl") if entry["event"])
-    assert (old["mechanism"], new["mechanism"]) == (mechanism, successor)
+    assert (old["mechanism"], new["mechanism"]) == (mechanism, "gaussian")
+    assert old["unit"] == new["unit"] == level
     assert new["event"]["noise"] > old["event"]["noise"]  # A fresh epsilon of 4 would need less.
     assert new["epsilon_spent"] == pytest.approx(4, abs=0.01)
 
 
 @pytest.mark.parametrize(
-    ("earlier", "later"), [("client-prototypes", "gaussian"), ("prototypes", "client-gaussian")]
+    ("earlier", "later"), [("client-prototypes", "record"), ("prototypes", "client")]
 )
 def test_client_level_releases_share_no_budget_with_others(tmp_path, earlier, later):
     client = upgraded_client(root := tmp_path / "d", earlier, f"{UNIT_POLICY[later]}epsilon = 30")
     with raises(BudgetError, key="unit"):
-        approve(client, submit(root, *JOB, f"privacy.mechanism.name='{later}'"))
+        approve(client, submit(root, *JOB, f"privacy.unit='{later}'"))
 
 
 def test_old_unprotected_release_still_voids_the_guarantee(tmp_path):

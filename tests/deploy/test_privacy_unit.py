@@ -122,7 +122,7 @@ def test_new_records_of_the_same_people_get_no_new_budget(tmp_path, prefix, carr
 def test_only_the_operator_can_choose_client_level_dp(tmp_path, data):
     """One record can turn a normalized sum around, which is twice what its noise is scaled to."""
     client = deploy(root := tmp_path / "d", **data)
-    job = submit(root, "privacy.epsilon=1", "privacy.mechanism.name='client-gaussian'")
+    job = submit(root, "privacy.epsilon=1", "privacy.unit='client'")
     (client / "policy.toml").write_text("epsilon = 9")
     with raises(PolicyError, key="privacy.unit", code="weaker_unit"):
         JobPlan(client, job)

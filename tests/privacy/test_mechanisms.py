@@ -53,7 +53,7 @@ def test_mechanism_outputs_reproducible_probability_distributions(mechanism):
 
 
 def test_only_dp_mechanisms_declare_a_privacy_unit_and_cost():
-    sums = {"gaussian", "client-gaussian"}  # see test_prototypes.py
+    sums = {"gaussian"}  # see test_prototypes.py
     assert set(MECHANISMS.built_in()) - sums == {example.name for example in EXAMPLES}
     for mechanism in EXAMPLES:
         event = mechanism.event(7, 4)

@@ -25,7 +25,7 @@ BUDGET = {"privacy": {"epsilon": 3}, "teacher.hidden_size": 0}
     ("changes", "name"),
     [
         ({}, "gaussian"),
-        ({"privacy.unit": "client"}, "client-gaussian"),
+        ({"privacy.unit": "client"}, "gaussian"),
         ({"teacher.hidden_size": 4}, "dp-sgd"),
         ({"teacher.hidden_size": 4, "privacy.secure_aggregation": True}, "gaussian"),
         ({"rounds": {"count": 2}}, "dp-sgd"),
@@ -97,14 +97,14 @@ def test_deployed_policy_needs_only_a_budget(tmp_path, job, name, epsilon):
 
 
 @pytest.mark.parametrize("shared", [False, True])
-@pytest.mark.parametrize("name", ["gaussian", "client-gaussian"])
-def test_recommended_sizes_are_just_enough(name, shared):
+@pytest.mark.parametrize("unit", ["record", "client"])
+def test_recommended_sizes_are_just_enough(unit, shared):
     def forecast(count, size):
-        policy = PrivacyPolicy(mechanism={"name": name})
+        policy = PrivacyPolicy(unit=unit, mechanism={"name": "gaussian"})
         return describe_signal(policy, 3.73, [size] * count, 77, shared=shared)
 
     needed = forecast(10, 50).details
     for missing, code in enumerate(("signal", "low_signal")):
         assert forecast(needed["num_clients"] - missing, 50).code == code
-        if name == "gaussian":
+        if unit == "record":
             assert forecast(10, needed["num_samples"] - missing).code == code

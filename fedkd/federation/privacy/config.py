@@ -114,11 +114,11 @@ class PrivacyPolicy(BaseConfig):
     statistics: tuple[StatisticSpec, ...] = Field(
         (),
         description="Additive statistics that clients release, with equal shares of the budget. "
-        "The Gaussian mechanisms add 'class_sums'. In policy.toml, it rules out all others.",
+        "The Gaussian mechanism adds 'class_sums'. In policy.toml, it rules out all others.",
     )
     # Only the built-in ones: a plugin must be accepted explicitly.
     allowed_mechanisms: tuple[str, ...] = Field(
-        ("none", "dp-sgd", "pate", "gaussian", "client-gaussian"),
+        ("none", "dp-sgd", "pate", "gaussian"),
         description="Privacy mechanisms that a scenario may request instead of the client's "
         "default.",
     )
@@ -417,7 +417,7 @@ class PrivacyConfig(PrivacyPolicy):
         )
         ruling_out = [*conflicts, *filter(own.get, own)]
         if self.unit == "client":
-            name = "client-gaussian"
+            name = "gaussian"
             reason = "no other mechanism gives client-level DP"
         elif self.generator_statistic:
             name = "gaussian"

@@ -162,8 +162,10 @@ def disclaimers(privacy: PrivacyConfig | None, *, has_groups: bool = False) -> t
         "accumulates the privacy cost of all its runs.",
     ]
     unit = privacy and privacy.unit
-    if "record" in units and (unit == "person" or (has_groups and unit is None)):
+    if unit == "client" or "record" not in units:
+        return tuple(lines)
+    if unit == "person" or (has_groups and unit is None):
         lines.append("A person with records at several clients spends the budget of each.")
-    elif "record" in units:
+    else:
         lines.append("The guarantee is weaker for a person who contributes several records.")
     return tuple(lines)

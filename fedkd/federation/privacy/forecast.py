@@ -47,12 +47,11 @@ def describe_signal(
     """
     count = len(sizes)
     size = sum(sizes) / len(sizes)
-    unit = get_mechanism(policy).unit
 
     def snr(count: int, size: float) -> float:
         num_honest = plan_tolerance(policy, count).num_honest if shared else 1
         total = noise * (count / num_honest) ** 0.5
-        clients = count if unit == "client" else None
+        clients = count if policy.protected_unit == "client" else None
         return signal_to_noise(count * size, num_classes, total, clients)
 
     ratio = snr(count, size)

@@ -27,6 +27,7 @@ from fedkd.federation.privacy.config import (
     get_mechanism,
     sends_only_statistics,
 )
+from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.privacy.mechanisms.base import PrivacyUnit, require_epsilon
 from fedkd.federation.releases import GENERATOR_STATISTICS, TOPIC_STATISTICS
 from fedkd.federation.requests import REQUESTS, RequestKind
@@ -34,6 +35,7 @@ from fedkd.models import is_pretrained, is_trainable
 from fedkd.models.spec import ModelSpec
 
 POLICY_FILE = "policy.toml"
+_CLIENT_GAUSSIAN = "client-gaussian"  # fedkd 0.3's name for 'gaussian' with `unit = 'client'`
 _STRICTER_LIMIT: Mapping[str, Callable[..., Any]] = {
     **dict.fromkeys(("epsilon", "delta", "vocabulary_epsilon", "allow_instance_weights"), min),
     **dict.fromkeys(("max_queries", "max_bytes", "max_dropout", "max_unmasked_epsilon"), min),
@@ -49,11 +51,33 @@ def read_policy(folder: Path) -> PrivacyPolicy | None:
         return None
     try:
         text = file.read_text(encoding="utf-8")
-        return parse_policy(tomllib.loads(text), text)
+        return parse_policy(_upgrade_client_gaussian(tomllib.loads(text)), text)
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise PolicyError(
             f"{POLICY_FILE} is not valid TOML: {error}.", code="invalid_toml"
         ) from error
+
+
+def _upgrade_client_gaussian(values: dict[str, Any]) -> dict[str, Any]:
+    """Translate a policy file of fedkd 0.3, whose approved runs must stay readable.
+
+    The old name becomes 'gaussian' only together with the client as the unit. Otherwise it would
+    allow record-level releases, so it is dropped from the allowed mechanisms.
+    """
+    if MECHANISMS.find(_CLIENT_GAUSSIAN):  # A plugin has taken the name.
+        return values
+    mechanism = values.get("mechanism")
+    is_required = isinstance(mechanism, dict) and mechanism.get("name") == _CLIENT_GAUSSIAN
+    if is_required and values.get("unit", "client") == "client":
+        renamed = values["mechanism"] | {"name": "gaussian"}
+        values = values | {"unit": "client", "mechanism": renamed}
+    allowed = values.get("allowed_mechanisms")
+    if isinstance(allowed, list) and _CLIENT_GAUSSIAN in allowed:
+        names = [name for name in allowed if name != _CLIENT_GAUSSIAN]
+        if values.get("unit") == "client" and "gaussian" not in names:
+            names.append("gaussian")
+        values = values | {"allowed_mechanisms": names}
+    return values
 
 
 def read_client_policy(folder: Path) -> ClientPolicy:
@@ -108,18 +132,11 @@ def merge_policies(client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy)
 
     Raises :class:`PolicyError` if their privacy units or mechanisms are incompatible.
     """
-    units = {client_policy.unit, scenario_policy.unit} - {None}
-    if len(units) > 1 and "client" in units:
-        raise PolicyError(
-            f"$key is $value, but the client's policy requires {client_policy.unit!r}.",
-            key="privacy.unit",
-            value=scenario_policy.unit,
-        )
-    unit = "person" if "person" in units else client_policy.unit or scenario_policy.unit
+    unit = _merge_units(client_policy, scenario_policy)
     requested = scenario_policy.mechanism
     if client_policy.needs_selection and requested.name == "none":
         if sends_only_statistics(scenario_policy):
-            requested = MechanismSpec(name="client-gaussian" if unit == "client" else "gaussian")
+            requested = MechanismSpec(name="gaussian")
         elif unit != "client":
             requested = MechanismSpec(name="dp-sgd")  # The job expects a teacher's predictions.
     mechanism = _merge_mechanisms(client_policy, requested)
@@ -212,6 +229,26 @@ def check_policy(policy: PrivacyPolicy, num_samples: int | None) -> None:
             key="delta",
             value=policy.delta,
         )
+
+
+def _merge_units(
+    client_policy: PrivacyPolicy, scenario_policy: PrivacyPolicy
+) -> PrivacyUnit | None:
+    """Return the stricter of the units that two policies set, or None if neither sets one.
+
+    Client-level DP is neither stricter nor weaker than the others, since one record can turn a
+    normalized sum around. So it conflicts even with a unit that is only a mechanism's default.
+    """
+    required = client_policy.protected_unit or client_policy.unit
+    requested = scenario_policy.protected_unit or scenario_policy.unit
+    units = {required, requested} - {None}
+    if len(units) > 1 and "client" in units:
+        raise PolicyError(
+            f"$key is $value, but the client's policy requires {required!r}.",
+            key="privacy.unit",
+            value=requested,
+        )
+    return "person" if "person" in units else client_policy.unit or scenario_policy.unit
 
 
 def _merge_requests(

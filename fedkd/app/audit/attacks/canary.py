@@ -12,8 +12,6 @@ from fedkd._utils.fixed_point import scale_to_norm
 from fedkd.app.audit.attacks.scoring import AttackResult, evaluate_attack
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
 from fedkd.federation.privacy.keystream import NoiseKey
-from fedkd.federation.privacy.mechanisms import MECHANISMS
-from fedkd.federation.privacy.mechanisms.gaussian import Gaussian
 from fedkd.generators import SENSITIVITY
 from fedkd.generators.prototypes import ClassSumKind, Projection
 
@@ -32,33 +30,30 @@ def audit_class_sums(
     for entry in (entry for entry in entries if entry["unit"]):
         parameters = entry["parameters"]
         noise = entry["event"]["noise"] if entry["event"] else parameters["noise_multiplier"]
-        setting = (entry["mechanism"], noise, parameters.get("num_honest", 1), entry["delta"])
+        setting = (entry["unit"], noise, parameters.get("num_honest", 1), entry["delta"])
         settings[setting] = entry["client"]
     results = {}
     count = num_seeds * len(settings)
-    for (name, noise, num_honest, delta), client in settings.items():
-        mechanism = MECHANISMS.parse({"name": name, "noise_multiplier": noise}, "")
-        assert isinstance(mechanism, Gaussian)
-        scores = canary_scores(mechanism, num_honest, NoiseKey(seed, "canary"))
+    for (unit, noise, num_honest, delta), client in settings.items():
+        share = NoiseShare(noise, SENSITIVITY, num_honest)
+        scores = canary_scores(share, NoiseKey(seed, "canary"), client_level=unit == "client")
         result = evaluate_attack(*scores, delta=delta, seed=seed, num_attacks=count)
         results[client] = {"canary": result}
     return results
 
 
-def canary_scores(mechanism: Gaussian, num_honest: int, key: NoiseKey) -> Float64Array:
+def canary_scores(share: NoiseShare, key: NoiseKey, *, client_level: bool) -> Float64Array:
     """Return likelihood ratio scores with and without the canary, shape (2, NUM_TRIALS).
 
     The attacker chose the projection, and has subtracted all but ``num_honest`` shares of noise.
     """
-    client_level = mechanism.unit == "client"
     hostile = Projection(np.zeros(1), np.array([[1e9]]))
     features = np.ones((100 if client_level else 1, 1))
     labels = np.zeros(len(features), np.int64)
     (canary,) = ClassSumKind(1, 1).compute(hostile.directions(features), labels, None)["sums"]
     if client_level:
         canary = scale_to_norm(canary, SENSITIVITY)
-    share = NoiseShare(mechanism.scale, SENSITIVITY, num_honest)
     totals = np.repeat([[canary], [0 * canary]], NUM_TRIALS, axis=1)
-    for client in range(num_honest):
+    for client in range(share.num_honest):
         totals = share.add_to(totals, key.stream(str(client), "audit"))
     return np.asarray(totals @ canary / (canary @ canary)).round(2)  # fewer thresholds to try

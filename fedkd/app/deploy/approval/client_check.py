@@ -85,8 +85,7 @@ def _with_job_mechanism(own: ClientPolicy) -> PrivacyPolicy:
     """Fill in a DP mechanism if the policy has a budget, but leaves the mechanism to each job."""
     if own.epsilon is None or own.mechanism.name != "none":
         return own
-    name = "client-gaussian" if own.unit == "client" else "gaussian"
-    return own.model_copy(update={"mechanism": MechanismSpec(name=name)})
+    return own.model_copy(update={"mechanism": MechanismSpec(name="gaussian")})
 
 
 def _check_data(folder: Path, settings: ClientSettings, policy: PrivacyPolicy) -> Iterator[str]:

@@ -352,8 +352,8 @@ class JobPlan:
         ]
         if not mechanism.unit:
             inputs.append(self.policy.min_document_frequency)
-        if self.policy.protected_unit == "person":  # Never replay a record-level release as one.
-            inputs.append("person")
+        if self.policy.protected_unit != mechanism.unit:  # Never replay under another unit.
+            inputs.append(self.policy.protected_unit)
         if self.policy.statistics:
             inputs.append(
                 [spec.resolve().model_dump(mode="json") for spec in self.policy.statistics]
@@ -420,8 +420,10 @@ def parse_old_job(job: Job, folder: Path) -> Scenario:
         try:
             return parse_job(job.model_copy(update={"scenario": values}), folder)
         except ScenarioError as error:
-            removed = [part.key for part in error.flatten() if part.code == "removed"]
-            if not removed or not _delete_key(values, str(removed[0])):
+            removed = [str(part.key) for part in error.flatten() if part.code == "removed"]
+            # A removed mechanism's settings go with its name.
+            keys = [key.replace("mechanism.name", "mechanism") for key in removed]
+            if not keys or not _delete_key(values, keys[0]):
                 raise
 
 

@@ -374,7 +374,7 @@ NO_WORDS = Feature(
         *settings.uses(SYNTHETIC_EMBEDDINGS),
     ),
 )
-CLIENT_LEVEL_DP = Feature("client-level DP", mechanisms(lambda m: m.unit == "client"))
+CLIENT_LEVEL_DP = Feature("client-level DP", finders.client_level_dp)
 SERVER_DATA = Feature("labeled data on the server", tables("server"))
 NO_SOURCE = Feature(
     "a scenario without a dataset",

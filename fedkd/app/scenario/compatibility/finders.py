@@ -97,6 +97,14 @@ def mechanisms(where: Callable[[Mechanism], object], *, if_needed: bool = False)
     return find
 
 
+def client_level_dp(settings: Settings) -> Iterator[Use]:
+    """Find the unit that makes DP client-level, or else the mechanisms that have it by default."""
+    if settings.privacy.unit != "client":
+        yield from mechanisms(lambda mechanism: mechanism.unit == "client")(settings)
+    elif list(mechanisms(lambda mechanism: mechanism.unit)(settings)):
+        yield Use("privacy.unit", "client")
+
+
 def overridden_mechanisms(*, prototypes: bool) -> Finder:
     """Find the overrides that do, or do not, select class prototypes."""
 

@@ -15,7 +15,6 @@ from fedkd.data.federation import Federation
 from fedkd.federation.privacy.config import (
     CLASS_SUMS,
     PrivacyConfig,
-    get_mechanism,
 )
 from fedkd.federation.privacy.public_features import frozen_features
 from fedkd.federation.protocol.sampling import Template
@@ -41,7 +40,7 @@ def expected_snr(
         PolicyError: If the total could overflow under secure aggregation.
     """
     noise = total_noise(scenario, sizes, num_classes, noise_multiplier)
-    is_client_level = get_mechanism(scenario.privacy or PrivacyConfig()).unit == "client"
+    is_client_level = (scenario.privacy or PrivacyConfig()).protected_unit == "client"
     num_clients = len(sizes) if is_client_level else None
     return signal_to_noise(sum(sizes), num_classes, noise, num_clients)
 

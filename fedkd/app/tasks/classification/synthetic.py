@@ -130,7 +130,7 @@ def total_noise(
     noise = per_client * len(sizes) ** 0.5
     if privacy.secure_aggregation:
         num_honest = plan_tolerance(privacy, len(sizes)).num_honest
-        num_units = len(sizes) if get_mechanism(privacy).unit == "client" else sum(sizes)
+        num_units = len(sizes) if privacy.protected_unit == "client" else sum(sizes)
         share = NoiseShare(per_client, SENSITIVITY, num_honest)
         share.check_range(num_units * SENSITIVITY, len(sizes))
         noise /= num_honest**0.5

@@ -12,7 +12,6 @@ MECHANISMS = Registry(
     "fedkd.privacy.mechanisms",
     Mechanism,
     {
-        "client-gaussian": "fedkd.federation.privacy.mechanisms.gaussian:ClientGaussian",
         "dp-sgd": "fedkd.federation.privacy.mechanisms.dp_sgd:DPSGD",
         "gaussian": "fedkd.federation.privacy.mechanisms.gaussian:Gaussian",
         "none": "fedkd.federation.privacy.mechanisms.base:Unprotected",
@@ -20,9 +19,11 @@ MECHANISMS = Registry(
     },
 )
 _USE_DP = "It protected nothing. Set `privacy.epsilon` for a guarantee"
+_USE_CLIENT_UNIT = "Use 'gaussian' with `unit = 'client'`, which gives the same client-level DP."
 _REMEDIES = {
     "prototypes": "Use 'gaussian', which releases the same noisy class sums.",
-    "client-prototypes": "Use 'client-gaussian', which releases the same noisy class sums.",
+    "client-prototypes": _USE_CLIENT_UNIT,
+    "client-gaussian": _USE_CLIENT_UNIT,
     "argmax": "It had no guarantee. Set `privacy.epsilon` for one; 'pate' sends noisy hard labels.",
     "temperature": f"{_USE_DP}, or the method's `temperature` for softer labels.",
     "rounding": f"{_USE_DP}, or `release.encoding = 'uint8'` to send fewer bytes.",

@@ -124,9 +124,12 @@ class Mechanism(BaseConfig):
     guarantee) or trains the teacher (:meth:`fit_teacher` and :meth:`training_event`).
 
     Attributes:
-        unit: Privacy unit ("record" or "client"), or None if there is no guarantee.
+        unit: Default privacy unit ("record" or "client"), or None if there is no guarantee. The
+            unit in force is the policy's ``protected_unit``.
         protects_people: Whether a record-level mechanism also has a person-level form, which it
             uses if ``TeacherSetup.unit`` is "person". Otherwise, that unit is refused.
+        protects_clients: The same for "client". Only statistics are scaled to that unit, so the
+            mechanism must release nothing else.
         protection: "noisy-labels", "noisy-sums", "dp-training", "heuristic" or None.
             Each kind of release lists the types that cover it, and is refused under the others.
         description: Ledger phrase that follows "class probabilities for public samples".
@@ -140,6 +143,7 @@ class Mechanism(BaseConfig):
 
     unit: ClassVar[PrivacyUnit | None] = None
     protects_people: ClassVar[bool] = False
+    protects_clients: ClassVar[bool] = False
     protection: ClassVar[Protection | None] = None
     description: ClassVar[str] = ""
     rationale: ClassVar[str] = ""
@@ -192,6 +196,8 @@ class Mechanism(BaseConfig):
         """Return whether this is a DP mechanism for other privacy units than the given one."""
         if unit == "person" and self.unit == "record":
             return not self.protects_people
+        if unit == "client" and self.unit == "record":
+            return not self.protects_clients
         return unit is not None and self.unit not in (None, unit)
 
     def with_noise(self, noise: float) -> Self:

@@ -8,7 +8,7 @@ person level, :func:`~fedkd.federation.privacy.people.sum_over_people` gives a p
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal
+from typing import ClassVar
 
 from pydantic import Field
 
@@ -22,7 +22,7 @@ from fedkd.federation.privacy.mechanisms.base import Mechanism, PrivacyUnit
 
 
 class Gaussian(Mechanism):
-    """Release only noisy statistics, protecting records or people. Class sums replace teachers."""
+    """Release only noisy statistics, which replace the teachers. It supports every privacy unit."""
 
     name: str = "gaussian"
     noise_multiplier: PositiveFloat | None = Field(
@@ -31,6 +31,7 @@ class Gaussian(Mechanism):
 
     unit: ClassVar[PrivacyUnit | None] = "record"
     protects_people = True
+    protects_clients = True
     protection = "noisy-sums"
     description = "with discrete Gaussian noise"
     rationale = "releases noisy sums, such as class sums of features, once; no teacher is trained"
@@ -49,11 +50,3 @@ class Gaussian(Mechanism):
             stream: Unused source of noise.
         """
         raise PolicyError("$key $value releases no predictions.", key="mechanism", value=self.name)
-
-
-class ClientGaussian(Gaussian):
-    """Noisy statistics with client-level DP, for large federations with secure aggregation."""
-
-    name: Literal["client-gaussian"] = "client-gaussian"
-
-    unit = "client"
