@@ -19,9 +19,10 @@ if TYPE_CHECKING:
     from fedkd.app.scenario.load import load_scenario
     from fedkd.federation.privacy.mechanisms.base import Mechanism
     from fedkd.methods.base import Method, Requirements
-    from fedkd.methods.distillation.api import DistillResult, distill, open_set_odds
+    from fedkd.methods.distillation.api import DistillResult, distill
     from fedkd.methods.distillation.augmentation import augment
     from fedkd.methods.distillation.classifier import TrainedClassifier
+    from fedkd.methods.distillation.open_set import open_set_odds
     from fedkd.models.student import Student
 
 __version__ = "0.3.0"
@@ -51,8 +52,9 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "app.api": ["load_student", "plan", "redistill", "run"],
-        "methods.distillation.api": ["DistillResult", "distill", "open_set_odds"],
+        "methods.distillation.api": ["DistillResult", "distill"],
         "methods.distillation.augmentation": ["augment"],
+        "methods.distillation.open_set": ["open_set_odds"],
         "methods.distillation.personalize": ["personalize"],
         "app.experiment.results": ["RunResults"],
         "methods.base": ["Method", "Requirements"],

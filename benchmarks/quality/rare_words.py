@@ -74,7 +74,10 @@ def probe_aucs(train: Samples, frequency: int, seed: int) -> dict[str, float]:
     loss = trainer.hard_label_loss(private.label)
     trainer.fit(teacher, inputs, loss, model.without_validation(NUM_PRIVATE), seed=seed)
     probs = trainer.predict_proba(teacher, words)
-    odds = predict_odds(fit_open_set(model, inputs, private.label, public, seed=seed), words)
+    open_set = fit_open_set(
+        model, Texts(texts), private.label, public, min_document_frequency=frequency, seed=seed
+    )
+    odds = predict_odds(open_set, words)
     is_planted = np.arange(NUM_PROBES) < NUM_PLANTED
     distance = np.abs(probs[:-1] - np.median(probs, axis=0)).sum(axis=1)
     return {

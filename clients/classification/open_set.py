@@ -35,16 +35,21 @@ def train_open_set(client: Client) -> None:
     public = client.public_inputs("transfer")
     public = public[: len(public) - client.config.num_augmented]
     config = open_set_config(parse_teacher(client.config.teacher, "teacher"), public)
-    data = client.training_data(config)
+    data = client.load_private_data("private")
     if not data["inputs"]:
         return
     label = np.array(data["label"])
-    seed = client.teacher_setup.seed
-    cache = client.cache_dir
-    title = f"open-set model {client.config.name}"
     with single_thread():
         model = fit_open_set(
-            config, data["inputs"], label, public, seed=seed, cache_dir=cache, progress=title
+            config,
+            data["inputs"],
+            label,
+            public,
+            min_document_frequency=client.min_document_frequency,
+            groups=data.get("group", ()),
+            seed=client.teacher_setup.seed,
+            cache_dir=client.cache_dir,
+            progress=f"open-set model {client.config.name}",
         )
     model.save(_folder(client), [str(index) for index in range(model.num_classes)])
     (_folder(client) / README_FILE).unlink(missing_ok=True)

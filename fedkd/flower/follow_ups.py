@@ -33,6 +33,10 @@ def reply_to_follow_up(
 ) -> Message:
     """Reply to a :class:`DistillationStrategy` with LELP pseudo-subclasses or embeddings.
 
+    The reply has no differential privacy, and reveals any rare words and categories that the model
+    has learned (see ``reply_with_predictions``). Unlike a deployed client, this function keeps no
+    state, so it does not limit how often the server asks with other soft labels.
+
     Args:
         message: The message that the ClientApp's ``query`` handler received.
         embeddings: The inputs of the last layer of the model that made this round's predictions,

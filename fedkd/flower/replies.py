@@ -79,6 +79,11 @@ def reply_with_predictions(
 ) -> Message:
     """Reply to a :class:`DistillationStrategy` with a model's class probabilities.
 
+    The probabilities are sent as they are, without differential privacy. A scenario's client
+    removes rare words and categories before it trains, but this function gets a trained model: if
+    that has learned a name from one record, the server can find it with a query. Remove such
+    features yourself, for example with ``TfidfVectorizer(min_df=2)``.
+
     Args:
         message: The message that the ClientApp's ``train`` handler received.
         model: A scikit-learn classifier, a module that returns logits, a function that returns

@@ -41,13 +41,11 @@ from fedkd.methods.distillation.inputs import (
     default_columns,
     read_declared,
     read_inputs,
-    read_typed,
 )
 from fedkd.methods.distillation.label_maps import check_class_order, rename_classes
 from fedkd.methods.distillation.options import FollowUp, label_space, local_follow_up, parse_method
 from fedkd.methods.distillation.students import (
     ModuleClassifier,
-    ModuleConfig,
     parse_student,
 )
 from fedkd.methods.distillation.teachers import (
@@ -78,7 +76,6 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
 from fedkd.models.subclass_head import LAYOUT_FILE
-from fedkd.models.training.open_set import fit_open_set, open_set_config, predict_odds
 from fedkd.models.training.trainer import History
 
 MAX_CHECKED_SAMPLES = 256
@@ -310,52 +307,6 @@ def distill(
     )
     _warn([*trained.warnings, *_check_trained(trained, result, samples)])
     return result
-
-
-def open_set_odds(
-    private: Any,
-    labels: Any,
-    transfer: Any,
-    model: str | Mapping[str, Any] | None = None,
-    *,
-    input_column: str | Sequence[str] = "text",
-    seed: int = 0,
-) -> Float32Array:
-    """Estimate how typical each transfer sample is of a client's data, shape (num_samples,).
-
-    Trains a classifier with the transfer set as an extra class (compare Diao et al., 2023). Stack
-    the clients' results as columns and pass them as ``odds`` to ``distill`` or ``soft_labels``.
-
-    Args:
-        private: The client's training inputs, in any format that ``distill`` accepts.
-        labels: Their class names or indices, shape (num_private,).
-        transfer: The public transfer set, or the result of ``augment``.
-        model: A built-in model type or its settings, by default ``bow`` or ``mlp``.
-        input_column: The input column of a DataFrame or Dataset, or a list for pairs or tables.
-        seed: Seed of initialization and shuffling.
-
-    Raises:
-        ValueError: If a dataset is empty, or its inputs or labels do not match.
-
-    Example:
-        >>> odds = open_set_odds(["good film"] * 5, [0] * 5, ["fine film", "rainy day"])
-        >>> bool(odds[0] > odds[1])
-        True
-    """
-    transfer, _ = unwrap(transfer)
-    input_column = default_columns(transfer, input_column)
-    config, public, spec = parse_student(model, transfer, input_column)
-    own, _ = read_typed(private, input_column, "private")
-    if isinstance(config, ModuleConfig) or not config.uses_gradients:
-        raise ArgumentTypeError("$key must be a built-in network such as 'mlp'.", key="model")
-    if not (own and public) or own.name != public.name:
-        raise ArgumentError("$key and `transfer` need samples of the same kind.", key="private")
-    if np.shape(labels) != (len(own),):
-        raise ArgumentError(f"$key must have shape ({len(own)},).", key="labels")
-    own = spec.conform(own, "private")
-    with torch.enable_grad():
-        trained = fit_open_set(open_set_config(config, public), own, labels, public, seed=seed)
-    return predict_odds(trained, public).astype(np.float32)
 
 
 def _unwrap_transfer(transfer: Any) -> tuple[Any, int]:

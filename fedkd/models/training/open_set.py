@@ -20,6 +20,7 @@ from fedkd.models import parse_model
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 from fedkd.models.spec import ModelSpec
 from fedkd.models.training import trainer
+from fedkd.models.training.rare_features import drop_rare_features
 
 MIN_BACKGROUND = 500  # background samples in total
 BACKGROUND_RATIO = 4  # background samples per private sample
@@ -37,17 +38,23 @@ def fit_open_set(
     label: AnyArray,
     public: Inputs,
     *,
+    min_document_frequency: int,
+    groups: Sequence[str] = (),
     seed: int,
     cache_dir: Path | None = None,
     progress: str = "open-set model",
 ) -> Classifier:
     """Train a classifier on the classes in ``label`` and, as its last output, the background.
 
+    Rare words and categories are removed first, or their odds would show that a client has them.
+
     Args:
         model: Settings of the classifier.
         private: The client's training samples.
         label: Their class indices, shape (num_samples,).
         public: The transfer set, of which evenly spaced samples form the background class.
+        min_document_frequency: Number of people who must have a word or category. 1 keeps all.
+        groups: The ID of each private sample's person. By default, each sample is another person.
         seed: Seed for initialization and training.
         cache_dir: Directory for caching embeddings.
         progress: Title of the progress bar.
@@ -55,6 +62,7 @@ def fit_open_set(
     Returns:
         A classifier with one output per class in ``np.unique(label)``, followed by the background.
     """
+    private = drop_rare_features(model, private, min_document_frequency, groups)
     size = min(len(public), max(MIN_BACKGROUND, BACKGROUND_RATIO * len(private)))
     rows = np.linspace(0, len(public), size, endpoint=False, dtype=int)
     if isinstance(public, Embedded):
