@@ -17,9 +17,10 @@ if TYPE_CHECKING:
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.app.scenario.config import Scenario
     from fedkd.app.scenario.load import load_scenario
-    from fedkd.distillation.api import DistillResult, distill, open_set_odds
+    from fedkd.distillation.api import DistillResult, distill
     from fedkd.distillation.augmentation import augment
     from fedkd.distillation.classifier import TrainedClassifier
+    from fedkd.distillation.open_set import open_set_odds
     from fedkd.federation.plan import Plan
     from fedkd.federation.privacy.mechanisms.base import Mechanism
     from fedkd.methods.base import Method, Requirements
@@ -53,7 +54,8 @@ __getattr__, __dir__, _ = lazy_loader.attach(
     __name__,
     submod_attrs={
         "app.api": ["load_student", "plan", "redistill", "run"],
-        "distillation.api": ["DistillResult", "distill", "open_set_odds"],
+        "distillation.api": ["DistillResult", "distill"],
+        "distillation.open_set": ["open_set_odds"],
         "distillation.augmentation": ["augment"],
         "distillation.personalize": ["personalize"],
         "app.experiment.results": ["RunResults"],

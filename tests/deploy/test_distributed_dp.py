@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
+from fedkd.app.tasks.classification.prototypes import expected_snr
 
 from clients.app import app
 from clients.classification.secure_aggregation import release_masked
@@ -12,7 +13,6 @@ from clients.simulation.faults import ClientCrashError
 from fedkd.app.deploy.demo import run_demo
 from fedkd.app.report.results import read_result
 from fedkd.app.report.sections.leakage import describe_leakage
-from fedkd.app.tasks.classification.prototypes import expected_snr
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.keystream import NoiseStream

@@ -28,7 +28,6 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.federation.adversaries import attacks_by_client
-from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.run_directory import TEMPLATE_FILE, Manifest, RunDirectory

@@ -132,7 +132,6 @@ def _choose_mechanism(draft: _Draft) -> None:
     ruling_out = [*keys_ruling_out(features.NO_TEACHERS, draft.tables), *filter(own.get, own)]
     name = "gaussian"
     if privacy.unit == "client":
-        name = "client-gaussian"
         reason = "no other mechanism gives client-level DP"
     elif privacy.generator_statistic:
         reason = "there is no public data, so the whole budget goes to the statistics"

@@ -118,7 +118,7 @@ class PrivacyPolicy(BaseConfig):
     )
     # Only the built-in ones: a plugin must be accepted explicitly.
     allowed_mechanisms: tuple[str, ...] = Field(
-        ("none", "dp-sgd", "pate", "gaussian", "client-gaussian"),
+        ("none", "dp-sgd", "pate", "gaussian"),
         description="Privacy mechanisms that a scenario may request instead of the client's "
         "default.",
     )
