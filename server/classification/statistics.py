@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -90,7 +91,8 @@ class StatisticStore(StatisticsCollector):
                     file.write(fit().to_bytes())
 
             total = read_arrays(folder.statistic(kind.statistic))
-            inputs = [type(kind), kind.to_dict(), [total[key] for key in (*kind.shapes, "_noise")]]
+            arrays = [total[key] for key in (*kind.shapes, "_noise")]
+            inputs = [kind.name, kind.to_dict(), inspect.getmodule(kind), arrays]
             output = str(folder.generator.relative_to(folder.root))
             folder.cache.run("generators", inputs, folder.root, [output], write)
         return load_generator(folder.generator.read_bytes())

@@ -28,6 +28,7 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.storage import write_dataset
 from fedkd.federation.adversaries import attacks_by_client
+from fedkd.federation.misbehavior import Misbehavior
 from fedkd.federation.privacy.secure_aggregation.fixed_point import SumWeighting
 from fedkd.federation.protocol.client_config import ClientConfig
 from fedkd.federation.run_directory import TEMPLATE_FILE, Manifest, RunDirectory
@@ -93,6 +94,7 @@ def write_federation(
         if attack or scenario.faults.rate:
             uses_cost = attack is not None and attack.kind == "farthest"
             cost = _ground_cost(scenario.labels, federation) if uses_cost else ()
+            Misbehavior(faults=scenario.faults, attack=attack, ground_cost=cost).write(client_dir)
     tests = [client.test for client in federation.clients]
     owner = np.repeat(np.arange(len(tests)), [len(split) for split in tests])
     write_server_files(
