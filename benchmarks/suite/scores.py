@@ -24,10 +24,10 @@ from fedkd.app.experiment.results import find_student_dir
 from fedkd.app.experiment.runner import open_engine, run_seed
 from fedkd.app.report.results import read_result
 from fedkd.app.scenario.config import Scenario
-from fedkd.app.tasks.classification.synthetic import embed
 from fedkd.app.tasks.task_type import get_task
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.data.types.table import TableRows
+from fedkd.federation.public_facts import generator_features
 
 METRICS = ("accuracy", "nll", "auroc", "predicted_observed")
 INVERSE_PENALTIES = (0.03, 1.0, 30.0)  # scikit-learn's C, selected by cross-validation
@@ -92,7 +92,7 @@ def _features(data: PooledData) -> tuple[Any, Any]:
     scenario = data.scenario
     if scenario.student.model == "encoder":
         cache = shared_cache_dir(scenario.run.output_dir)
-        train, test = (embed(scenario, inputs, cache) for inputs in splits)
+        train, test = (generator_features(scenario.plan, x, x, cache) for x in splits)
         return train, test
     if isinstance(splits[0], TableRows):
         numbers = make_pipeline(SimpleImputer(add_indicator=True), StandardScaler())

@@ -13,6 +13,7 @@ enough for a backdoor, so a teacher also loses weight where a class's other teac
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 
 import numpy as np
@@ -28,6 +29,8 @@ MAX_ODDS = 1e3
 MIN_WEIGHT = 1e-4
 MAX_WEIGHT = 2.0
 MAX_CLAIM_RATIO = 2.0  # of a teacher's mass on a class, to what the class's other teachers imply
+# Honest teachers often exceed that limit a few times over, and a backdoor by orders of magnitude.
+MIN_CONTRADICTION = 16.0
 MIN_PEER_MASS = 0.05  # on a class, relative to a teacher's own; peers with less cannot judge it
 MIN_RELATIVE_SUPPORT = 0.5  # for a teacher's class, relative to the median teacher's support
 MIN_CLASSES_FOR_CREDIBILITY = 10  # With fewer, an honest but unusual site lost its credibility.
@@ -138,17 +141,18 @@ def class_credibility(predictions: Ensemble) -> Float64Array:
         return np.ones((predictions.num_teachers, predictions.num_classes))
     weights = _clip_weights(_unbounded_weights(replace(predictions, prior_factors=None), scales))
     weighted = replace(predictions, prior_factors=scales)
-    return _measure_support(weighted, _shares(weighted, weights))[1]
+    return _credibility(weighted, _shares(weighted, weights))
 
 
 def discount_unsupported(predictions: Ensemble, weights: Float32Array) -> Float32Array:
     """Lower a teacher's weight on samples where the other teachers of a class do not see it.
 
     Under label skew, each teacher supplies the same fraction of a class's mass n_k w_k p_kc on
-    every sample. Mass above ``MAX_CLAIM_RATIO`` times that is unsupported. The only teacher of a
-    class therefore loses nothing. Neither does the only one that recognizes a sample, since the
-    weight is multiplied by at least the teacher's share of that sample. That share is raised to
-    the power of 1 / :func:`class_credibility`, or it would leave enough weight for a backdoor.
+    every sample. Mass above ``MAX_CLAIM_RATIO`` times that is unsupported, and a credible teacher
+    loses it if it has ``MIN_CONTRADICTION`` times as much. The only teacher of a class therefore
+    loses nothing. Neither does the only one that recognizes a sample, since the weight is
+    multiplied by at least the teacher's share of that sample. That share is raised to the power of
+    1 / :func:`class_credibility`, or it would leave enough weight for a backdoor.
 
     Args:
         predictions: The teachers' probabilities, with their class scales applied.
@@ -158,12 +162,15 @@ def discount_unsupported(predictions: Ensemble, weights: Float32Array) -> Float3
         Weights of the same shape, none of which is larger.
     """
     shares = _shares(predictions, weights)
-    supported, credibility = _measure_support(predictions, shares)
+    credibility = _credibility(predictions, shares)
+    tolerances = 1 + (MIN_CONTRADICTION - 1) * credibility
+    supported = np.zeros_like(shares)
     floors = shares / np.maximum(shares.sum(axis=0), _TINY)
-    for rows in chunk_slices(predictions):
-        for index, probs in enumerate(read_teachers(predictions, rows)):
-            doubt = probs @ (1 - credibility[index])
-            floors[index, rows] **= 1 / np.maximum(1 - doubt, _TINY)
+    for index, rows, probs, limit in _limits(predictions, shares):
+        mass = shares[index, rows, None] * probs
+        supported[index, rows] = np.where(mass > tolerances[index] * limit, limit, mass).sum(axis=1)
+        doubt = probs @ (1 - credibility[index])
+        floors[index, rows] **= 1 / np.maximum(1 - doubt, _TINY)
     factors = np.maximum(floors, supported / shares.clip(_TINY))
     # A teacher without a share has no weight anyway, except as a fallback.
     return np.asarray(weights * np.where(shares > 0, factors.clip(max=1), 1), np.float32)
@@ -178,34 +185,48 @@ def _shares(predictions: Ensemble, weights: Float32Array) -> Float64Array:
     return np.asarray(shares * predictions.read_mask(slice(0, predictions.num_samples)))
 
 
-def _measure_support(
-    predictions: Ensemble, shares: Float64Array
-) -> tuple[Float64Array, Float64Array]:
-    """Return the supported part of ``shares`` in their shape, and :func:`class_credibility`."""
+def _class_masses(predictions: Ensemble, shares: Float64Array) -> Float64Array:
+    """Return each teacher's total mass on each class, shape (num_teachers, num_classes)."""
     own = np.zeros((predictions.num_teachers, predictions.num_classes))
     for rows in chunk_slices(predictions):
         for index, probs in enumerate(read_teachers(predictions, rows)):
             own[index] += shares[index, rows] @ probs
+    return own
+
+
+def _limits(
+    predictions: Ensemble, shares: Float64Array
+) -> Iterator[tuple[int, slice, Float32Array, Float64Array]]:
+    """Yield a teacher's index, a chunk's rows, its probabilities, and the mass its peers support."""
+    own = _class_masses(predictions, shares)
     others = own.sum(axis=0) - own
-    limits = MAX_CLAIM_RATIO * own / np.maximum(others, _TINY)
+    ratios = MAX_CLAIM_RATIO * own / np.maximum(others, _TINY)
     is_only_teacher = others < MIN_PEER_MASS * own
-    by_sample = np.zeros_like(shares)
-    by_class = np.zeros_like(own)
     for rows in chunk_slices(predictions):
         total = weighted_sum(shares[:, rows], read_teachers(predictions, rows))
         for index, probs in enumerate(read_teachers(predictions, rows)):
-            mass = shares[index, rows, None] * probs
-            limit = np.where(is_only_teacher[index], np.inf, limits[index] * (total - mass))
-            supported = np.minimum(mass, limit)
-            by_sample[index, rows] = supported.sum(axis=1)
-            by_class[index] += supported.sum(axis=0)
+            peers = total - shares[index, rows, None] * probs
+            yield (
+                index,
+                rows,
+                probs,
+                np.where(is_only_teacher[index], np.inf, ratios[index] * peers),
+            )
+
+
+def _credibility(predictions: Ensemble, shares: Float64Array) -> Float64Array:
+    """Return :func:`class_credibility` for the given shares."""
+    supported = np.zeros((predictions.num_teachers, predictions.num_classes))
     if predictions.num_classes < MIN_CLASSES_FOR_CREDIBILITY:
-        return by_sample, np.ones_like(own)
+        return np.ones_like(supported)
+    for index, rows, probs, limit in _limits(predictions, shares):
+        supported[index] += np.minimum(shares[index, rows, None] * probs, limit).sum(axis=0)
+    own = _class_masses(predictions, shares)
     # With feature skew, all teachers have little support, and none stands out.
-    typical = np.median(by_class.sum(axis=1) / np.maximum(own.sum(axis=1), _TINY))
+    typical = np.median(supported.sum(axis=1) / np.maximum(own.sum(axis=1), _TINY))
     expected = MIN_RELATIVE_SUPPORT * typical * own
-    relative = np.divide(by_class, expected, out=np.ones_like(own), where=expected > 0)
-    return by_sample, relative.clip(0, 1) ** 2
+    relative = np.divide(supported, expected, out=np.ones_like(own), where=expected > 0)
+    return relative.clip(0, 1) ** 2
 
 
 def limit_mean_weights(weights: Float32Array) -> Float32Array:
