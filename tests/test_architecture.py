@@ -113,6 +113,35 @@ def test_lazy_relative_and_dynamic_imports_are_found(source):
     assert list(names) == ["fedkd.app.api"]
 
 
+def imported_test_modules(source: str) -> set[str]:
+    """Return the names of the test modules that the source imports, in any form."""
+    nodes = ast.walk(ast.parse(source))
+    imports = [ast.unparse(node) for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+    return set(re.findall(r"\btest_\w+", " ".join(imports)))
+
+
+def test_test_modules_are_never_imported():
+    violations = {
+        f"{file.relative_to(ROOT)} imports {name}"
+        for file in source_files("tests")
+        for name in imported_test_modules(file.read_text(encoding="utf-8"))
+    }
+    assert not violations, "\n".join(sorted(violations))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import tests.test_cli",
+        "from tests import test_cli as cli",
+        "from .test_cli import fedkd",
+        "def f():\n    from tests.test_cli import fedkd",
+    ],
+)
+def test_imports_of_test_modules_are_found(source):
+    assert imported_test_modules(source) == {"test_cli"}
+
+
 TABLES = "|".join(name for name in Scenario.model_fields if valid_keys_at(Scenario, [name]))
 KEY_PATH = rf"(?:{TABLES})(?:\.(?!shape\b)\w+)+"  # `topics.shape` refers to an array argument.
 REGISTRIES = {

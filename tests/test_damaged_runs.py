@@ -13,7 +13,7 @@ import pytest
 from fedkd.app.report.charts import clients, methods
 from fedkd.app.report.sections import audit, subclasses
 from fedkd.federation.run_directory import RunDirectory
-from tests.test_cli import SCENARIO, CliResult, fedkd
+from tests.cli.commands import SCENARIO, CliResult, fedkd
 
 INVALID_VALUES: tuple[Any, ...] = (None, 0, -1, "x", [], {}, [1], {"a": 1}, float("inf"))
 

@@ -18,6 +18,7 @@ from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
 from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.corpus import build_vectorizer, check_stop_words, load_corpus
+from tests.scripts import FOOD, SPORT, random_texts
 
 TOKENS = {
     "वह चाय, खिलाड़ी।": "वह चाय , खिलाड़ी ।",
@@ -28,12 +29,6 @@ TOKENS = {
     "เราไม่ดี": "เรา ไม่ ดี",
     "❤\ufe0f👩\u200d💻": "❤ 👩 💻",
 }
-FOOD, SPORT = ("ข้าว", "ขนม", "อร่อย", "น้ำ"), ("กีฬา", "ฟุตบอล", "ชนะ", "ประตู")
-
-
-def random_texts(parts, count=100, size=12, separator=""):
-    rows = np.random.default_rng(0).integers(len(parts), size=(count, size))
-    return [separator.join(parts[i] for i in row) for row in rows]
 
 
 MIXED = [*TOKENS, *random_texts([*"".join(TOKENS), *FOOD, *"1_\n\x1c\x85½´𠮷ຳ"], 300)]
@@ -80,7 +75,6 @@ def test_topic_snippet_reproduces_the_words():
 
 
 def test_topics_keep_words_as_written_except_custom_stop_words(tmp_path):
-    """Case 72."""
     words = ["bàn", "bán", "bạn", "ガラス", "カラス", "край", "सरकार", "किताब"]
     words += ["schon", "학교", "the"]
     rows = random_texts([*words, "schön", "und"], size=4, separator=" ")

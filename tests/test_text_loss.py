@@ -21,7 +21,7 @@ from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.topics.data.corpus import load_corpus
 from fedkd.topics.model.text_encoder import check_encoder
 from tests.errors import codes, raises
-from tests.test_text import FOOD, SPORT, random_texts
+from tests.scripts import FOOD, SPORT, random_texts
 
 TEXTS = ["a " * 400, "a " * 300, "a ข้าว", "a b"]
 LOSS = {"role": "", "truncated": 1 / 4, "dropped": 100 / 704, "unknown": 1 / 8}
@@ -67,7 +67,6 @@ def test_check_names_the_key_of_a_teacher_that_cannot_be_loaded(tmp_path):
 
 
 def test_frozen_teacher_reads_up_to_its_own_limit(bert):
-    """Case 82."""
     text = "a " * 140 + "b " * 140
     expected = pipeline("text-classification", bert)(text)[0]["score"]
     full, cut = FrozenTeacher(name=bert), FrozenTeacher(name=bert, max_length=128)
@@ -96,7 +95,6 @@ def test_models_without_a_pretrained_limit_are_measured(bert):
 
 
 def test_check_warns_about_a_script_that_the_encoder_lacks(bert, tmp_path):
-    """Case 83."""
     config = scenario(tmp_path, (FOOD, SPORT), "", student={"model": "encoder", "name": bert})
     plan = make_plan(config)
     (warning,) = (note for note in plan.warnings if note.code == "text_loss")

@@ -29,7 +29,7 @@ from fedkd.federation.run_directory import RunDirectory
 from fedkd.methods.calibration import Population
 from fedkd.methods.transfer import StudentSamples
 from server.classification.round import warn_about_untaught_classes
-from tests.clients.test_adversary import HONEST
+from tests.clients.simulated import HONEST
 from tests.errors import raises
 from tests.system.small import run, small
 

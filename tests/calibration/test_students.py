@@ -44,7 +44,6 @@ def distill(teacher, student=None, **options):
 
 
 def test_prior_correction_does_not_inflate_the_risk_of_a_rare_class():
-    """Case 101."""
     rate = risks(X)[:, 1].mean()
     raw = distill(risks(X), calibration="none")
     assert raw.predict_proba(X)[:, 1].mean() > 2 * rate

@@ -10,7 +10,7 @@ from fedkd.app.tasks.classification.policies import build_policies, describe_pri
 from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, Notice
-from tests.classification.test_prepare import make_scenario, plan
+from tests.classification.scenarios import make_scenario, plan
 from tests.errors import codes, raises
 
 HIDDEN = {"hidden_size": 8}

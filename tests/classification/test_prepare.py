@@ -8,30 +8,13 @@ from typing import Any
 
 import pytest
 
-from fedkd.app.report.terminal.plan import Plan
-from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.load import parse_scenario
-from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import FedkdError, ModelError, PolicyError
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.training import trainer
+from tests.classification.scenarios import plan
 from tests.errors import codes, raises
 
 CALLABLE_TEACHER = {"model": "callable", "function": "tests.custom_teacher:guess_moods"}
-
-
-def make_scenario(**tables: Any) -> Scenario:
-    data = {
-        "source": "generated:moods",
-        "transfer": {"from": "train", "max_samples": 9},
-        "max_samples": 99,
-    }
-    common = {"name": "a", "data": data, "clients": {"count": 2}, "method": [{"name": "knot"}]}
-    return parse_scenario(common | tables)
-
-
-def plan(**tables: Any) -> Plan:
-    return make_plan(make_scenario(**tables))
 
 
 @pytest.mark.parametrize("table", ["teacher", "student"])

@@ -24,10 +24,10 @@ from fedkd.federation.requests import REQUESTS
 from fedkd.generators import SENSITIVITY
 from fedkd.models.spec import ModelSpec
 from tests.cache.tiny import complete, outcome, tiny
+from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
-from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, codes, raises
 
 PRIVATE = {"privacy": {"epsilon": 8, "mechanism": {"name": "gaussian"}}}

@@ -16,7 +16,7 @@ from fedkd.app.experiment.redistill import redistill_run
 from fedkd.app.experiment.results import run_warnings
 from fedkd.app.experiment.runner import run_scenario
 from fedkd.app.report.results import read_result
-from fedkd.app.scenario.load import dump_scenario, load_scenario, parse_scenario
+from fedkd.app.scenario.load import dump_scenario, load_scenario
 from fedkd.app.tasks.classification.schema import schema_warnings
 from fedkd.app.tasks.classification.synthetic import uses_generator_teacher
 from fedkd.app.tasks.task_type import make_plan
@@ -28,46 +28,14 @@ from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from server.classification.synthetic import check_constant_columns
-from tests.deploy.reviews import reviews, write_csv
+from tests.classification.scenarios import SIZE, build, hospitals, shops
+from tests.deploy.reviews import reviews
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients, symptoms
 
 pytestmark = pytest.mark.usefixtures("blank_charts")
 
-SIZE = 400
 GENERATOR = "generator-classifier"
-
-
-def build(root, **changes):
-    values = {"name": "synthetic", "clients": {"count": 3}, "method": [{"name": "cross-entropy"}]}
-    defaults = {"data.transfer.from": "synthetic", "data.transfer.max_samples": SIZE}
-    for path, value in (defaults | {"run.output_dir": str(root / "runs")} | changes).items():
-        *parents, key = path.split(".")
-        table = values
-        for parent in parents:
-            table = table.setdefault(parent, {})
-        if value is not None:
-            table[key] = value
-    return parse_scenario(values)
-
-
-def hospitals(root, rows=None, **changes):
-    (patients(750) if rows is None else rows).to_csv(root / "patients.csv", index=False)
-    (root / "schema.json").write_text(json.dumps(PATIENT_SCHEMA))
-    settings = {
-        "data.source": str(root / "patients.csv"),
-        "data.input_type": "table",
-        "data.label_column": "outcome",
-        "data.schema": str(root / "schema.json"),
-        "teacher.epochs": 15,
-        "student.epochs": 15,
-    }
-    return build(root, **settings | changes)
-
-
-def shops(root, **changes):
-    write_csv(root / "reviews.csv", reviews(300, 0))
-    return build(root, **{"data.source": str(root / "reviews.csv")} | changes)
 
 
 def run(scenario, **options):
@@ -446,7 +414,7 @@ def test_heads_on_one_encoder_read_synthetic_embeddings(tmp_path, changes):
 
 @pytest.mark.slow
 def test_heads_on_one_backbone_read_synthetic_embeddings(tmp_path):
-    from tests.models.test_backbone import save_checkpoint
+    from tests.models.tiny_backbone import save_checkpoint
 
     save_checkpoint(tmp_path / "resnet")
     pixels = np.random.default_rng(0).integers(0, 100, (120, 16, 16, 3), np.uint8)

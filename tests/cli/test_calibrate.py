@@ -144,7 +144,6 @@ def test_failed_temperature_scaling_keeps_the_previously_saved_student(student, 
 
 
 def test_calibration_reports_dropped_classes_and_refuses_a_single_class(student, tmp_path):
-    """Case 91."""
     file = write_rows(tmp_path / "rows.csv", 200)
     assert "strange" in calibrate(student, file, tmp_path / "copy")
     for name in LABELS[1:]:

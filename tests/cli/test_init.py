@@ -191,7 +191,6 @@ def test_ordinal_labels_are_inferred_from_column_and_class_names(column, names, 
 
 
 def test_init_orders_a_likert_scale_but_not_numbered_topics(tmp_path):
-    """Case 85."""
     rows = [(n % 4 + 1, f"item {n}", review(n)[0]) for n in range(80)]
     news = init_scenario(
         write_csv(tmp_path / "a.csv", ("Class Index", "Title", "Description"), rows)

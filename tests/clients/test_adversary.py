@@ -10,13 +10,11 @@ import pytest
 from clients.adversary import poison_follow_up, poison_odds, poison_probabilities
 from fedkd.errors import ScenarioError
 from fedkd.federation.adversaries import AttackConfig
-from fedkd.federation.protocol.client_config import ClientConfig
-from fedkd.models.spec import ModelSpec
+from tests.clients.simulated import HONEST
 from tests.errors import raises
 from tests.system.small import small
 
 ORDINAL_COST = ((0.0, 0.5, 1.0), (0.5, 0.0, 0.5), (1.0, 0.5, 0.0))
-HONEST = ClientConfig("a", 0, ("x", "y", "z"), ModelSpec(), "float16", "mean", 1, "public")
 PROBS = np.random.default_rng(0).dirichlet(np.ones(3), 400)
 BEST, WORST = PROBS.argmax(axis=1), PROBS.argmin(axis=1)
 

@@ -24,7 +24,7 @@ from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import parse_release, read_refusal
 from tests.clients.conftest import DeployedClient
-from tests.clients.test_teacher_changes import remove_teacher
+from tests.clients.simulated import remove_teacher
 
 RUN_A, RUN_B = "aaaaaaaaaaaa/0", "bbbbbbbbbbbb/1"
 NUM_TRIALS, NUM_SOAK_TRIALS = 5, 100

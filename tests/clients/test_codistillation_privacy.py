@@ -16,7 +16,7 @@ from fedkd.federation.protocol.messages import (
     read_refusal,
 )
 from fedkd.methods.subclass.query import encode_membership
-from tests.clients.test_teacher_changes import remove_teacher
+from tests.clients.simulated import remove_teacher
 from tests.system.small import small
 
 NUM_SAMPLES, NUM_CLASSES = 150, 7

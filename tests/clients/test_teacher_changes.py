@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-from pathlib import Path
-
 import numpy as np
 import pytest
 from flwr.app import RecordDict
@@ -20,15 +17,10 @@ from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import parse_release
 from tests.clients.conftest import DeployedClient
+from tests.clients.simulated import remove_teacher
 from tests.errors import assert_refused
 
 RUN = "aaaaaaaaaaaa/0"
-
-
-def remove_teacher(client_dir: Path) -> None:
-    """Delete a client's saved teacher to force retraining."""
-    shutil.rmtree(client_dir / "teacher")
-    (client_dir / "teacher.json").unlink()
 
 
 def parse_probs(content: RecordDict, request: str) -> GenericArray:

@@ -13,7 +13,6 @@ import tomli_w
 import fedkd
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
-from fedkd.app.scenario.load import parse_scenario
 from fedkd.app.tasks.classification.prepare import build_federation
 from fedkd.data.federation import split_federation
 from fedkd.data.types.storage import load_dataset
@@ -21,6 +20,7 @@ from fedkd.errors import DataError
 from fedkd.federation.privacy.mechanisms.pate import assign_shards
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, compute_bootstrap_errors, make_bootstrap
 from fedkd.models.training import trainer
+from tests.data.groups import scenario
 from tests.deploy.federation import init_deployment
 from tests.deploy.jobs import submit
 from tests.deploy.reviews import configure
@@ -31,16 +31,6 @@ from tests.patients import symptoms, visits
 @pytest.fixture(autouse=True)
 def _in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def scenario(frame=None, tables=None, **data):
-    if frame is not None:
-        frame.to_csv("a.csv", index=False)
-    defaults = {"source": "a.csv", "input_type": "table", "label_column": "outcome"}
-    defaults |= {"group_column": "patient_id", "transfer": {"from": "train", "max_samples": 100}}
-    values = {"name": "a", "data": defaults | data, "method": [{"name": "cross-entropy"}]}
-    models = {"teacher": {"model": "mlp"}, "student": {"model": "mlp"}}
-    return parse_scenario(values | models | {"clients": {"count": 2}} | (tables or {}))
 
 
 def split(config):

@@ -18,7 +18,7 @@ from fedkd.data.server_data import (
     split_server_data,
 )
 from fedkd.errors import DataError
-from tests.data.test_transfer import labeled_texts, make_dataset, normalized, split_transfer
+from tests.data.labeled_texts import labeled_texts, make_dataset, normalized, split_transfer
 from tests.errors import raises
 
 NAMES = ("x", "y", "z")

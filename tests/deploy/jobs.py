@@ -9,7 +9,7 @@ from flwr.app import Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 
 from clients.app import app
-from fedkd.app.deploy.approval.decisions import approve_job, receive_job
+from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.layout import create_job
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.scenario.load import read_scenario
@@ -57,3 +57,13 @@ def run_job(root: Path, job: Job, seed: int = 0) -> RunDirectory:
     grid = InlineGrid(deployed_client_app(root, job.clients), len(job.clients), config)
     run_seed(grid, read_scenario(run.scenario), seed, run)
     return run
+
+
+def details(lines, code: str, name: str) -> set:
+    return {line.details[name] for line in lines if getattr(line, "code", None) == code}
+
+
+def review(client, *overrides):
+    job = submit(client.parents[1], *overrides)
+    receive_job(client, job.to_bytes())
+    return review_job(client, job.id)

@@ -20,18 +20,10 @@ from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import read_refusal
+from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
-from tests.deploy.jobs import approve, run_job, submit
-from tests.deploy.reviews import (
-    DP_SGD,
-    PATE,
-    WORDS,
-    configure,
-    deploy_reviews,
-    reviews,
-    write_csv,
-)
-from tests.deploy.test_side_channels import ask
+from tests.deploy.jobs import approve, details, run_job, submit
+from tests.deploy.reviews import DP_SGD, PATE, WORDS, configure, deploy_reviews, reviews, write_csv
 from tests.errors import assert_refused, codes, events, raises, run_cli
 
 
@@ -42,10 +34,6 @@ def root(tmp_path: Path) -> Path:
 
 def spent(client: Path) -> float:
     return compute_epsilon(open_budget(client / "state", "").ledger.events, 1e-5)
-
-
-def details(lines, code: str, name: str) -> set:
-    return {line.details[name] for line in lines if getattr(line, "code", None) == code}
 
 
 def releases(run) -> dict[str, str]:

@@ -8,10 +8,9 @@ import pytest
 
 from fedkd.app.deploy.approval.decisions import check_client
 from fedkd.errors import DataError, PolicyError
-from tests.deploy import test_client_schema as tables
-from tests.deploy.jobs import approve
+from tests.deploy import wards
+from tests.deploy.jobs import approve, details
 from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_approval import details
 from tests.errors import codes, raises
 
 DATA = {"path": "private.csv", "test": "test.csv", "num_samples": 50}
@@ -51,9 +50,9 @@ def test_large_delta_is_only_a_warning_because_a_job_can_lower_it(tmp_path):
 
 
 def test_check_validates_cells_against_a_pinned_schema(tmp_path):
-    client = tables.deploy(tmp_path / "d", "", "130,1,good")
-    (client / "schema.json").write_text(json.dumps({"fields": [tables.AGE, tables.WARD]}))
-    configure(client, data=tables.DATA | {"schema": "schema.json"})
+    client = wards.deploy(tmp_path / "d", "", "130,1,good")
+    (client / "schema.json").write_text(json.dumps({"fields": [wards.AGE, wards.WARD]}))
+    configure(client, data=wards.DATA | {"schema": "schema.json"})
     with raises(DataError, code="schema_out_of_range"):
         check_client(client)
     (client / "policy.toml").write_text("epsilon = 1")

@@ -9,10 +9,9 @@ from fedkd.app.deploy.approval.decisions import review_job
 from fedkd.app.tasks.task_type import make_plan
 from fedkd.errors import BudgetError, PolicyError, QuorumError
 from tests.cache.tiny import tiny
-from tests.deploy.jobs import approve, run_job, server_run, submit
+from tests.deploy.distributed_dp import JOB, PRIVACY, charges, deploy
+from tests.deploy.jobs import approve, details, run_job, server_run, submit
 from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_approval import details
-from tests.deploy.test_distributed_dp import JOB, PRIVACY, charges, deploy
 from tests.errors import events, raises
 
 

@@ -15,9 +15,9 @@ from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description,
 from fedkd.methods.feature_distillation import FULL_EMBEDDINGS
 from fedkd.methods.subclass.query import encode_membership, query_name
 from tests.clients.secagg import make_terms
+from tests.deploy.coordinator import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, offer
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_side_channels import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, offer
 from tests.errors import assert_refused, codes, raises
 from tests.hard_labels import HardLabels
 

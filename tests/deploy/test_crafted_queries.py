@@ -7,6 +7,7 @@ import pytest
 
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.deploy.approval.plan import JobPlan
+from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
@@ -14,13 +15,13 @@ from fedkd.federation.protocol.messages import ARRAYS, ROUND, read_refusal
 from fedkd.federation.protocol.sampling import Template
 from fedkd.generators import TextKind
 from fedkd.methods.subclass.query import encode_membership
-from tests.deploy import test_synthetic_jobs as hospitals
+from tests.deploy import hospitals
+from tests.deploy.coordinator import PUBLIC, ROUNDS, ask, forge, offer
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
-from tests.deploy.test_side_channels import PUBLIC, ROUNDS, ask, forge, offer
 from tests.errors import raises
-from tests.patients import patients
+from tests.patients import PATIENT_SCHEMA, patients
 
 SURNAMES = "okonkwo", "ivanova"
 
@@ -81,8 +82,8 @@ def test_first_job_cannot_declare_measurements_categorical(tmp_path):
     client = root / "clients/a"
     values = sorted({str(value) for value in patients(200, 0).glucose})
     glucose = {"name": "glucose", "constraints": {"enum": values}}
-    fields = [glucose if f["name"] == "glucose" else f for f in hospitals.PATIENT_SCHEMA["fields"]]
-    hospitals.DataSchema.from_dict({"fields": fields}).write(schema := root / "server/schema.json")
+    fields = [glucose if f["name"] == "glucose" else f for f in PATIENT_SCHEMA["fields"]]
+    DataSchema.from_dict({"fields": fields}).write(schema := root / "server/schema.json")
     job = submit(root)
     with raises(PolicyError, code="numbers_as_categories", value="glucose"):
         JobPlan(client, job)

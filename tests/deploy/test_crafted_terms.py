@@ -11,10 +11,10 @@ from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.secure_aggregation.terms import Tolerance
 from fedkd.federation.protocol.messages import read_refusal
 from tests.clients.secagg import make_terms
+from tests.deploy.coordinator import SECURE, ask, forge
 from tests.deploy.federation import AGREED_SIZE
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import DP_SGD, deploy_reviews
-from tests.deploy.test_side_channels import SECURE, ask, forge
 
 SIZES = dict.fromkeys("abcde", 50)
 HONEST = {"weights": "size", "prior_strength": 0, "sizes": json.dumps(SIZES), "total_samples": 250}

@@ -17,9 +17,9 @@ from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger_comparison import check_signatures, compare_ledgers
 from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.messages import read_refusal
+from tests.deploy.coordinator import ask
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import DP_SGD, configure, deploy_reviews, write_csv
-from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, raises, run_cli
 
 NOTHING_SPENT = {"events": [], "units": [None], "num_samples": 0, "bytes": 0}

@@ -15,22 +15,17 @@ from fedkd.app.tasks.classification.prototypes import expected_snr
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.privacy.keystream import NoiseStream
-from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import SENSITIVITY
 from tests.cache.tiny import complete, outcome, tiny, write_data
 from tests.clients.secagg import make_terms
+from tests.deploy.coordinator import ask
+from tests.deploy.distributed_dp import JOB, PRIVACY, TRUSTING, charges, deploy
 from tests.deploy.federation import set_policy
-from tests.deploy.jobs import approve, run_job, submit
-from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_approval import details
-from tests.deploy.test_side_channels import ask
+from tests.deploy.jobs import approve, details, run_job, submit
 from tests.errors import assert_refused, events, raises
 from tests.system.small import write_scenario
 
-PRIVACY = {"epsilon": 3, "mechanism": {"name": "gaussian"}, "secure_aggregation": True}
-TRUSTING = "epsilon = 3\nmax_unmasked_epsilon = 10"
-JOB = "teacher.num_features=64", "privacy={epsilon=8, mechanism.name='gaussian'}"
 JOB += ("privacy.secure_aggregation=true", "privacy.spare_clients=0")
 
 
@@ -48,17 +43,6 @@ def simulate(folder, monkeypatch, num_dropped):
     folder.mkdir()
     changes = {"clients.count": 10, "clients.quorum": 3, "run.max_retries": 0}
     return complete(tiny(folder, changes, {"privacy": PRIVACY, "run.baselines": False}))
-
-
-def deploy(root, policy):
-    client = deploy_reviews(root, policy, "abc")
-    for name in "abc":
-        configure(client.with_name(name), teacher={"num_features": 64})
-    return client
-
-
-def charges(client):
-    return [entry for entry in read_ledger(client / "state/ledger.jsonl") if entry["event"]]
 
 
 @pytest.mark.slow

@@ -11,10 +11,10 @@ from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, PolicyError
 from fedkd.federation.protocol.client_config import write_agreement
 from fedkd.federation.protocol.messages import read_refusal
+from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
-from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, codes, raises
 from tests.system.small import small, write_scenario
 

@@ -12,11 +12,10 @@ from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
 from fedkd.federation.protocol.job import Job
-from tests.deploy import test_synthetic_jobs as hospitals
+from tests.deploy import hospitals
 from tests.deploy.federation import set_policy
-from tests.deploy.jobs import approve, submit
+from tests.deploy.jobs import approve, details, review, submit
 from tests.deploy.reviews import DP_SGD, WORDS, configure, deploy_reviews, write_csv
-from tests.deploy.test_approval import details
 from tests.errors import codes, raises
 
 LIMIT = "approval = { automatic = true, max_membership_auc = 0.8 }\n"
@@ -39,12 +38,6 @@ def deploy(root, policy="", names="a"):
     write_csv(client / "private.csv", rows)
     configure(client, teacher=SMALL_TEACHER)
     return client
-
-
-def review(client, *overrides):
-    job = submit(client.parents[1], *overrides)
-    receive_job(client, job.to_bytes())
-    return review_job(client, job.id)
 
 
 def found(lines):

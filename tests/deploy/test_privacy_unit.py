@@ -15,9 +15,9 @@ from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.guarantee import compose_guarantee
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import parse_description, read_refusal
+from tests.deploy.coordinator import FIXED_NOISE, ask, forge
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import WORDS, configure, deploy_reviews, reviews
-from tests.deploy.test_side_channels import FIXED_NOISE, ask, forge
 from tests.errors import codes, raises
 
 DATA = {"path": "private.csv", "class_names": [*WORDS], "num_samples": 50}

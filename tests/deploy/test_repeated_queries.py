@@ -12,9 +12,9 @@ from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.messages import ARRAYS
 from fedkd.methods.lelp import LELP
 from fedkd.methods.subclass.query import encode_membership, query_name
+from tests.deploy.coordinator import ask
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews, reviews, write_csv
-from tests.deploy.test_side_channels import ask
 
 EVALUATE = ("teacher.num_features=64", "student.num_features=64", "clients.evaluate_student=true")
 

@@ -8,12 +8,10 @@ from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.policy import parse_policy
 from fedkd.federation.releases.class_sums import ClassSums
+from tests.deploy.coordinator import ask
 from tests.deploy.federation import set_policy
-from tests.deploy.jobs import approve, submit
+from tests.deploy.jobs import approve, details, review, submit
 from tests.deploy.reviews import DP_SGD, deploy_reviews
-from tests.deploy.test_approval import details
-from tests.deploy.test_leakage import review
-from tests.deploy.test_side_channels import ask
 from tests.errors import codes, run_cli
 
 

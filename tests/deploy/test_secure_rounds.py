@@ -10,9 +10,9 @@ from clients.client import load_client
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.messages import ROUND
 from fedkd.methods.subclass.query import encode_membership
+from tests.deploy.coordinator import ask
+from tests.deploy.distributed_dp import deploy
 from tests.deploy.jobs import approve, submit
-from tests.deploy.test_distributed_dp import deploy
-from tests.deploy.test_side_channels import ask
 
 
 @pytest.mark.parametrize("secure", [False, True])

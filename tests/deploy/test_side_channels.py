@@ -12,59 +12,23 @@ import pytest
 from flwr.app import RecordDict
 
 from fedkd.app.deploy.approval.decisions import receive_job
-from fedkd.app.engines.inline import InlineGrid
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DeployError, PolicyError
-from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.mechanisms.base import TeacherSetup
 from fedkd.federation.protocol.job import Job
-from fedkd.federation.protocol.messages import (
-    ARRAYS,
-    METADATA,
-    ROUND,
-    parse_description,
-    read_refusal,
-    request_content,
-)
+from fedkd.federation.protocol.messages import ARRAYS, ROUND, parse_description, read_refusal
 from fedkd.federation.requests import REQUESTS
 from fedkd.methods.subclass.query import encode_membership
 from fedkd.models import classifier
 from tests.clients.secagg import inbox, make_terms, signatures
-from tests.deploy.jobs import approve, deployed_client_app, submit
+from tests.deploy.coordinator import FIXED_NOISE, PUBLIC, ROUNDS, SECURE, ask, forge, observe, offer
+from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import DP_SGD, configure, deploy_reviews, reviews, write_csv
 from tests.errors import raises
 
 MEMBER, OUTSIDER = reviews(40, "a")[0], reviews(1, "outsider")[0]
-PUBLIC = reviews(99, "public")
-FIXED_NOISE = "mechanism = { name = 'dp-sgd', steps = 2, noise_multiplier = 9 }\n"
 NOISY_LABEL = "epsilon = 1\nmechanism = { name = 'noisy-label' }\n"
-SECURE = {"privacy": {"secure_aggregation": True}, "aggregation": {"prior_correction": "none"}}
-ROUNDS = {"data": {"source": "public.csv", "transfer": {"from": "train"}}, "rounds": {"count": 3}}
-
-
-def ask(client: Path, run: str, message_type: str, **fields: Any) -> RecordDict:
-    app = deployed_client_app(client.parents[1], [client.name])
-    grid = InlineGrid(app, 1, {"seed": 0, "run-folder": run})
-    content = request_content(
-        {"request_id": "r", "set": "transfer", "start": 0, "stop": 50} | fields
-    )
-    (node,) = grid.get_node_ids()
-    (reply,) = grid.send_and_receive([grid.create_message(content, message_type, node, "")])
-    return reply.content
-
-
-def offer(client: Path, public: list[tuple[str, str]], *overrides: str) -> tuple[str, str]:
-    """Have a job on these public rows approved; return its run and transfer set fingerprint."""
-    write_csv(client.parents[1] / "server/public.csv", public)
-    job = submit(client.parents[1], *overrides)
-    approve(client, job)
-    return job.runs[0], fingerprint(job.public[0].transfer)
-
-
-def forge(job: Job, **tables: Any) -> Job:
-    """Change a job's scenario without the checks of an honest server."""
-    return Job(**job.model_dump() | {"scenario": job.scenario | tables})
 
 
 def test_planted_texts_change_neither_sample_count_nor_training_set(tmp_path):
@@ -125,21 +89,6 @@ def neighbors(tmp_path: Path, policy: str, names: str = "a") -> list[Path]:
     write_csv(clients[1] / "private.csv", [*common, MEMBER])
     write_csv(tmp_path / "x/server/public.csv", [MEMBER, *PUBLIC])
     return clients
-
-
-def observe(reply: RecordDict, seen: list[bytes]) -> list[Any]:
-    """Return all that the server sees in a reply, except for DP-protected values.
-
-    Those are replaced by the index of their first occurrence, which keeps equality observable.
-    """
-    observed = [reply.pop("receipt", {}).get("number")]
-    for name, array in reply.pop(ARRAYS, {}).items():
-        assert name in ("probs", "bias", "masked")
-        assert json.loads(reply[METADATA]["privacy_cost"])["epsilon_spent"] > 0
-        seen.append(array.data)
-        # Two noisy bias vectors can be clipped to the same corner by chance.
-        observed.append((name, array.shape, name != "bias" and seen.index(array.data)))
-    return [*observed, encode_content(reply)]
 
 
 def transcript(client: Path, jobs: list[Job], seed: int) -> list[Any]:

@@ -17,10 +17,10 @@ from fedkd.errors import DataError, PolicyError, QuorumError
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.protocol.client_config import REFUSALS_FILE
 from fedkd.federation.protocol.messages import ARRAYS, ROUND
+from tests.deploy.coordinator import ask
+from tests.deploy.distributed_dp import TRUSTING, charges, deploy
 from tests.deploy.jobs import approve, run_job, server_run, submit
 from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_distributed_dp import TRUSTING, charges, deploy
-from tests.deploy.test_side_channels import ask
 from tests.errors import assert_refused, events, raises
 
 EXACT, NOISY = "allow_exact_statistics = true", "epsilon = 3"

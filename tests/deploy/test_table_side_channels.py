@@ -10,9 +10,9 @@ from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.app.deploy.approval.plan import JobPlan
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.job import Job
+from tests.deploy.coordinator import FIXED_NOISE, ask, observe
 from tests.deploy.reviews import configure
-from tests.deploy.test_client_schema import AGE, AUTOMATIC, DATA, WARD, deploy, offer
-from tests.deploy.test_side_channels import FIXED_NOISE, ask, observe
+from tests.deploy.wards import AGE, AUTOMATIC, DATA, WARD, deploy, offer
 
 PATE = "epsilon = 5\nmechanism = { name = 'pate', num_teachers = 3, noise_scale = 50 }\n"
 ROW = {"age": 30, "ward": 1, "id": "p0", "label": "good"}

@@ -21,9 +21,9 @@ from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.mechanisms import pate
 from fedkd.federation.protocol.client_config import is_approved
 from fedkd.federation.protocol.messages import read_refusal, request_content
+from tests.deploy.coordinator import PUBLIC, ask, forge, offer
 from tests.deploy.jobs import approve, submit
 from tests.deploy.reviews import DP_SGD, PATE, configure, deploy_reviews
-from tests.deploy.test_side_channels import PUBLIC, ask, forge, offer
 from tests.errors import raises
 
 

@@ -5,19 +5,14 @@ from __future__ import annotations
 import pkgutil
 from importlib import import_module
 
-import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, Message, RecordDict
+from flwr.app import Message, RecordDict
 
 from fedkd.federation import _flower
 from fedkd.federation._flower.runtime import set_identity, set_message_id
 from fedkd.federation._flower.serde import content_bytes, decode_content, encode_content
 from fedkd.federation._flower.superlink import FLEET_PREFIX, RUNTIME_PREFIX
-
-
-def random_content(size: int) -> RecordDict:
-    values = np.random.default_rng(0).random(size)
-    return RecordDict({"arrays": ArrayRecord({"values": Array(values)})})
+from tests.flower.contents import random_content
 
 
 @pytest.mark.parametrize("name", [module.name for module in pkgutil.iter_modules(_flower.__path__)])

@@ -33,7 +33,7 @@ from fedkd.federation._flower.executor import open_run
 from fedkd.federation._flower.serde import encode_content
 from tests.deploy.federation import enroll
 from tests.errors import assert_refused, raises
-from tests.flower.test_contract import random_content
+from tests.flower.contents import random_content
 from tests.system.deployment import free_ports, wait_for
 
 VERSION = {PROTOCOL_HEADER: str(PROTOCOL_VERSION)}

@@ -16,8 +16,8 @@ from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.hashed_texts import NUM_HASHES, _denoise, hash_ngrams, pseudo_words
 from fedkd.models.bow.ngrams import count_ngrams
 from tests.errors import codes, raises
+from tests.generators.assertions import assert_sensitivity, assert_valid
 from tests.generators.conftest import make_case
-from tests.generators.test_interface import assert_sensitivity, assert_valid
 
 KIND = HashedTextKind(3, 256)
 _, TEXTS, LABELS = make_case("text")

@@ -37,19 +37,10 @@ from tests.deploy.federation import init_deployment, set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure
 from tests.errors import raises, run_cli
+from tests.inputs.customers import customers
 
 FEATURES = ["income", "plan", "age"]
 SHORT = {"model": "mlp", "epochs": 10, "learning_rate": 0.03}
-
-
-def customers(count, seed=0):
-    """A third are positive, which depends on both a number and a category."""
-    rng = np.random.default_rng(seed)
-    income = rng.choice([2e4, 8e4], count) + rng.normal(0, 3e3, count).round(2)
-    plan = rng.choice(np.array(["basic", "prö", None], object), count)
-    age = np.where(rng.random(count) < 0.2, np.nan, rng.integers(20, 70, count))
-    label = np.where((income > 5e4) & (plan != "basic"), "yes", "no")
-    return pd.DataFrame({"income": income, "plan": plan, "age": age, "label": label})
 
 
 def rows(frame, columns=FEATURES):

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from fedkd.losses import gaussian_w2
 from fedkd.transport.barycenter import barycenter
 from fedkd.transport.kernel import GibbsKernel, gibbs_kernel
-from tests.laws.test_transport_laws import Problem, problems
+from tests.laws.problems import Problem, problems
 from tests.oracles import gaussian_barycenter, sinkhorn
 
 property_settings = settings(max_examples=25, deadline=None, derandomize=True)

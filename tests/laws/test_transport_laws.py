@@ -13,26 +13,11 @@ from torch import Tensor
 
 from fedkd.transport.kernel import gibbs_kernel
 from fedkd.transport.sinkhorn import SinkhornOutput, solve
+from tests.laws.problems import Problem, problems
 from tests.oracles import linear_program, sinkhorn, transport_cost
 
-Problem = tuple[Tensor, Tensor, Tensor]
 property_settings = settings(max_examples=25, deadline=None, derandomize=True)
 PRECISE = {"iterations": 20_000, "tolerance": 1e-11}
-
-
-@st.composite
-def problems(draw: st.DrawFn, *, labels: int = 7, zeros: bool = True) -> Problem:
-    """Draw float64 marginals of shape (4, num_classes) and a cost matrix with maximum 1."""
-    count = draw(st.integers(2, labels))
-    generator = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
-    points = generator.normal(size=(count, draw(st.integers(1, 3))))
-    cost = np.linalg.norm(points[:, None] - points[None], axis=2)
-    a, b = generator.dirichlet(np.full(count, 0.7), (2, 4)) + 1e-4
-    if zeros and draw(st.booleans()):
-        a[0, 1:] = 0
-        b[1, :-1] = 0
-    a, b = a / a.sum(axis=1, keepdims=True), b / b.sum(axis=1, keepdims=True)
-    return torch.as_tensor(a), torch.as_tensor(b), torch.as_tensor(cost / cost.max())
 
 
 def solve_precisely(problem: Problem, epsilon: float = 0.1) -> SinkhornOutput:

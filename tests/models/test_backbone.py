@@ -5,31 +5,16 @@ from __future__ import annotations
 import numpy as np
 import pytest
 import torch
-import transformers as hf
 
-from fedkd.data.types.image import Images
 from fedkd.errors import ModelError
 from fedkd.models.classifier import load_classifier
 from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from tests.errors import raises
+from tests.models.tiny_backbone import IMAGES, PIXELS, Y_TRUE, save_checkpoint
 
-PIXELS = np.random.default_rng(0).integers(0, 100, (20, 16, 16, 3), np.uint8)
 PIXELS[1::2, ..., 0] += 150
-IMAGES, Y_TRUE = Images.from_python(PIXELS, "x"), np.arange(20) % 2
-
-
-def save_checkpoint(folder, kind="resnet", seed=0):
-    torch.manual_seed(seed)
-    config = hf.ResNetConfig(embedding_size=8, hidden_sizes=[16], depths=[1])
-    if kind == "vit":
-        config = hf.ViTConfig(hidden_size=24, num_hidden_layers=1, image_size=16, patch_size=8)
-    model = hf.AutoModelForImageClassification.from_config(config).eval()
-    processor = hf.ViTImageProcessorPil(size=16, image_mean=[0.2, 0.4, 0.6], image_std=[1, 2, 0.5])
-    for part in (model, processor):
-        part.save_pretrained(folder)
-    return model, processor
 
 
 @pytest.mark.parametrize("kind", ["resnet", "vit"])

@@ -19,9 +19,9 @@ from fedkd.models.bow.tfidf import TfIdf
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
 from fedkd.models.training import trainer
 from tests.errors import raises
+from tests.models.ngrams import reference_ngrams
 
 from .conftest import LABELS, make, sentences
-from .test_ngrams import reference_ngrams
 
 TEXTS, Y_TRUE = sentences(80)
 SHORT = BagOfWords(epochs=4)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
-
 import numpy as np
 import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
 
 from fedkd.models.bow.ngrams import count_ngrams, word_buckets
+from tests.models.ngrams import reference_ngrams
 
 TEXTS = [
     "The cat, the cat sat.",
@@ -17,13 +16,6 @@ TEXTS = [
     "ß Ärger über naïve 日 本 語 テスト 😀 привет мир",
     "x1 " * 40,
 ]
-
-
-def reference_ngrams(text: str, max_n: int = 2) -> list[str]:
-    """scikit-learn's n-grams of words and symbols, plus the four-letter prefixes."""
-    vectorizer = HashingVectorizer(token_pattern=r"\w+|\S", ngram_range=(1, max_n))
-    prefixes = [f"{prefix}-" for prefix in re.findall(r"\b\w{4}", text.lower())]
-    return vectorizer.build_analyzer()(text) + prefixes
 
 
 @pytest.mark.parametrize("buckets", [1, 1000, 2**18])

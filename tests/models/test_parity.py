@@ -28,10 +28,10 @@ from fedkd.models.onnx_export import TOLERANCE, export_onnx
 from fedkd.models.teachers.frozen import FrozenTeacher
 from tests.errors import raises
 from tests.hub import MINILM, SST2, from_hub
+from tests.models.families import BASE_CONFIG, FAMILIES
+from tests.models.random_student import save_random
 
 from .conftest import make, sentences
-from .test_families import BASE_CONFIG, FAMILIES
-from .test_standalone import save_random
 
 TEXTS = [*sentences(8)[0], "a box", "the thing", " The BOX 漢字 ", "a [SEP]", "", "a box " * 40]
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *sorted(set(" ".join(TEXTS[:10]).split()))]
@@ -125,7 +125,6 @@ def test_multi_label_scores_are_normalized_sigmoids(tmp_path):
     ids=str,
 )
 def test_mismatched_weights_are_rejected_by_every_model_type(damage, tmp_path):
-    """Case 70."""
     weights, name = save_classifier(tmp_path).state_dict(), str(tmp_path)
     if isinstance(damage, str):
         save_file({damage + k: v for k, v in weights.items()}, tmp_path / "model.safetensors")
@@ -148,7 +147,6 @@ def test_mismatched_head_is_only_rejected_where_it_is_used(tmp_path):
 
 @pytest.mark.parametrize("form", ["float16", "bfloat16"])
 def test_half_precision_checkpoint_is_trained_in_float32(form, tmp_path):
-    """Case 84."""
     saved = save_classifier(tmp_path, form=form).float()
     module = make(Transformer(name=str(tmp_path)), TEXTS).module
     assert {weight.dtype for weight in module.parameters()} == {torch.float32}
@@ -156,7 +154,7 @@ def test_half_precision_checkpoint_is_trained_in_float32(form, tmp_path):
 
 
 def test_adapter_is_loaded_on_a_headless_base_model(tmp_path):
-    """Case 94, with five classes, added tokens, no tokenizer and a relative base path."""
+    """The adapter has five classes, added tokens, no tokenizer and a relative base path."""
     base, folder = tmp_path / "base", tmp_path / "adapter"
     save_classifier(base).bert.save_pretrained(base)
     model = AutoClassifier.from_pretrained(base, num_labels=5)

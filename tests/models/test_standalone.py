@@ -20,17 +20,16 @@ from fedkd.models import standalone
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.encoder import EncoderModel
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
-from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.output_layout import OutputLayout
 from fedkd.topics.model.files import save_topic_model
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.text_encoder import fit_text_encoder
+from tests.models.random_student import TEXTS, Y_TRUE, save_random
+from tests.models.tiny_model2vec import save_model2vec
 from tests.topics.synthetic import make_architecture
 
-from .conftest import LABELS, sentences
-from .test_static import save_model2vec
+from .conftest import LABELS
 
-TEXTS, Y_TRUE = sentences(60)
 PROBES = [*TEXTS[:5], " A LÓVELY Box, box! ", " ".join(TEXTS), "漢字"]
 RUNNER = """
 import json, sys
@@ -41,18 +40,6 @@ for code in json.load(sys.stdin):
     results.append(scope["probabilities"].tolist())
 print(json.dumps(results))
 """
-
-
-def save_random(folder: Path, model, layout: OutputLayout = DEFAULT_LAYOUT) -> Path:
-    student = model.build(layout.num_outputs(3), seed=0, public_inputs=TEXTS, fit_inputs=TEXTS)
-    generator = torch.Generator().manual_seed(0)
-    for weight in student.module.parameters():
-        weight.data += 0.3 * torch.randn(weight.shape, generator=generator)
-    if layout != DEFAULT_LAYOUT:
-        student = MarginalizedClassifier(3, student, layout)
-    student.save(folder, LABELS)
-    standalone.make_standalone(folder)
-    return folder
 
 
 def example(folder: Path) -> str:

@@ -14,13 +14,13 @@ from fedkd.federation.privacy.keystream import NoiseStream
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.generators import SENSITIVITY
 from fedkd.generators.prototypes import Projection
+from tests.deploy.coordinator import forge
+from tests.deploy.distributed_dp import charges, deploy
 from tests.deploy.federation import set_policy
 from tests.deploy.jobs import approve, run_job, submit
 from tests.deploy.reviews import configure, deploy_reviews
-from tests.deploy.test_distributed_dp import charges, deploy
-from tests.deploy.test_side_channels import forge
 from tests.errors import raises
-from tests.privacy.test_prototypes import class_sums
+from tests.privacy.class_sums import class_sums
 
 JOB = "teacher.num_features=64", "privacy.mechanism.name='gaussian'"
 

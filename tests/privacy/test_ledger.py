@@ -6,7 +6,6 @@ import json
 import re
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from fedkd._utils.files import append_jsonl, read_jsonl
@@ -14,34 +13,11 @@ from fedkd.app.report.terminal.ledger import print_ledger
 from fedkd.errors import LedgerError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.guarantee import Guarantee
-from fedkd.federation.privacy.ledger import (
-    Ledger,
-    comparable_fields,
-    metrics_entry,
-    read_ledger,
-    release_entry,
-)
+from fedkd.federation.privacy.ledger import Ledger, comparable_fields, metrics_entry, read_ledger
 from fedkd.federation.privacy.ledger_comparison import check_ledgers_match, compare_ledgers
-from fedkd.federation.protocol.release import PrivacyCost, Release
 from fedkd.federation.run_directory import run_name
 from tests.errors import assert_error, raises
-
-
-def entry(
-    index: int, client: str = "a", event: PrivacyEvent | None = None, total: float | None = None
-):
-    probs = np.full((4, 2), 0.5, np.float32) + np.float32(index) / 1000
-    rows = (4 * index, 4 * index + 4)
-    cost = PrivacyCost(
-        "gaussian" if event else "none",
-        {},
-        "client" if event else None,
-        1e-5,
-        event.to_dict() if event else None,
-        total,
-    )
-    release = Release("probabilities", {"probs": probs}, "t", "l", rows, privacy_cost=cost)
-    return release_entry(client, f"predict/{index}", release, 100 + index)
+from tests.privacy.entries import entry
 
 
 def make_ledger(path: Path, count: int = 6) -> Ledger:

@@ -22,7 +22,7 @@ from fedkd.federation.privacy.ledger_comparison import (
     check_signatures,
     compare_ledgers,
 )
-from tests.privacy.test_ledger import entry
+from tests.privacy.entries import entry
 
 VALUES = (
     *(

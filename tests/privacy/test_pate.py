@@ -19,10 +19,10 @@ from fedkd.federation.privacy.mechanisms.pate import PATE
 from fedkd.models.spec import ModelSpec
 from fedkd.models.tabular.preprocessing import TableEncoder
 from tests.cache.tiny import complete
-from tests.data.test_groups import scenario
+from tests.data.groups import scenario
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients
-from tests.privacy.test_people import CLASSES, HEAVY_PERSON, ROWS, Record, neighbors, samples
+from tests.privacy.people import CLASSES, HEAVY_PERSON, ROWS, Record, neighbors, samples
 
 TREE = {"model": "sklearn", "estimator": "DecisionTreeClassifier"}
 MECHANISM = PATE(num_teachers=3)

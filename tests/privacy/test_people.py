@@ -5,14 +5,12 @@ from __future__ import annotations
 import itertools
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
 
 import dp_accounting
 import numpy as np
 import pytest
 import torch
 from hypothesis import example, given, settings
-from hypothesis import strategies as st
 
 from clients.client import Client, load_client
 from clients.evaluation import save_predictions
@@ -22,10 +20,7 @@ from fedkd.app.report.export.model_cards import privacy_metadata
 from fedkd.app.report.results import load_results, seed_guarantee
 from fedkd.app.report.sections.leakage import describe_leakage
 from fedkd.app.tasks.task_type import make_plan
-from fedkd.data.samples import Samples
-from fedkd.data.schema import DataSchema
 from fedkd.data.types import to_inputs
-from fedkd.data.types.table import TableRows
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy import dp_sgd_training
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -45,54 +40,26 @@ from fedkd.generators import TableKind
 from fedkd.generators.prototypes import fit_projection
 from fedkd.models.spec import ModelSpec
 from tests.cache.tiny import complete
-from tests.data.test_groups import scenario
+from tests.data.groups import scenario
 from tests.errors import codes, raises
 from tests.patients import visits
+from tests.privacy.people import (
+    CLASSES,
+    HEAVY_PERSON,
+    OTHER,
+    ROWS,
+    SCHEMA,
+    Record,
+    neighbors,
+    samples,
+)
 
-CLASSES = ("a", "b")
 MLP = ModelSpec(model="mlp", hidden_sizes=[4])
-SCHEMA = DataSchema(
-    fields=[
-        {"name": "dose", "type": "number", "constraints": {"minimum": -9, "maximum": 9}},
-        {"name": "ward", "type": "string", "constraints": {"enum": ["x", "y"]}},
-    ]
-)
-# The samples that a record can have: a table row, a text, or a student's prediction.
-ROWS = TableRows.from_arrays(
-    {"dose": np.array([-9, 9, 0, 3.0]), "ward": np.array([*"xyxy"], object)}, SCHEMA
-)
 TEXTS = to_inputs(["red green blue", "cyan pink gray", "red", "none of these words"])
 PROBS = np.array([[1, 0], [0, 1], [0.5, 0.5], [0.2, 0.8]])
 
 
-class Record(NamedTuple):
-    person: str
-    sample: int
-    label: int
-
-
-def records_of(people: str, min_size: int = 0):
-    record = st.builds(Record, st.sampled_from(people), st.integers(0, 3), st.integers(0, 1))
-    return st.lists(record, min_size=min_size, max_size=12)
-
-
-@st.composite
-def neighbors(draw):
-    """Return a dataset, and the same without the person "z" or without one of z's records."""
-    records = draw(st.permutations(draw(records_of("abc", 1)) + draw(records_of("z", 1))))
-    own = [index for index, record in enumerate(records) if record.person == "z"]
-    removed = draw(st.sampled_from([own, *([index] for index in own)]))
-    return records, [record for index, record in enumerate(records) if index not in removed]
-
-
-OTHER = Record("a", 2, 0)
-HEAVY_PERSON = [OTHER, *[Record("z", 0, 1)] * 50], [OTHER]
 OPPOSITE_RECORDS = [OTHER, Record("z", 0, 1), Record("z", 1, 0)], [OTHER, Record("z", 0, 1)]
-
-
-def samples(records, pool) -> Samples:
-    people, indices, labels = zip(*records, strict=True)
-    return Samples.of(pool[list(indices)], labels, people)
 
 
 def queries():

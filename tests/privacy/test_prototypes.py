@@ -12,11 +12,7 @@ from fedkd._utils.fixed_point import scale_to_norm
 from fedkd.generators import SENSITIVITY, EmbeddingKind, prototypes
 from fedkd.generators.discriminant import normalize
 from fedkd.generators.prototypes import ClassSumKind, Projection, fit_head, fit_projection
-
-
-def class_sums(features, labels, num_classes, projection):
-    kind = ClassSumKind(num_classes, projection.matrix.shape[1])
-    return kind.compute(projection.directions(features), labels, None)["sums"]
+from tests.privacy.class_sums import class_sums
 
 
 def floats(*shape):

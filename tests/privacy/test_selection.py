@@ -55,7 +55,7 @@ def test_fine_tuned_backbone_does_not_count_as_frozen_features(secure):
 
 @pytest.mark.slow
 def test_check_names_fine_tuning_as_the_obstacle_to_dp(tmp_path):
-    from tests.models.test_backbone import PIXELS, Y_TRUE, save_checkpoint
+    from tests.models.tiny_backbone import PIXELS, Y_TRUE, save_checkpoint
 
     save_checkpoint(tmp_path / "resnet")
     np.savez(tmp_path / "images.npz", x=PIXELS, y=Y_TRUE)

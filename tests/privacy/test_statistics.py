@@ -24,11 +24,11 @@ from fedkd.federation.protocol.release import PrivacyCost
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.statistic import Query
 from tests.cache.tiny import TOPICS, complete, tiny
+from tests.deploy.distributed_dp import charges, deploy
 from tests.deploy.jobs import run_job, submit
-from tests.deploy.test_distributed_dp import charges, deploy
 from tests.errors import codes, events, raises
+from tests.system.dropouts import DropoutClients
 from tests.system.small import run as run_scenario
-from tests.system.test_secure_run import DropoutClients
 
 PLUGIN = str(Path(__file__).with_name("label_counts.py"))
 LISTED = [{"name": "label_counts"}]

@@ -11,7 +11,7 @@ from fedkd.app.report.results import load_labels, read_result
 from fedkd.app.report.sections.data_summary import data_summary_section
 from fedkd.data.federation import split_federation
 from fedkd.data.types import concat_inputs
-from tests.classification.test_synthetic import hospitals, shops
+from tests.classification.scenarios import hospitals, shops
 from tests.patients import patients
 from tests.report.html_page import Page
 from tests.system.small import run

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -17,22 +16,9 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.errors import codes, events, run_cli
 from tests.fake_endpoint import Reply, listing, serve
 from tests.hub import SMOLLM2, from_hub
+from tests.system.film_reviews import generate_reviews
 from tests.system.small import run, small
 from tests.tiny_llama import write_tiny_llama
-
-ADJECTIVES = (("dull", "sad", "ugly", "slow"), ("lovely", "bright", "witty", "warm"))
-
-
-def generate_reviews(num_samples: int) -> tuple[list[str], list[int]]:
-    """Generate distinct reviews and their labels. The last word determines the class."""
-    rng, label = np.random.default_rng(0), [index % 2 for index in range(num_samples)]
-    nouns = ["film", "plot", "cast", "score", "end", "scene", "joke", "song", "set", "light"]
-    texts = [
-        f"the {rng.choice(nouns)} and the {rng.choice(nouns)} of number {index} were "
-        f"{rng.choice(ADJECTIVES[class_index])}"
-        for index, class_index in enumerate(label)
-    ]
-    return texts, label
 
 
 def check_ledger(folder: RunDirectory) -> None:

@@ -27,12 +27,12 @@ from fedkd.errors import EngineError
 from fedkd.federation.run_directory import completed_seeds
 from fedkd.models.training.checkpoints import Checkpoint
 from tests.errors import raises
-from tests.inputs.test_images import scenario as image_scenario
-from tests.inputs.test_images import write_folder
-from tests.inputs.test_tables import customers
+from tests.inputs.customers import customers
+from tests.inputs.pictures import scenario as image_scenario
+from tests.inputs.pictures import write_folder
+from tests.system.film_reviews import generate_reviews
 from tests.system.ray_nodes import HAS_JOB_SERVER, ROOT, RUN, SUBMIT, Cluster, wait_until
 from tests.system.small import MIXED_TEACHERS, run, same_result, small, write_scenario
-from tests.system.test_pretrained_federation import generate_reviews
 from tests.tiny_bert import write_tiny_bert
 from tests.tiny_llama import write_tiny_llama
 from tests.topics.small_run import small_topics, small_word_queries

@@ -27,7 +27,7 @@ from fedkd.models.runtime import explain_out_of_memory
 from fedkd.models.training import trainer
 from fedkd.models.vision.backbone import BackboneModel
 from tests.errors import raises
-from tests.models.test_backbone import IMAGES, Y_TRUE, save_checkpoint
+from tests.models.tiny_backbone import IMAGES, Y_TRUE, save_checkpoint
 from tests.system.small import same_result, small
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]

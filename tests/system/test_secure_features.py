@@ -15,8 +15,8 @@ from server.classification import protocol
 from server.classification.run import ClassificationServer
 from server.secure_aggregation import SecureAggregationServer
 from tests.errors import codes, events, raises
+from tests.system.dropouts import DropoutClients
 from tests.system.small import run, small, write_server_csv
-from tests.system.test_secure_run import DropoutClients
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from clients.app import app as client_app
 from clients.classification.secure_aggregation import release_masked
 from clients.client import load_client
-from clients.faults import ClientCrashError
 from fedkd._utils.files import read_json, read_jsonl
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import PROB_FLOOR
@@ -34,6 +32,7 @@ from fedkd.federation.protocol.predictions import TeacherPredictions
 from fedkd.methods import parse_methods
 from fedkd.methods.aggregation import apply_aggregation_config
 from tests.errors import codes, events, raises
+from tests.system.dropouts import DropoutClients
 from tests.system.small import run, small
 
 pytestmark = pytest.mark.slow  # Each test compares several runs.
@@ -45,20 +44,6 @@ METHODS = [
     {"name": "cross-entropy", "weights": WEIGHTS, "calibration": "none"},
     {"name": "knot", "objective": "mixture", "weights": WEIGHTS, "calibration": "none"},
 ]
-
-
-class DropoutClients:
-    """A ClientApp whose clients crash after a set number of replies per (client, message type)."""
-
-    def __init__(self, reply_limits: dict[tuple[int, str], int]):
-        self.reply_limits, self.seen = reply_limits, {}
-
-    def __call__(self, message, context):
-        key = (int(context.node_config["partition-id"]), message.metadata.message_type)
-        self.seen[key] = self.seen.get(key, 0) + 1
-        if self.seen[key] > self.reply_limits.get(key, 10**9):
-            raise ClientCrashError
-        return client_app(message, context)
 
 
 def ten_clients(out: Path, chunk_size: int = 500, **changes):

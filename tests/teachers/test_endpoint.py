@@ -41,14 +41,12 @@ def test_endpoint_reports_true_mass_of_labels(top, expected) -> None:
 
 
 def test_search_scores_digits_after_a_space_and_nested_labels() -> None:
-    """Case 78."""
     tree = {"": {" ": 0.8, " 10": 0.1, "": 0.1}, " ": {"1": 0.5, "2": 0.25}, " 1": {"0": 0.25}}
     mass = search_answers(tree.__getitem__, {"1": 0, "2": 1, "10": 2})
     np.testing.assert_allclose(mass, [0.3, 0.2, 0.2])
 
 
 def test_endpoint_continues_labels_that_begin_alike() -> None:
-    """Case 73."""
     first, second = listing(very=0.8, good=0.1), listing(good=0.75, bad=0.125)
     context = TeacherContext(("very bad", "good", "very good"))
     with serve(lambda prompt, _: second if prompt.endswith(" very") else first) as server:
@@ -59,7 +57,6 @@ def test_endpoint_continues_labels_that_begin_alike() -> None:
 
 @pytest.mark.parametrize("stray", ["a", "anger"])
 def test_stray_token_is_not_a_prediction(stray: str) -> None:
-    """Case 74."""
     with (
         serve(lambda *_: listing(**{"<think>": 0.99, stray: 0.001})) as server,
         raises(ModelError, code="low_label_mass", mentions="<think>"),
@@ -100,7 +97,6 @@ def test_concurrent_requests_keep_their_order() -> None:
 
 
 def test_proxy_is_used_for_remote_hosts_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Case 92."""
     with serve(lambda *_: (502, {}, {})) as proxy, serve(lambda *_: GOOD) as server:
         monkeypatch.setenv("http_proxy", proxy.url.removesuffix("/v1"))
         monkeypatch.setenv("no_proxy", "")
@@ -156,7 +152,14 @@ def test_endpoint_retries_transient_errors(fault: Reply) -> None:
         ((200, {}, b"good, I think"), "no_logprobs", 1),
         (listing(the=0.9), "low_label_mass", 1),
     ],
-    ids=["unavailable", "unauthorized", "bad request", "case 93", "not JSON", "no class word"],
+    ids=[
+        "unavailable",
+        "unauthorized",
+        "bad request",
+        "no logprobs",
+        "not JSON",
+        "no class word",
+    ],
 )
 def test_endpoint_failure_raises_without_leaking_url(
     reply: Reply, code: str, num_requests: int
@@ -170,7 +173,6 @@ def test_endpoint_failure_raises_without_leaking_url(
 
 
 def test_endpoint_teacher_abstains_on_rejected_text() -> None:
-    """Case 76."""
     rejected = 400, {}, {"error": {"message": "over 512 tokens"}}
     with serve(lambda prompt, n: rejected if "long" in prompt else GOOD) as server:
         warnings = teacher(server.url).check(["a day", "a long day", "a long night"], CONTEXT)

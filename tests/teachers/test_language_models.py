@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-import torch
 import transformers as hf
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors
 
@@ -14,6 +13,7 @@ from fedkd.models.teachers.base import TeacherContext
 from fedkd.models.teachers.nli import NLITeacher
 from fedkd.models.teachers.prompt import CausalLMTeacher
 from tests.errors import raises
+from tests.teachers.likelihood import probability
 
 WORDS = ["text", "label", "very", "not", "bad", "good", "day"]
 TEXTS = ["good", "very very bad day not good", "bad day"]
@@ -58,21 +58,9 @@ def save(folder, kind, auto_class, **settings):
     return model, tokenizer
 
 
-@torch.inference_mode()
-def probability(model, prompt, answer):
-    """Return p(answer | prompt) from one pass without padding or a cache."""
-    if model.config.is_encoder_decoder:
-        logits = model(torch.tensor([prompt]), labels=torch.tensor([answer])).logits[0]
-    else:
-        logits = model(torch.tensor([prompt + answer]), use_cache=False).logits[
-            0, len(prompt) - 1 :
-        ]
-    return float(logits.double().softmax(-1)[range(len(answer)), answer].prod())
-
-
 @pytest.mark.parametrize("kind", ARCHITECTURES)
 def test_whole_labels_match_uncached_forward_passes(kind, tmp_path):
-    """Cases 73 (labels that begin alike), 77 (BOS token) and 78 (digits)."""
+    """Covers labels that begin alike, a BOS token and digits."""
     seq2seq = kind in ("t5", "bart")
     auto_class = hf.AutoModelForSeq2SeqLM if seq2seq else hf.AutoModelForCausalLM
     model, tokenizer = save(tmp_path, kind, auto_class, **ARCHITECTURES[kind])

@@ -48,7 +48,6 @@ def save(root: Path, outputs: str, nodes: str, ids: str = "int64[n,t]") -> Froze
     ],
 )
 def test_softmax_is_applied_exactly_once(graph, tmp_path):
-    """Case 80."""
     np.testing.assert_allclose(save(tmp_path, *graph).predict_raw(TEXTS)[1], EXPECTED, atol=1e-6)
 
 

@@ -209,7 +209,6 @@ def test_check_rejects_invalid_predictions_file(
     ],
 )
 def test_rounded_predictions_are_normalized(name: str, content: str, tmp_path: Path) -> None:
-    """Case 90."""
     (tmp_path / name).write_text(content)
     teacher = PredictionsFileTeacher(path=str(tmp_path / name))
     probs = teacher.predict_proba(["007"], TeacherContext(("a", "b", "c")))

@@ -18,7 +18,7 @@ from fedkd.models.teachers.base import TeacherContext, query_teacher, sample_few
 from fedkd.models.teachers.prompt import CausalLMTeacher
 from tests.errors import codes, raises
 from tests.models.conftest import LABELS, sentences
-from tests.teachers.test_language_models import probability
+from tests.teachers.likelihood import probability
 from tests.tiny_gguf import write_gguf
 from tests.tiny_llama import write_tiny_llama
 

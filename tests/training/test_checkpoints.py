@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
-
 import pytest
 import torch
 
@@ -12,44 +10,17 @@ from fedkd.federation.privacy.dp_sgd_training import fit_dp_sgd
 from fedkd.federation.privacy.keystream import NoiseKey
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
-from fedkd.models.training import checkpoints, trainer
-from fedkd.models.training.checkpoints import Checkpoint, checkpointing, copy_weights
+from fedkd.models.training import checkpoints
+from fedkd.models.training.checkpoints import checkpointing, copy_weights
 from fedkd.topics.model.network import build_network
 from fedkd.topics.model.settings import TrainingSettings
 from fedkd.topics.model.training import train_network
-from tests.models.conftest import make, sentences
+from tests.models.conftest import make
 from tests.system.small import run, same_result, small
 from tests.topics.synthetic import make_architecture, make_documents
+from tests.training.interruptions import LABEL, TEXTS, Killed, classifier, count_epochs
 
-TEXTS, LABEL = sentences(40)
 TINY = {"num_layers": 1, "hidden_size": 8, "vocab_size": 300, "max_length": 16}
-
-
-class Killed(BaseException):
-    """Simulates the process being killed."""
-
-
-@contextmanager
-def count_epochs(kill_after=None):
-    """Checkpoint and count every epoch, and interrupt the one after ``kill_after`` epochs."""
-    epochs, save = [], Checkpoint.save
-
-    def counted(self, variables):
-        if len(epochs) == kill_after:
-            raise Killed
-        epochs.append(save(self, variables))
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(checkpoints, "MIN_INTERVAL", 0)
-        patch.setattr(checkpoints, "MAX_OVERHEAD", float("inf"))
-        patch.setattr(Checkpoint, "save", counted)
-        yield epochs
-
-
-def classifier(model):
-    built = make(model, TEXTS)
-    history = trainer.fit(built, TEXTS, trainer.hard_label_loss(LABEL), model, seed=0)
-    return built.module.state_dict(), history.val_loss
 
 
 def topic_model():

@@ -19,7 +19,7 @@ from fedkd.models.training.checkpoints import checkpointing, copy_weights
 from fedkd.models.training.embeddings import last_layer
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
 from tests.models.conftest import LABELS, make, sentences
-from tests.training.test_checkpoints import Killed, classifier, count_epochs
+from tests.training.interruptions import Killed, classifier, count_epochs
 
 TEXTS, LABEL = sentences(100)
 LOSS = trainer.hard_label_loss(LABEL)
@@ -44,7 +44,6 @@ def train(name, loss=LOSS, **settings):
 )
 @pytest.mark.slow
 def test_lora_trains_any_architecture(kind, tiny_bert, tmp_path):
-    """Case 79."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(tiny_bert)
     sizes = {"hidden_size": 16, "intermediate_size": 16, "vocab_size": len(tokenizer)}
     config = transformers.AutoConfig.for_model(

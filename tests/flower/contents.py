@@ -1,0 +1,11 @@
+"""Message contents of any size."""
+
+from __future__ import annotations
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, RecordDict
+
+
+def random_content(size: int) -> RecordDict:
+    values = np.random.default_rng(0).random(size)
+    return RecordDict({"arrays": ArrayRecord({"values": Array(values)})})

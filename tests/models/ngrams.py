@@ -1,0 +1,14 @@
+"""A reference implementation of the n-grams of bag-of-words models."""
+
+from __future__ import annotations
+
+import re
+
+from sklearn.feature_extraction.text import HashingVectorizer
+
+
+def reference_ngrams(text: str, max_n: int = 2) -> list[str]:
+    """scikit-learn's n-grams of words and symbols, plus the four-letter prefixes."""
+    vectorizer = HashingVectorizer(token_pattern=r"\w+|\S", ngram_range=(1, max_n))
+    prefixes = [f"{prefix}-" for prefix in re.findall(r"\b\w{4}", text.lower())]
+    return vectorizer.build_analyzer()(text) + prefixes

@@ -1,0 +1,20 @@
+"""Clients that drop out in the middle of a protocol."""
+
+from __future__ import annotations
+
+from clients.app import app as client_app
+from clients.faults import ClientCrashError
+
+
+class DropoutClients:
+    """A ClientApp whose clients crash after a set number of replies per (client, message type)."""
+
+    def __init__(self, reply_limits: dict[tuple[int, str], int]):
+        self.reply_limits, self.seen = reply_limits, {}
+
+    def __call__(self, message, context):
+        key = (int(context.node_config["partition-id"]), message.metadata.message_type)
+        self.seen[key] = self.seen.get(key, 0) + 1
+        if self.seen[key] > self.reply_limits.get(key, 10**9):
+            raise ClientCrashError
+        return client_app(message, context)
